@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import pytest
+
+from cache.cluster import Node
 from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.structures.lock import LockToken
-from cache.errors import CacheError, RejectedError
+from cache.errors import CacheError, LockTimeoutError, RejectedError, SessionLostError
 from cache.testing import TestCluster
 from cache.testing.history import Operation, Outcome, Recorder
 from cache.testing.linearizability import check
 from cache.testing.models import Counter, Register
-from tests.integration.counting import consensus_test, leader_of
+from tests.integration.counting import AT_START, consensus_test, leader_of
 from tests.integration.inside import node_of, run_on
 
 
@@ -147,3 +150,70 @@ async def test_histories_through_nodes_are_linearizable(cluster: TestCluster) ->
     assert max(o.ended_at - o.started_at for o in told) > 0.3, "no operation met a fault"
     check([o for o in operations if o.key == "r"], Register()).require()
     check([o for o in operations if o.key == "n"], Counter()).require()
+
+
+@consensus_test("simulated", size=3)
+async def test_a_dead_holder_loses_everything_although_nobody_writes(cluster: TestCluster) -> None:
+    """The leader appends the entry that expires the session."""
+    leader = await leader_of(cluster)
+    holder = (leader + 1) % 3
+
+    async def take(node: Node) -> None:
+        await node.consistent.election("e").campaign()
+        await node.consistent.lock("x").acquire()
+        await node.consistent.semaphore("s", permits=2).acquire()
+
+    async def look(node: Node) -> tuple[bool, bool, int]:
+        return (
+            await node.consistent.election("e").leader() is not None,
+            await node.consistent.lock("x").locked(),
+            await node.consistent.semaphore("s", permits=2).available(),
+        )
+
+    await cluster.member(holder).run(take)
+    await cluster.kill(holder)
+    await cluster.sleep(AT_START.session_ttl - 0.5)
+    assert (True, True, 1) == await cluster.member(leader).run(look)
+
+    await cluster.sleep(1.0)
+    assert (False, False, 2) == await cluster.member(leader).run(look)
+
+
+@consensus_test("simulated", size=3)
+async def test_members_that_hold_nothing_write_nothing(cluster: TestCluster) -> None:
+    """One released its lock, one waited in vain, and one let its lease expire."""
+    leader = cluster.member(await leader_of(cluster))
+
+    async def use(node: Node) -> None:
+        async with node.consistent.lock("x").held(wait=0.5):
+            pass
+
+    await cluster.member(0).run(use)
+    await cluster.member(1).run(lambda node: node.consistent.lock("x", lease=2.0).acquire())
+    with pytest.raises(LockTimeoutError):
+        await cluster.member(2).run(use)
+    await cluster.sleep(2 * AT_START.session_ttl)
+    before = (await leader.raft()).commit
+    await cluster.sleep(4 * AT_START.session_ttl)
+
+    assert before == (await leader.raft()).commit
+    await cluster.member(0).run(use)
+
+
+@consensus_test("simulated", size=3, data_dir="kept")
+async def test_a_waiter_learns_that_its_session_was_lost(cluster: TestCluster) -> None:
+    """The majority is away for longer than a session lives; afterwards the lock is free."""
+    await leader_of(cluster)
+    await acquire(cluster, 0)
+    waiting = asyncio.ensure_future(acquire(cluster, 0))
+    await cluster.sleep(0.5)
+    for index in (1, 2):
+        await cluster.kill(index)
+    await cluster.sleep(AT_START.session_ttl + 1)
+    for index in (1, 2):
+        await cluster.restart(index)
+
+    with pytest.raises(SessionLostError):
+        await waiting
+    await cluster.sleep(AT_START.session_ttl)
+    assert not await cluster.member(1).run(lambda node: node.consistent.lock("x").locked())

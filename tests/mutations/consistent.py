@@ -220,9 +220,9 @@ CONSISTENT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     _of(
         "never make the group look at its clock",
-        "claims.py",
-        "            if lease_left:\n                await self._access.tell(Touch(name), Outcome)\n",
-        "",
+        "machine.py",
+        "return self._grants.due_at",
+        "return 1e99",
         "test_lock.py::test_a_lease_ends_for_its_holder_first",
     ),
     _of(
@@ -235,8 +235,8 @@ CONSISTENT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     _of(
         "shared log: read without applying what others wrote",
         "shared_group.py",
-        "            await self._replica.catch_up()\n            await self._end_sessions()\n",
-        "            await self._end_sessions()\n",
+        "            await self._replica.catch_up()\n            await self._expire()\n",
+        "            await self._expire()\n",
         "test_linearizability.py::test_histories_under_faults_are_linearizable[shared_log-register-0]",
     ),
     _of(

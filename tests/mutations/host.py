@@ -171,8 +171,8 @@ HOST_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "sessions: nobody is told that one may be over",
         CALLER,
-        "            if now >= ends_at:\n                self._lose(session)\n",
-        "            if now >= ends_at:\n                return\n",
+        "while self._living() is session:",
+        "while self._clock.monotonic() < self._ends_at(session):",
         _nodes("test_a_member_that_is_cut_off_knows_when_its_session_may_be_over"),
     ),
     Mutation(

@@ -9,6 +9,8 @@ import asyncio
 import itertools
 import logging
 import math
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Final, Protocol, TypeVar
 
@@ -80,6 +82,8 @@ class Reach:
         self._lost = 0
         self._owners = itertools.count(1)
         self._dependents: dict[Losable, None] = {}
+        self._call_count = 0
+        """Claims and releases under way."""
         group.on_session_lost(self._on_lost)
 
     def next_owner(self) -> int:
@@ -97,8 +101,23 @@ class Reach:
             dependent.lose()
 
     def forget(self, dependent: Losable) -> None:
-        """Tell it nothing more."""
+        """Stop notifying `dependent` of lost sessions."""
         self._dependents.pop(dependent, None)
+        self._rest_if_idle()
+
+    @contextmanager
+    def needing_session(self) -> Iterator[None]:
+        """Keep the session from resting for the length of a block."""
+        self._call_count += 1
+        try:
+            yield
+        finally:
+            self._call_count -= 1
+            self._rest_if_idle()
+
+    def _rest_if_idle(self) -> None:
+        if not self._call_count and not self._dependents:
+            self.group.rest_session()
 
     def settle(self, command: Command) -> None:
         """Say `command` in the background until the group has it, or a session is lost.
@@ -200,7 +219,7 @@ class Access:
 
         Raises:
             RejectedError: the group could not be asked when the time was over.
-            SessionLostError: it could not be asked, and `session` is lost.
+            SessionLostError: `session` was lost before there was an answer.
         """
         deadline = self.clock.monotonic() + wait
         while True:
@@ -208,18 +227,20 @@ class Access:
             try:
                 data = await self.reach.group.query(encode(query), wait=min(left, HOLD_MAX))
             except RejectedError:
-                if session and self.reach.is_lost(session):
-                    raise SessionLostError(
-                        f"{self.label}: session {session} ended while it waited"
-                    ) from None
+                self._require_session(session)
                 if self.clock.monotonic() + RETRY_MIN >= deadline:
                     raise
                 await asyncio.sleep(RETRY_MIN)
                 continue
             if data is not None:
                 return self._checked(decode_answer(data), kind)
+            self._require_session(session)
             if self.clock.monotonic() >= deadline:
                 return None
+
+    def _require_session(self, session: int) -> None:
+        if session and self.reach.is_lost(session):
+            raise SessionLostError(f"{self.label}: session {session} ended while it waited")
 
     async def next(self, query: Query, kind: type[A]) -> A:
         """Return the answer when there is one, however long that takes.

@@ -17,7 +17,7 @@ from typing import Final
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.consistent.group import EVERY_SESSION
-from cache.cluster.consistent.session import Session
+from cache.cluster.consistent.session import KEEP_ALIVES, Session
 from cache.cluster.raft.calls import Outcome
 from cache.cluster.raft.founding import NO_GROUP
 from cache.cluster.raft.host import RaftHost
@@ -62,8 +62,6 @@ PAUSE_MAX: Final = 0.5
 HOLD_MIN: Final = 2.0
 """Seconds for which one question is held at one leader, at least: a cut is noticed after that."""
 
-KEEP_ALIVES: Final = 3
-"""Signs of life in the time that a session lives without one."""
 
 Ask = Callable[[bytes, float], CallGroup | QueryGroup]
 """Makes the question to a group of that uuid, for so many seconds."""
@@ -157,10 +155,16 @@ class GroupCaller:
     async def session(self) -> int:
         """See `Group`."""
         session = await self._open(self._begin(None))
+        session.is_needed = True
         if not session.is_kept:
             session.is_kept = True
             self._scope.spawn(self._keep_alive(session), name=f"session.{self.name}")
         return session.number
+
+    def rest_session(self) -> None:
+        """See `Group`."""
+        if self._session is not None:
+            self._session.is_needed = False
 
     def on_session_lost(self, hook: Callable[[int], None]) -> Callable[[], None]:
         """See `Group`."""
@@ -235,7 +239,7 @@ class GroupCaller:
                     raise IndeterminateError(
                         f"group {self.name}: the session ended before the command was answered"
                     )
-                if session.is_kept:
+                if session.is_needed:
                     raise self._session_lost(session)
                 return None
             case _:
@@ -299,7 +303,7 @@ class GroupCaller:
         """Return the session if it certainly lives; say that it is lost otherwise."""
         session = self._session
         if session is not None and (
-            self._clock.monotonic() >= self._ends_at(session)
+            session.is_over(self._clock.monotonic(), self._config.consistent.session_ttl)
             or session.group != self._hosted.witness.known
         ):
             self._lose(session)
@@ -309,7 +313,8 @@ class GroupCaller:
         if self._session is not session:
             return
         self._session = None
-        logger.info("session.lost group=%s session=%d", self.name, session.number)
+        if session.is_needed:
+            logger.info("session.lost group=%s session=%d", self.name, session.number)
         for hook in list(self._lost_hooks):
             hook(session.number)
 
@@ -327,12 +332,10 @@ class GroupCaller:
         def ask(uuid: bytes, remaining: float) -> CallGroup:
             return self._entry(session.group, Kind.KEEP_SESSION, b"", session.number, remaining)
 
-        while self._session is session:
+        while self._living() is session:
             now, ends_at = self._clock.monotonic(), self._ends_at(session)
-            due_at = min(session.confirmed_at + interval, ends_at)
-            if now >= ends_at:
-                self._lose(session)
-            elif now < due_at:
+            due_at = session.confirmed_at + interval
+            if now < due_at:
                 await asyncio.sleep(due_at - now)
             else:
                 with suppress(TimeoutError):

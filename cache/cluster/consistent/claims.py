@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Final
 
 from cache.cluster.consistent.access import Access, Wait, error_of, seconds_of
@@ -23,13 +23,10 @@ from cache.cluster.consistent.state.commands import (
     Failure,
     Granted,
     Kind,
-    Look,
     Outcome,
     Queued,
     Release,
     Renew,
-    Seats,
-    Touch,
     Withdraw,
     decode_answer,
     encode,
@@ -46,14 +43,14 @@ from cache.errors import (
 
 logger = logging.getLogger(__name__)
 
-LEASE_MARGIN: Final = 0.05
-"""Seconds after the end of another's lease until the group is asked to look at its clock."""
+WITHDRAW_TIMEOUT: Final = 0.25
+"""Seconds after a wait in vain in which the claim is withdrawn before its caller goes on."""
 
 
 class Hold:
     """A grant that this node has."""
 
-    def __init__(self, owner: int, session: int, token: LockToken, label: str) -> None:
+    def __init__(self, owner: int, session: int, token: LockToken, access: Access) -> None:
         self.owner = owner
         self.session = session
         self.token = token
@@ -62,7 +59,8 @@ class Hold:
         self.ends_at: float | None = None
         self.error: CacheError | None = None
         """Why it is lost, once it is."""
-        self._label = label
+        self._label = access.label
+        self._reach = access.reach
         self._timer: asyncio.TimerHandle | None = None
 
     def lose(self) -> None:
@@ -82,6 +80,7 @@ class Hold:
         if self.error is None:
             self.error = error
             self.token.lost.set()
+            self._reach.forget(self)
 
     def extend(self, seconds: float) -> None:
         """Its lease goes on for so long."""
@@ -136,7 +135,6 @@ class Claims:
         mine = self._of_this_task()
         if mine is not None and self._kind is not Kind.SEMAPHORE:
             return self._reenter(mine)
-        await self._reach.group.session()
         attempt = _Attempt(self._reach.next_owner())
         command = Acquire(
             self._access.name,
@@ -148,12 +146,14 @@ class Claims:
             self._lease,
             value,
         )
-        try:
-            return await self._claim(command, attempt, seconds)
-        except BaseException:
-            if attempt.is_open:
-                self._reach.settle(Withdraw(self._access.name, self._kind, attempt.owner))
-            raise
+        with self._reach.needing_session():
+            await self._reach.group.session()
+            try:
+                return await self._claim(command, attempt, seconds)
+            except BaseException:
+                if attempt.is_open:
+                    self._reach.settle(Withdraw(self._access.name, self._kind, attempt.owner))
+                raise
 
     def _of_this_task(self) -> Hold | None:
         task = asyncio.current_task()
@@ -202,28 +202,25 @@ class Claims:
             raise SessionLostError(f"{self._access.label}: session {session} ended under the claim")
 
     async def _wait(self, attempt: _Attempt, session: int, deadline: float) -> Answer:
-        """Wait for the grant; where a lease stands in the way, let the group look at its clock."""
-        name, clock = self._access.name, self._access.clock
-        query = AwaitGrant(name, self._kind, session, attempt.owner)
-        while (left := deadline - clock.monotonic()) > 0:
-            seats = await self._access.held(Look(name, self._kind), Seats, 0.0)
-            lease_left = 0.0 if seats is None else seats.lease_left
-            patience = min(left, lease_left + LEASE_MARGIN) if lease_left else left
-            answer = await self._access.held(query, Answer, patience, session=session)
-            if answer is not None:
-                return answer
-            if lease_left:
-                await self._access.tell(Touch(name), Outcome)
-        raise LockTimeoutError(f"{self._access.label}: others had it all the time that was waited")
+        """Return the grant of a queued claim, or `Ended`."""
+        query = AwaitGrant(self._access.name, self._kind, session, attempt.owner)
+        left = deadline - self._access.clock.monotonic()
+        answer = await self._access.held(query, Answer, left, session=session)
+        if answer is None:
+            with suppress(CacheError):  # `acquire` repeats it in the background.
+                command = Withdraw(self._access.name, self._kind, attempt.owner)
+                await self._access.tell(command, Outcome, deadline=deadline + WITHDRAW_TIMEOUT)
+                attempt.is_open = False
+            raise LockTimeoutError(f"{self._access.label}: others held it for the whole wait")
+        return answer
 
     def _granted(self, answer: Granted, attempt: _Attempt, began_at: float) -> LockToken:
         token = LockToken(answer.token)
-        hold = Hold(attempt.owner, answer.session, token, self._access.label)
+        hold = Hold(attempt.owner, answer.session, token, self._access)
         self._reach.depend(hold)
         if hold.error is None and self._lease:
             hold.extend(began_at + self._lease - self._access.clock.monotonic())
         if hold.error is not None:
-            self._reach.forget(hold)
             raise hold.error
         self._holds[attempt.owner] = hold
         return token
@@ -264,7 +261,11 @@ class Claims:
         if hold.depth > 1 and hold.error is None:
             hold.depth -= 1
             return
-        self._drop(hold)
+        with self._reach.needing_session():
+            self._drop(hold)
+            await self._give_back(hold)
+
+    async def _give_back(self, hold: Hold) -> None:
         if isinstance(hold.error, SessionLostError):
             raise hold.error
         command = Release(self._access.name, self._kind, hold.owner, int(hold.token))

@@ -54,7 +54,11 @@ class Group(Protocol):
         ...
 
     async def session(self) -> int:
-        """Return this node's session, opened if need be; it is kept alive until closed or lost."""
+        """Return this node's session, opened if need be; it is kept alive until `rest_session`."""
+        ...
+
+    def rest_session(self) -> None:
+        """Stop keeping the session alive, because nothing is held or awaited in it any more."""
         ...
 
     def on_session_lost(self, hook: Callable[[int], None]) -> Callable[[], None]:

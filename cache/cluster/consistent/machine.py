@@ -41,7 +41,6 @@ from cache.cluster.consistent.state.commands import (
     Release,
     Renew,
     TakeIds,
-    Touch,
     Withdraw,
     decode_command,
     decode_query,
@@ -86,7 +85,7 @@ class ConsistentMachine:
         decoded = decode_command(command)
         if decoded is None:
             return encode(Failure(Code.MALFORMED))
-        if not (0 < len(decoded.name) <= NAME_BYTES_MAX or isinstance(decoded, Touch)):
+        if not 0 < len(decoded.name) <= NAME_BYTES_MAX:
             return encode(Failure(Code.NAME, NAME_BYTES_MAX))
         return encode(self._apply(decoded, index, session))
 
@@ -98,8 +97,6 @@ class ConsistentMachine:
                 return self._counters.apply(command)
             case Acquire() | Release() | Withdraw() | Renew():
                 return self._grants.apply(command, session, index)
-            case Touch():
-                return Outcome(True)
             case CountDown():
                 return self._latches.count_down(command)
             case TakeIds():
@@ -130,6 +127,15 @@ class ConsistentMachine:
         """Let go of all that a session held or waited for."""
         self._grants.advance(time, index)
         self._grants.session_ended(session, index)
+
+    @property
+    def due_at(self) -> float:
+        """The group's time at which the next lease expires."""
+        return self._grants.due_at
+
+    def expire(self, *, index: int, time: float) -> None:
+        """Expire the leases that are due at `time`."""
+        self._grants.advance(time, index)
 
     # -- queries ---------------------------------------------------------------------------------
 

@@ -8,6 +8,10 @@ is not applied any more.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Final
+
+KEEP_ALIVES: Final = 3
+"""Keep-alives in the time that a session lives without one."""
 
 
 @dataclass(slots=True)
@@ -23,7 +27,18 @@ class Session:
     group: bytes = b""
     """Which of all groups of that name opened it: another one may give the same number."""
     is_kept: bool = False
-    """Whether something depends on it."""
+    """Whether something ever depended on it, so that a task looks after it."""
+    is_needed: bool = False
+    """Whether something depends on it now."""
+
+    def is_over(self, now: float, ttl: float) -> bool:
+        """Return whether the node must not use the session any more.
+
+        An idle session is given up when its keep-alive is due. So a call never begins in a session that is
+        about to expire.
+        """
+        is_idle = not self.is_needed and not self.pending
+        return now >= self.confirmed_at + (ttl / KEEP_ALIVES if is_idle else ttl)
 
     def begin(self) -> int:
         """Return the number of a new command."""

@@ -21,7 +21,7 @@ from xxhash import xxh3_64_intdigest
 from cache.clock import Clock
 from cache.cluster.consistent.folder_changes import FolderChanges
 from cache.cluster.consistent.lives import SUFFIX, Lives
-from cache.cluster.consistent.session import Session
+from cache.cluster.consistent.session import KEEP_ALIVES, Session
 from cache.cluster.consistent.shared_replica import CARE_INTERVAL, SharedReplica
 from cache.cluster.consistent.shared_state import Operation
 from cache.cluster.home import Home
@@ -50,9 +50,6 @@ LOOK_MAX: Final = 0.03
 
 RETRY_INTERVAL: Final = 0.1
 """Seconds until a sign of life that could not be written is tried again."""
-
-KEEP_ALIVES: Final = 3
-"""Signs of life in the time that a session lives without one."""
 
 
 class SharedGroup:
@@ -122,7 +119,7 @@ class SharedGroup:
             if done.effect is Effect.FORGOTTEN:
                 raise IndeterminateError(f"group {self.name}: the answer was not kept")
             self._lose(session)
-            if session.is_kept:
+            if session.is_needed:
                 raise SessionLostError(
                     f"group {self.name}: session {session.number} is over: no sign of life for {self._ttl} s "
                     "(ConsistentConfig.session_ttl)"
@@ -141,7 +138,7 @@ class SharedGroup:
         ends_at, machine = self._clock.monotonic() + wait, self._replica.state.machine
         while True:
             await self._replica.catch_up()
-            await self._end_sessions()
+            await self._expire()
             answer = machine.query(data)
             left = ends_at - self._clock.monotonic()
             if answer is not None or left <= 0:
@@ -153,12 +150,18 @@ class SharedGroup:
         """See `Group`."""
         self._check()
         session = self._living() or await self._open_session()
+        session.is_needed = True
         if not session.is_kept:
             session.is_kept = True
             with suppress(OSError):  # Without its file a session ends by time.
                 self._lives.begin(session.number)
             self._scope.spawn(self._keep_alive(session), name=f"session.{self.name}")
         return session.number
+
+    def rest_session(self) -> None:
+        """See `Group`."""
+        if self._session is not None:
+            self._session.is_needed = False
 
     def on_session_lost(self, hook: Callable[[int], None]) -> Callable[[], None]:
         """See `Group`."""
@@ -284,7 +287,7 @@ class SharedGroup:
                     await self._bury()
                 index = self._replica.state.index
                 await self._replica.catch_up()
-                await self._end_sessions()
+                await self._expire()
                 pause = (
                     LOOK_MIN if index != self._replica.state.index else min(1.2 * pause, LOOK_MAX)
                 )
@@ -292,7 +295,7 @@ class SharedGroup:
                     await asyncio.sleep(pause)
                     continue
                 await asyncio.sleep(LOOK_MIN)  # Others may write without a break.
-                patience = self._replica.state.session_ends_at - self._replica.now()
+                patience = self._replica.state.due_at - self._replica.now()
                 events = await self._changes.wait(min(CARE_INTERVAL, max(LOOK_MIN, patience)))
                 if SUFFIX.encode() in events:
                     looked_at = -BURY_INTERVAL
@@ -324,9 +327,9 @@ class SharedGroup:
             await self._replica.enter(Operation(Kind.CLOSE_SESSION, session=session))
             self._lives.bury(session)
 
-    async def _end_sessions(self) -> None:
-        """Let time end sessions though nobody writes."""
-        if self._replica.now() >= self._replica.state.session_ends_at:
+    async def _expire(self) -> None:
+        """Expire sessions and leases although nobody writes."""
+        if self._replica.now() >= self._replica.state.due_at:
             await self._replica.enter(Operation(Kind.NOOP))
 
     async def _open_session(self) -> Session:
@@ -346,7 +349,7 @@ class SharedGroup:
     def _living(self) -> Session | None:
         """Return the session if it certainly lives; say that it is lost otherwise."""
         session = self._session
-        if session is not None and self._clock.monotonic() >= session.confirmed_at + self._ttl:
+        if session is not None and session.is_over(self._clock.monotonic(), self._ttl):
             self._lose(session)
         return self._session
 

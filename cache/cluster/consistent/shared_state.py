@@ -148,6 +148,6 @@ class SharedState:
         return self._applied.session_count
 
     @property
-    def session_ends_at(self) -> float:
-        """The log's time before which no session ends; an entry is needed to end one."""
-        return self._applied.none_ends_before
+    def due_at(self) -> float:
+        """The log's time before which no session or lease expires; it takes an entry to expire one."""
+        return self._applied.due_at

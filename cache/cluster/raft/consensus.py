@@ -12,6 +12,7 @@ Only what a leader sends to its followers goes out before it, while it is being 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from random import Random
 from typing import Final
@@ -87,6 +88,8 @@ class Consensus:
         rng: Random,
         now: float,
     ) -> None:
+        self.due_at = math.inf
+        """The group's time at which the applied state needs an entry; the shell keeps it current."""
         snapshot = persisted.snapshot
         self._replica = Replica(
             group, me, config, Log(snapshot, persisted.entries), Changes(snapshot), snapshot
@@ -460,6 +463,7 @@ class Consensus:
             self._follow(None, now)
         else:
             leadership.heartbeat(now)
+            leadership.record_time(self.due_at, now)
 
     def _ask_first(self, now: float) -> None:
         self._end_leadership(now)

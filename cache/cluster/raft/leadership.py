@@ -71,9 +71,17 @@ class Leadership:
     def append(self, entry: Entry, now: float) -> int:
         """Give an entry its place, term and time; return its index."""
         place = self._log.last_index + 1
-        time = self._clock_base + max(0.0, now - self._began_at)
+        time = self._time_at(now)
         self._replica.append(msgspec.structs.replace(entry, index=place, term=self.term, time=time))
         return place
+
+    def _time_at(self, now: float) -> float:
+        return self._clock_base + max(0.0, now - self._began_at)
+
+    def record_time(self, due_at: float, now: float) -> None:
+        """Append an empty entry if the group's time has passed `due_at` and no entry says so."""
+        if self._log.last_time < due_at <= self._time_at(now):
+            self.propose(Entry(0, 0, kind=Kind.NOOP), now)
 
     def propose(self, entry: Entry, now: float) -> Reason | None:
         """Append a proposal, or say why not."""

@@ -308,6 +308,7 @@ class RaftGroup:
         self._tell_applied()
 
     def _tell_applied(self) -> None:
+        self._machine.due_at = self._state.due_at
         if self._on_applied is not None:
             self._on_applied()
 

@@ -6,7 +6,8 @@ answer; the table keeps the answer for as long as the client may ask again. The 
 applied state, so that it goes into snapshots, and is equal on all replicas.
 
 Sessions end by the group's clock (`Entry.time`), which every replica reads from the log, and which stands
-still while there is no leader: an election takes nobody's session away.
+still while there is no leader: an election takes nobody's session away. When something is due and nobody
+writes, the leader appends an empty entry.
 
 Source: Ongaro's dissertation, 2014, §6.3.
 """
@@ -46,6 +47,15 @@ class StateMachine(Protocol):
 
     def session_ended(self, session: int, *, index: int, time: float) -> None:
         """Let go of what belongs to a session: it was closed, or its time is over."""
+        ...
+
+    @property
+    def due_at(self) -> float:
+        """The group's time at which something expires next; infinite if nothing does."""
+        ...
+
+    def expire(self, *, index: int, time: float) -> None:
+        """Expire everything that is due at `time`."""
         ...
 
     def snapshot(self) -> bytes:
@@ -114,15 +124,17 @@ class AppliedState:
         return len(self._sessions)
 
     @property
-    def none_ends_before(self) -> float:
-        """The group's time before which no session ends."""
-        return self._none_ends_before
+    def due_at(self) -> float:
+        """The group's time before which nothing expires. From then on the log needs an entry."""
+        return min(self._none_ends_before, self._machine.due_at)
 
     def apply(self, entry: Entry) -> Applied:
         """Apply one committed entry."""
         assert entry.index > self.index, "an entry is applied once"
         self.index = entry.index
         self._end_sessions(entry)
+        if entry.time >= self._machine.due_at:
+            self._machine.expire(index=self._index_offset + entry.index, time=entry.time)
         self.is_used = self.is_used or entry.kind not in (Kind.NOOP, Kind.MEMBERS)
         match entry.kind:
             case Kind.COMMAND:

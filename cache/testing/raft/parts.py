@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 
 import msgspec
 
@@ -45,6 +46,8 @@ class Registers:
     the same things in the same order.
     """
 
+    due_at = math.inf
+
     def __init__(self) -> None:
         self.values: dict[str, str] = {}
         self.applied: dict[str, int] = {}
@@ -63,6 +66,9 @@ class Registers:
     def session_ended(self, session: int, *, index: int, time: float) -> None:
         """Note it."""
         self._note(f"{session} ended {index} {time!r}".encode())
+
+    def expire(self, *, index: int, time: float) -> None:
+        """Do nothing, because registers never expire."""
 
     def _note(self, text: bytes) -> None:
         self.chain = hashlib.blake2b(self.chain + text, digest_size=16).digest()

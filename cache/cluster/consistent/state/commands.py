@@ -200,10 +200,6 @@ class Renew(Command, frozen=True, tag=11):
     token: int
 
 
-class Touch(Command, frozen=True, tag=12):
-    """Change nothing but what is due by the group's clock. Answer: Outcome(True, 0)."""
-
-
 class CountDown(Command, frozen=True, tag=13):
     """Count a latch down that begins with `count`. Answer: Outcome(open, what is left)."""
 
@@ -243,7 +239,6 @@ AnyCommand = (
     | Release
     | Withdraw
     | Renew
-    | Touch
     | CountDown
     | TakeIds
     | Append
@@ -370,8 +365,6 @@ class Seats(Answer, frozen=True, tag=8):
     taken: int
     """Permits that are held."""
     waiting: int
-    lease_left: float
-    """Seconds of the group's clock until the next lease ends, 0 without one; as of the latest command."""
 
 
 class Records(Answer, frozen=True, tag=9):

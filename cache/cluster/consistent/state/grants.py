@@ -55,7 +55,7 @@ State = tuple[
     list[tuple[int, list[tuple[Kind, bytes, int]]]],
 ]
 
-NOBODY: Final = Seats(0, 0, b"", 0, 0, 0.0)
+NOBODY: Final = Seats(0, 0, b"", 0, 0)
 
 
 @dataclass(slots=True)
@@ -178,6 +178,11 @@ class Grants:
 
     # -- what ends by itself ---------------------------------------------------------------------
 
+    @property
+    def due_at(self) -> float:
+        """The group's time at which the next lease expires; infinite without a lease."""
+        return self._leases.peekitem(0)[0][0] if self._leases else math.inf
+
     def advance(self, time: float, index: int) -> None:
         """The group's clock says `time`: leases end."""
         self._time = time
@@ -218,9 +223,7 @@ class Grants:
         if held is None or not held.holding:
             return NOBODY
         (session, _), latest = next(reversed(held.holding.items()))
-        first_end = min(claim.ends_at for claim in held.holding.values())
-        left = 0.0 if first_end == math.inf else max(0.0, first_end - self._time)
-        return Seats(latest.token, session, latest.value, held.taken, len(held.waiting), left)
+        return Seats(latest.token, session, latest.value, held.taken, len(held.waiting))
 
     # -- the whole -------------------------------------------------------------------------------
 

@@ -121,6 +121,10 @@ class Watched(ConsistentMachine):
         super().session_ended(session, index=index, time=time)
         self.wake(self.take_changed())
 
+    def expire(self, *, index: int, time: float) -> None:
+        super().expire(index=index, time=time)
+        self.wake(self.take_changed())
+
     def restore(self, data: bytes) -> None:
         super().restore(data)
         self.wake(self.take_changed())
@@ -297,6 +301,9 @@ class RaftClient:
             spawn = self.replicas.scope.spawn
             self._tasks = [spawn(self._keep(), name="keep"), spawn(self._end(), name="end")]
         return session
+
+    def rest_session(self) -> None:
+        """This client keeps its session all the same."""
 
     def on_session_lost(self, hook: Callable[[int], None]) -> Callable[[], None]:
         self._hooks[hook] = None

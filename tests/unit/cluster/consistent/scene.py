@@ -42,6 +42,12 @@ class Scene:
         answer = self.machine.apply(data, index=self.index, time=self.time, session=session)
         return decode_answer(answer)
 
+    def tick(self) -> None:
+        """Apply an empty entry; `replay` sends an empty command, which has the same effect."""
+        self.index += 1
+        self.steps.append((b"", self.index, self.time, 0))
+        self.machine.expire(index=self.index, time=self.time)
+
     def end(self, session: int) -> None:
         """End a session."""
         self.index += 1

@@ -24,7 +24,6 @@ from cache.cluster.consistent.state.commands import (
     Release,
     Renew,
     Seats,
-    Touch,
     Withdraw,
 )
 from tests.unit.cluster.consistent.scene import LOCK, Scene
@@ -107,7 +106,7 @@ def test_a_session_that_ended_holds_and_awaits_nothing() -> None:
         scene.granted(9, kind=ELECTION),
         scene.granted(9, kind=SEMAPHORE),
     )
-    assert Seats(8, 8, b"", 1, 0, 0.0) == scene.ask(Look(b"x", LOCK))
+    assert Seats(8, 8, b"", 1, 0) == scene.ask(Look(b"x", LOCK))
 
 
 def test_who_does_not_want_to_wait_is_told() -> None:
@@ -189,7 +188,7 @@ def test_permits_are_granted_in_order() -> None:
 
     scene.tell(Release(b"x", SEMAPHORE, 1, 1), session=7)
     assert (5, 5) == (scene.granted(8, kind=SEMAPHORE), scene.granted(9, kind=SEMAPHORE))
-    assert Seats(5, 9, b"", 3, 0, 0.0) == scene.ask(Look(b"x", SEMAPHORE))
+    assert Seats(5, 9, b"", 3, 0) == scene.ask(Look(b"x", SEMAPHORE))
 
 
 def test_a_semaphore_in_use_keeps_its_number_of_permits() -> None:
@@ -211,15 +210,13 @@ def test_a_lease_ends_by_the_clock_of_the_group() -> None:
     scene.tell(Acquire(b"x", LOCK, 1, lease=2.0), session=7)
     scene.time = 1.5
     scene.tell(Acquire(b"x", LOCK, 1, lease=2.0), session=8)
-    seats = scene.ask(Look(b"x", LOCK))
-    assert isinstance(seats, Seats)
-    assert 0.5 == seats.lease_left
+    assert 2.0 == scene.machine.due_at
 
     scene.time = 2.0
-    scene.tell(Touch(b""))
+    scene.tick()
     assert (0, 3) == (scene.granted(7), scene.granted(8))
     scene.time = 3.9
-    scene.tell(Touch(b""))
+    scene.tick()
     assert 3 == scene.granted(8)
     scene.time = 4.0
     assert Outcome(False) == scene.tell(Renew(b"x", LOCK, 1, 3), session=8)
@@ -234,11 +231,11 @@ def test_a_lease_is_renewed() -> None:
     assert Outcome(True) == scene.tell(Renew(b"x", LOCK, 1, 1), session=7)
     assert Outcome(True) == scene.tell(Renew(b"y", LOCK, 1, 2), session=7)
     scene.time = 3.4
-    scene.tell(Touch(b""))
+    scene.tick()
     assert 1 == scene.granted(7)
 
     scene.time = 3.5
-    scene.tell(Touch(b""))
+    scene.tick()
     assert 0 == scene.granted(7)
     assert Granted(2, 7) == scene.ask(AwaitGrant(b"y", LOCK, 7, 1))
 
@@ -248,11 +245,11 @@ def test_a_leader_is_known_by_token_and_value() -> None:
     scene = Scene()
     assert scene.ask(Look(b"x", ELECTION, 0)) is None
     scene.tell(Acquire(b"x", ELECTION, 1, value=b"here"), session=7)
-    assert Seats(1, 7, b"here", 1, 0, 0.0) == scene.ask(Look(b"x", ELECTION, 0))
+    assert Seats(1, 7, b"here", 1, 0) == scene.ask(Look(b"x", ELECTION, 0))
     assert scene.ask(Look(b"x", ELECTION, 1)) is None
 
     scene.tell(Release(b"x", ELECTION, 1, 1), session=7)
-    assert Seats(0, 0, b"", 0, 0, 0.0) == scene.ask(Look(b"x", ELECTION, 1))
+    assert Seats(0, 0, b"", 0, 0) == scene.ask(Look(b"x", ELECTION, 1))
 
 
 # -- limits --------------------------------------------------------------------------------------

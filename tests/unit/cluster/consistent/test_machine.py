@@ -8,7 +8,6 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from msgspec import structs
 
 from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.consistent.state.commands import (
@@ -16,7 +15,6 @@ from cache.cluster.consistent.state.commands import (
     NAME_BYTES_MAX,
     STATE_BYTES_MAX,
     Acquire,
-    AnyAnswer,
     AnyCommand,
     Append,
     Code,
@@ -40,9 +38,7 @@ from cache.cluster.consistent.state.commands import (
     Outcome,
     Release,
     Renew,
-    Seats,
     TakeIds,
-    Touch,
     Withdraw,
     encode,
 )
@@ -71,7 +67,6 @@ def any_command(rng: Random) -> AnyCommand:
         Release(name, kind, owner, small),
         Withdraw(name, kind, owner),
         Renew(name, kind, owner, small),
-        Touch(b""),
         CountDown(name, 3, small),
         TakeIds(name, 1 + small),
         Append(name, [value] * (1 + small), 5, 100),
@@ -127,7 +122,7 @@ def test_nothing_is_left_of_what_was_ended_and_destroyed(seed: int) -> None:
 
     empty = Scene()
     empty.time = scene.time
-    empty.tell(Touch(b""))
+    empty.tick()
     assert 0 == scene.machine.used_bytes
     assert empty.machine.snapshot() == scene.machine.snapshot()
 
@@ -154,7 +149,9 @@ def test_damaged_commands_are_answered(rng: Random, data: st.DataObject) -> None
     scene.tell_bytes(bytes(damaged) + b"\0", session=1)
 
 
-@pytest.mark.parametrize("data", [b"", b"\x93\x63\x61x\x00", encode(Touch(b"")) + b"\0", b"\xc1"])
+@pytest.mark.parametrize(
+    "data", [b"", b"\x93\x63\x61x\x00", encode(CounterAdd(b"x", 1)) + b"\0", b"\xc1"]
+)
 def test_what_is_no_command_is_refused_and_changes_nothing(data: bytes) -> None:
     """Also when a newer version knows it."""
     scene = Scene()
@@ -230,20 +227,15 @@ def test_a_held_query_changes_its_answer_only_when_its_object_was_named(seed: in
             LogRead(name, 0, 10),
         )
     ]
-    answers = [timeless(scene.ask(query)) for query in queries]
+    answers = [scene.ask(query) for query in queries]
     for _ in range(300):
         step(scene, rng)
         changed = scene.machine.take_changed()
         for place, query in enumerate(queries):
-            answer = timeless(scene.ask(query))
+            answer = scene.ask(query)
             named = scene.machine.topic(encode(query)) in changed
             assert named or answer == answers[place]
             answers[place] = answer
-
-
-def timeless(answer: AnyAnswer | None) -> AnyAnswer | None:
-    """Return an answer without what is left of a lease, which goes down with the clock."""
-    return structs.replace(answer, lease_left=0.0) if isinstance(answer, Seats) else answer
 
 
 def test_a_restored_machine_names_what_either_state_had() -> None:

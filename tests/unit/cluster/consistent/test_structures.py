@@ -221,7 +221,7 @@ def test_numbers_of_commands_queries_answers_and_codes_do_not_change() -> None:
         for base in (commands.Command, commands.Query, commands.Answer)
     }
 
-    assert list(range(1, 17)) == tags[commands.Command]
+    assert [*range(1, 12), *range(13, 17)] == tags[commands.Command]  # 12 is retired.
     assert list(range(1, 8)) == tags[commands.Query]
     assert list(range(1, 10)) == tags[commands.Answer]
     assert list(range(1, 12)) == [code.value for code in Code]

@@ -29,7 +29,6 @@ from cache.cluster.consistent.state.commands import (
     Release,
     Renew,
     Seats,
-    Touch,
     Withdraw,
 )
 from tests.unit.cluster.consistent.scene import Scene
@@ -185,7 +184,7 @@ class Grants(Base):
     @rule(seconds=st.sampled_from([0.3, 1.0, 2.5]))
     def time_passes(self, seconds: float) -> None:
         self.scene.time += seconds
-        self.scene.tell(Touch(b""))
+        self.scene.tick()
         self.expire()
 
     @rule(
