@@ -18,7 +18,7 @@ from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService
-from cache.cluster.structures.behind import Behind
+from cache.cluster.structures.service import StructureService
 from cache.cluster.wire.messages import StreamPing
 from cache.errors import CacheError
 
@@ -69,7 +69,7 @@ class Leaving:
         replication: ReplicationService,
         repair: Repair,
         finder: Finder,
-        behind: Behind,
+        structures: StructureService,
         consensus: Consensus,
         dumps: Dumps,
     ) -> None:
@@ -77,7 +77,8 @@ class Leaving:
         self._replication = replication
         self._repair = repair
         self._finder = finder
-        self._behind = behind
+        self._behind = structures.behind
+        self._through = structures.through
         self._consensus = consensus
         self._dumps = dumps
 
@@ -138,6 +139,7 @@ class Leaving:
     async def _dump(self) -> int | None:
         """Write what nobody took to a dump; return how many entries, None if they are in none."""
         if self._remaining_with_data():
+            self._through.invalidate_unfinished()
             return await self._dumps.write()
         await self._dumps.note()
         return 0

@@ -155,9 +155,7 @@ def _build_structures(
     clock = around.environment.clock
     structures = _structures(around, replication)
     dumps = _dumps(around, membership, replication, repair)
-    leaving = Leaving(
-        membership, replication, repair, around.finder, structures.behind, consensus, dumps
-    )
+    leaving = Leaving(membership, replication, repair, around.finder, structures, consensus, dumps)
     router = Router(
         config=around.config,
         tables=partitions,

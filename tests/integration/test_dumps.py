@@ -19,6 +19,7 @@ import pytest
 from cache.clock import SystemClock
 from cache.cluster import (
     BEGINNING,
+    ClusterClient,
     ClusterConfig,
     LimitsConfig,
     MapPolicy,
@@ -819,3 +820,95 @@ async def test_a_table_that_comes_before_a_goodbye_is_no_alarm(
 
     warnings = [one for one in caplog.records if "partitions.lost" in one.msg]
     assert [logging.WARNING] * (not leaves) == [one.levelno for one in warnings]
+
+
+async def test_a_client_is_not_served_before_all_dumps_are_loaded(
+    folder: Path, ports: list[int]
+) -> None:
+    """The first host has only a note. An increment there would overwrite the counter of the second."""
+    for node in await filled([host(folder, ports, index) for index in range(2)]):
+        await node.drain()
+    first, second = (host(folder, ports, index) for index in range(2))
+    starting = asyncio.ensure_future(first.start())
+
+    async def owns() -> bool:
+        return hasattr(first, "_replication") and bool(first._replication.owned)
+
+    await eventually(owns, within=20, what="the first table")
+    async with ClusterClient([first.address], operation_timeout=30.0) as client:
+        counting = asyncio.ensure_future(client.map("shop").incr("count"))
+        await asyncio.wait([counting], timeout=0.5)
+        await asyncio.gather(starting, second.start())
+        count = await counting
+    await asyncio.gather(first.abort(), second.abort())
+
+    assert 11 == count
+
+
+async def test_a_start_with_an_outlived_dump_is_a_warning(
+    folder: Path, ports: list[int], caplog: pytest.LogCaptureFixture
+) -> None:
+    """The second host ran for hours without the first one, which then starts before it."""
+    async with host(folder, ports, 0) as first:
+        await first.map("shop").set("old", 1)
+    environment = replace(system_environment(), clock=Later(3 * HOUR))
+    async with host(folder, ports, 1, environment) as second:
+        await second.map("shop").set("new", 1)
+        second._dumps._memory = Memory(began_at=SystemClock.monotonic())
+
+    async with host(folder, ports, 0, environment), host(folder, ports, 1, environment):
+        assert 1 == caplog.text.count("dumps.stale_start")
+
+
+async def test_times_to_live_go_on_while_a_member_starts(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An hour passes between finding the dump and loading it."""
+    async with worker(folder) as first:
+        await first.map("shop").set("key", 1, ttl=HOUR / 2)
+    after, prepare = later(folder, 0.0), service.Dumps.prepare
+
+    def prepare_slowly(dumps: service.Dumps) -> None:
+        prepare(dumps)
+        object.__setattr__(after._environment.clock, "seconds", HOUR)
+
+    monkeypatch.setattr(service.Dumps, "prepare", prepare_slowly)
+    async with after:
+        assert await after.map("shop").get("key") is None
+
+
+@pytest.mark.parametrize(("seconds", "size"), [(0.0, 1), (2 * HOUR, 0)])
+async def test_a_stop_counts_as_idle_time(folder: Path, seconds: float, size: int) -> None:
+    """A session does not outlive `max_idle` in a dump."""
+    maps = {"shop": MapPolicy(max_idle=HOUR)}
+    async with worker(folder, maps=maps) as first:
+        await first.map("shop").set("session", 1)
+
+    async with later(folder, seconds, maps=maps) as after:
+        assert size == await after.map("shop").size()
+
+
+async def test_a_dump_has_no_value_that_the_store_has_replaced(folder: Path) -> None:
+    """The member leaves while the store's answer to a write is under way."""
+    has_new = asyncio.Event()
+
+    class Slow(Rows):
+        async def load(self, key: Key) -> Any:  # Any: values of the map
+            return self.rows.get(key)
+
+        async def store(self, key: Key, value: Any, version: int) -> None:  # Any: as above
+            self.rows[key] = value
+            if value == "new":
+                has_new.set()
+                await first.wait_closed()
+
+    stores = {"shop": StoreConfig(store=Slow(), timeout=30.0)}
+    async with worker(folder, stores=stores) as first:
+        await first.map("shop").set("key", "old")
+        writing = asyncio.ensure_future(first.map("shop").set("key", "new"))
+        await has_new.wait()
+    with pytest.raises(CacheError):
+        await writing
+
+    async with later(folder, HOUR, stores=stores) as after:
+        assert "new" == await after.map("shop").get("key")

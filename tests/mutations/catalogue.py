@@ -1250,7 +1250,7 @@ MUTATIONS: Final = (
     Mutation(
         "finish a write that a store may have only when somebody asks",
         "cluster/structures/service.py",
-        "        self._through.start()\n",
+        "        self.through.start()\n",
         "",
         f"{STORES_TEST}::test_memory_gets_what_the_store_has_when_owner_and_caller_die",
     ),

@@ -20,10 +20,16 @@ class Memory:
     Args:
         began_at: instant at which it started, after nobody had run.
         before: seconds before, in which earlier runs forgot no delete; infinite if there were none.
+        downtime: age of the latest dump that it started with; 0 without one.
     """
 
     began_at: float = -math.inf
     before: float = 0.0
+    downtime: float = 0.0
+
+    def began_stale(self, remembered_since: float) -> bool:
+        """Return whether the first dumps are older than the deletes that a later one remembers."""
+        return self.began_at - self.downtime < remembered_since < self.began_at
 
     def reach(self, now: float, lifetime: float) -> float:
         """Return the seconds up to now in which no delete was forgotten; `lifetime` is that of tombstones."""

@@ -6,7 +6,7 @@ In the order of a node's life:
 2. `load`: a node that begins the cluster puts their entries into its copies before it owns anything. So
    nobody ever reads a partition that is not loaded.
 3. `open`: every other node brings the entries of its dumps to their owners. Then all wait until nobody loads
-   any more.
+   any more. Until some member serves, the partitions refuse clients and other members, too.
 4. A dump that was loaded is kept until this member serves, and until other members have copies if there are
    others. So the kill of its reader loses nothing. Members that serve look for dumps whose reader or writer
    was killed.
@@ -107,7 +107,8 @@ class _Dump:
     path: Path
     file: BinaryIO
     header: Header
-    age: float
+    written_at: float
+    """Instant of this member's clock."""
     whole: Sequence[int] = ()
     """Partitions of which it has everything; known once it was read to its end."""
 
@@ -215,6 +216,7 @@ class Dumps:
                     f"{field}={str(folder)!r}: no dump can be written there ({error}); make it a folder that"
                     " this user may write to, or turn dumps off with dump_lifetime=None (in a URL: none)"
                 ) from error
+        self._replication.set_awaiting_dumps(awaits=config.dump_lifetime is not None)
         self.find()
 
     def find(self) -> None:
@@ -254,7 +256,7 @@ class Dumps:
             theirs = f"cluster_name={header.cluster!r} and partition_count={header.partition_count}"
             self._ignore(path, f"it has {theirs}, this member has other settings")
         else:
-            self._found.append(_Dump(path, file, header, age))
+            self._found.append(_Dump(path, file, header, self._clock.monotonic() - age))
             return
         file.close()
 
@@ -274,35 +276,39 @@ class Dumps:
         Returns:
             How many entries there are.
         """
-        reach = self._reach_of_dumps()
-        self._memory = Memory(self._clock.monotonic(), reach)
+        self._memory = self._memory_of_dumps()
         self._replication.room.expect(self._config.partition_count)
         loaded = 0
-        for dump in self._counting(reach):
+        for dump in self._counting():
             count = 0
             for block in dump.blocks():
-                count += self._put(block, dump.age)
+                count += self._put(block, dump.written_at)
                 await asyncio.sleep(0)
             self._keep(dump, count)
             loaded += count
         return loaded
 
-    def _reach_of_dumps(self) -> float:
-        return reach_at_start((dump.age, dump.header.remembered) for dump in self._found)
+    def _memory_of_dumps(self) -> Memory:
+        """Return how far back a cluster remembers that begins now, with the dumps of this member."""
+        now = self._clock.monotonic()
+        found = [(now - dump.written_at, dump.header.remembered) for dump in self._found]
+        return Memory(now, reach_at_start(found), min(found, default=(0.0,))[0])
 
-    def _counting(self, reach: float) -> list[_Dump]:
+    def _counting(self) -> list[_Dump]:
         """Return the dumps that were found and count; remove the others."""
-        for dump in [dump for dump in self._found if dump.age > reach]:
+        now = self._clock.monotonic()
+        reach = self._memory.reach(now, self._config.tombstone_lifetime)
+        for dump in [dump for dump in self._found if now - dump.written_at > reach]:
             logger.warning(
                 "dumps.outlived path=%s age=%.0f: removed unread, because the cluster went on without it, and"
                 " may have forgotten deletes since",
-                *(dump.path, dump.age),
+                *(dump.path, now - dump.written_at),
             )
             self._found.remove(dump)
             self._remove(dump.path, dump.file)
         return list(self._found)
 
-    def _put(self, block: Block, age: float) -> int:
+    def _put(self, block: Block, written_at: float) -> int:
         """Put entries into this member's copy; return how many."""
         replication, now = self._replication, self._clock.monotonic()
         if not replication.hlc.observe(max(block.hlcs), replication.clock.wall()):
@@ -311,7 +317,7 @@ class Dumps:
             block.values,
             block.hlcs,
             [replication.shared_origin(origin) for origin in block.origins],
-            self._left(block, age),
+            self._left(block, written_at),
             now=now,
             tombstone_lifetime=self._config.tombstone_lifetime,
         )
@@ -324,26 +330,39 @@ class Dumps:
         replication.room.fit(replica)
         return len(entries)
 
-    def _left(self, block: Block, age: float) -> Sequence[float]:
+    def _left(self, block: Block, written_at: float) -> Sequence[float]:
         """Return the seconds that entries have left.
 
         Deletes are remembered for the full `tombstone_lifetime` again, because other hosts may start later.
+        Entries expire if the dump is older than the `max_idle` of their map.
         """
-        if block.ttls == [NEVER]:
+        age, policies = self._clock.monotonic() - written_at, self._replication.policies
+        idle = {name for name in block.maps if age >= policies.of(name).max_idle}
+        if block.ttls == [NEVER] and not idle:
             return block.ttls
-        lifetime = self._config.tombstone_lifetime
-        ttls = for_each(block.ttls, len(block.keys))
-        return [
-            lifetime if value is None else ttl if ttl == NEVER else max(0.0, ttl - age)
-            for value, ttl in zip(block.values, ttls, strict=True)
-        ]
+
+        def left(name: str, value: bytes | None, ttl: float) -> float:
+            if value is None:
+                return self._config.tombstone_lifetime
+            if name in idle:
+                return 0.0
+            return ttl if ttl == NEVER else max(0.0, ttl - age)
+
+        return list(map(left, _names(block), block.values, for_each(block.ttls, len(block.keys))))
 
     def _keep(self, dump: _Dump, count: int) -> None:
         """Keep a dump that was loaded until others have its entries."""
         self._found.remove(dump)
         self._loaded.add(count)
         self._whole = (self._whole or frozenset()).union(dump.whole)
-        logger.info("dumps.loaded path=%s entries=%d age=%.1f", dump.path, count, dump.age)
+        age = self._clock.monotonic() - dump.written_at
+        logger.info("dumps.loaded path=%s entries=%d age=%.1f", dump.path, count, age)
+        if self._memory.began_stale(dump.written_at - dump.header.remembered):
+            logger.warning(
+                "dumps.stale_start path=%s: the cluster began with the much older dump of another host, so"
+                " keys that were deleted in between may be back. Clear the maps for which that matters",
+                dump.path,
+            )
         path = dump.path.with_suffix(READ)
         with suppress(OSError):
             dump.path.rename(path)
@@ -377,6 +396,7 @@ class Dumps:
             await asyncio.sleep(PROGRESS_INTERVAL)
             self.find()
         self._is_open = True
+        self._replication.set_awaiting_dumps(awaits=False)
         if self._folder is not None:
             self._replication.scope.spawn(self._look(), name="dumps")
 
@@ -384,8 +404,7 @@ class Dumps:
         """Bring the entries of the dumps that were found to their owners, as far as these answer."""
         if self._memory == Memory():
             return  # Nobody has said yet which dumps count. One that does not is removed.
-        reach = self._memory.reach(self._clock.monotonic(), self._config.tombstone_lifetime)
-        for dump in self._counting(reach):
+        for dump in self._counting():
             try:
                 self._keep(dump, await self._bring_one(dump))
             except CacheError as error:  # The next round begins anew.
@@ -398,34 +417,31 @@ class Dumps:
             some.append(block)
             size += sum(map(len, block.keys)) + sum(map(len, filter(None, block.values)))
             if size >= BROUGHT_BYTES or len(some) >= BROUGHT_COUNT:
-                count += await self._bring_blocks(some, dump.age)
+                count += await self._bring_blocks(some, dump.written_at)
                 some, size = [], 0
-        return count + await self._bring_blocks(some, dump.age)
+        return count + await self._bring_blocks(some, dump.written_at)
 
-    async def _bring_blocks(self, blocks: Sequence[Block], age: float) -> int:
-        await asyncio.gather(*(self._bring_block(block, age) for block in blocks))
+    async def _bring_blocks(self, blocks: Sequence[Block], written_at: float) -> int:
+        await asyncio.gather(*(self._bring_block(block, written_at) for block in blocks))
         return sum(len(block.keys) for block in blocks)
 
-    async def _bring_block(self, block: Block, age: float) -> None:
+    async def _bring_block(self, block: Block, written_at: float) -> None:
         """Bring entries to their owner; partitions move while members start, so that it tries again."""
         deadline = self._clock.monotonic() + self._config.operation_timeout
         while True:
             try:
-                records = self._records(block, age)
+                records = self._records(block, written_at)
                 return await self._repair.bring(block.partition, records, _operations(block))
             except CacheError:
                 if self._clock.monotonic() >= deadline:
                     raise
             await asyncio.sleep(PROGRESS_INTERVAL)
 
-    def _records(self, block: Block, age: float) -> list[EntryRecord]:
-        names = [
-            name for name, count in zip(block.maps, block.counts, strict=True) for _ in range(count)
-        ]
+    def _records(self, block: Block, written_at: float) -> list[EntryRecord]:
         size = len(block.keys)
         columns = zip(
-            *(names, block.keys, block.values, block.hlcs),
-            *(for_each(block.origins, size), for_each(self._left(block, age), size)),
+            *(_names(block), block.keys, block.values, block.hlcs),
+            *(for_each(block.origins, size), for_each(self._left(block, written_at), size)),
             strict=True,
         )
         return [EntryRecord(*column) for column in columns]
@@ -443,6 +459,7 @@ class Dumps:
             whole=None if mine.is_open or mine.whole is None else sorted(mine.whole),
             lived=self._clock.monotonic() - memory.began_at,
             before=memory.before,
+            downtime=memory.downtime,
         )
 
     async def _ask_others(self) -> list[Progress]:
@@ -458,9 +475,9 @@ class Dumps:
         if self._memory == Memory():
             now = self._clock.monotonic()
             if known := [answer for answer in told if answer.lived < math.inf]:
-                self._memory = Memory(now - known[0].lived, known[0].before)
+                self._memory = Memory(now - known[0].lived, known[0].before, known[0].downtime)
             elif len(told) == len(others):  # The cluster was begun by members without data.
-                self._memory = Memory(now, self._reach_of_dumps())
+                self._memory = self._memory_of_dumps()
         return [
             Progress(
                 one.is_open, one.is_loading, None if one.whole is None else frozenset(one.whole)
@@ -470,12 +487,15 @@ class Dumps:
 
     async def _ask(self, address: Address) -> Reply | None:
         try:
-            return await self._replication.rpc.call(
+            answer = await self._replication.rpc.call(
                 address, FetchProgress(), timeout=PROGRESS_TIMEOUT
             )
         except CacheError as error:
             logger.debug("dumps.no_progress address=%s error=%s", address, error)
             return None
+        if isinstance(answer, StartProgress) and answer.is_open:
+            self._replication.set_awaiting_dumps(awaits=False)  # This is an ordinary join.
+        return answer
 
     # -- while it serves ---------------------------------------------------------------------
 
@@ -602,6 +622,12 @@ def _blocks(partition: int, replica: PartitionReplica, now: float) -> Iterator[B
         columns = (cut.keys, cut.values, cut.hlcs, cut.origins, cut.ttls)
         yield Block(partition, cut.maps, cut.counts, *columns, done)
         done = []
+
+
+def _names(block: Block) -> list[str]:
+    """Return the name of the map of each entry."""
+    pairs = zip(block.maps, block.counts, strict=True)
+    return [name for name, count in pairs for _ in range(count)]
 
 
 def _operations(block: Block) -> list[OperationRecord]:

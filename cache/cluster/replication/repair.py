@@ -514,7 +514,7 @@ class Repair:
             await self._rpc.call(table.addresses[owner], message, timeout=CALL_TIMEOUT)
 
     async def _on_offer(self, message: Offer, peer: Peer) -> Reply:
-        ownership = self._replication.serve(message.partition)
+        ownership = self._replication.serve(message.partition, merging=True)
         won = self._merge_won.value
         now = self._clock.monotonic()
         confirmed = self._merge(ownership, message.entries, message.operations, now)

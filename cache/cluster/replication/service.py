@@ -121,7 +121,7 @@ class ReplicationService:
         """Until when this member may believe its table; put off as long as its event loop runs."""
         self.recent = RecentReads(config.limits.recent_bytes_max, self.home.is_here)
         """Values of what is served, as callers get them; forgotten when it is not served any more."""
-        self._has_quorum, self._has_retired = True, False
+        self._has_quorum, self._has_retired, self.awaits_dumps = True, False, False
         self._needed = None if config.write_quorum is None else config.write_quorum - 1
         self.unconfirmed: dict[Pending, None] = {}
         """Writes that wait for other copies."""
@@ -197,13 +197,21 @@ class ReplicationService:
         """Serve only while enough members are in view."""
         if reached != self._has_quorum:
             self._has_quorum = reached
-            for partition in range(self.config.partition_count):
-                self.refresh_serving(partition)
+            self._refresh_all()
+
+    def set_awaiting_dumps(self, *, awaits: bool) -> None:
+        """Serve nobody while dumps are awaited, because a counter that is missing would restart at 0."""
+        if awaits != self.awaits_dumps:
+            self.awaits_dumps = awaits
+            self._refresh_all()
 
     def retire(self) -> None:
         """Serve nothing any more: what is held here is written down, and must not change."""
         self._has_retired = True
-        for partition in range(self.config.partition_count):
+        self._refresh_all()
+
+    def _refresh_all(self) -> None:
+        for partition in sorted(self.owned):
             self.refresh_serving(partition)
 
     def check_member_quorum(self) -> None:
@@ -226,8 +234,16 @@ class ReplicationService:
         if self.stalled:
             raise NotOwnerError(f"{self.member} was stalled and checks what it owns")
 
-    def serve(self, partition: int) -> Ownership:
+    def serves(self, ownership: Ownership) -> bool:
+        """Return whether `serve` would return this ownership; for callers that have awaited since."""
+        partition = ownership.partition
+        is_owner = self.owned.get(partition) is ownership and ownership.serving
+        return is_owner and self.serving[partition] is not None and not self.stalled
+
+    def serve(self, partition: int, *, merging: bool = False) -> Ownership:
         """Return the ownership of a partition that this member serves now.
+
+        With `merging` the caller brings earlier entries, which are accepted while dumps are awaited.
 
         Raises:
             NoQuorumError: too few members in view, or too few copies for the write quorum.
@@ -239,6 +255,10 @@ class ReplicationService:
         ownership = self.owned.get(partition)
         if ownership is None or not ownership.serving or self._has_retired:
             raise NotOwnerError(f"partition {partition} is not served by {self.member}")
+        if self.awaits_dumps and not merging:
+            raise NotOwnerError(
+                f"{self.member} is starting, and waits for the dumps of the last run"
+            )
         return ownership
 
     def check_room(self) -> None:
@@ -549,7 +569,7 @@ class ReplicationService:
         """Recompute the hot path's answer for one partition."""
         ownership = self.owned.get(partition)
         serves = ownership is not None and ownership.serving and self._has_quorum
-        serves = serves and not self._has_retired
+        serves = serves and not self._has_retired and not self.awaits_dumps
         before, now = self.serving[partition], ownership.replica if ownership and serves else None
         if before is not None and before is not now and before.recent is not None:
             before.recent.clear()
@@ -583,7 +603,7 @@ class ReplicationService:
         for record in records:
             if not observed and not self.hlc.observe(record.hlc, wall):
                 self._absurd.add()
-                continue  # A day ahead of this clock: it would beat every write from now on.
+                continue  # Far in the future: it would beat every write from now on.
             entry = self.received(record, now)
             applied = replica.apply(record.map, record.key, entry)
             if not applied and replica.is_later(record.map, record.key, entry):

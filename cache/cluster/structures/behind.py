@@ -127,7 +127,7 @@ class Behind:
             for _ in range(rounds):
                 found = self._owned(store.map, store.config.batch_max, seen)
                 batch = await self._confirmed(found, store.map, patient_until - clock.monotonic())
-                if not found or self._replication.stalled:
+                if not found or self._replication.stalled or self._replication.awaits_dumps:
                     break
                 seen.update({(ownership.partition, key): None for ownership, key, _ in found})
                 if batch:

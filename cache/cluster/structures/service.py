@@ -112,10 +112,10 @@ class StructureService:
         self.near = NearOwner(replication, self.changes, metrics, rng)
         self.events = EventOwner(replication, self.changes, metrics, rng)
         self._stores = Stores(replication, self._writes, self._leases, metrics)
-        self._through = Through(replication, self._stores, self._writes, self._leases)
+        self.through = Through(replication, self._stores, self._writes, self._leases)
         self.behind = Behind(replication, self._stores, rng, metrics)
         removals = Removals(
-            replication, self._writes, self._stores, self._leases, self.events, self._through
+            replication, self._writes, self._stores, self._leases, self.events, self.through
         )
         self._config = replication.config
         self._clock = replication.clock
@@ -155,7 +155,7 @@ class StructureService:
     def start(self) -> None:
         """Begin to bring to stores what waits for them."""
         self.behind.start()
-        self._through.start()
+        self.through.start()
 
     def serve(self, handlers: Mapping[type, Callable[[Any, Peer | None], Answer]]) -> None:
         """Answer further requests, made here or elsewhere."""
@@ -192,6 +192,8 @@ class StructureService:
         return replica.get(map_name, key, self._clock.monotonic())
 
     def _complete(self, partition: int) -> bool:
+        if self._replication.awaits_dumps:
+            return False
         rows = self._replication.partitions.table.rows
         return 0 <= partition < len(rows) and self._replication.member in rows[partition].replicas
 
@@ -250,7 +252,7 @@ class StructureService:
         self._writes.check_size(message.key, message.value)
         name = message.map
         if name in self._stores.through:
-            return self._through.write(message, self._decide_set, self._repeated)
+            return self.through.write(message, self._decide_set, self._repeated)
         ownership = self._stores.admit(name, message.partition)
         operation = message.operation
         if peer is not None or message.over:
@@ -312,7 +314,7 @@ class StructureService:
         """Do what is decided to a key, or answer as before if this operation was done already."""
         if message.map in self._stores.through:
             decision = partial(self._decide, decide, outdates)
-            return self._through.write(message, decision, self._repeated)
+            return self.through.write(message, decision, self._repeated)
         ownership = self._stores.admit(message.map, message.partition)
         if (answer := self._repeated(message, ownership)) is not None:
             return answer
@@ -392,7 +394,7 @@ class StructureService:
         requests = _sets_of(message)
         for request in requests:
             self._writes.check_size(request.key, request.value)
-        answers = await self._through.write_many(requests, self._decide_set, self._repeated)
+        answers = await self.through.write_many(requests, self._decide_set, self._repeated)
         return await settle_each(answers)
 
     async def _on_pipelined(self, message: Pipelined, peer: Peer | None) -> Reply:

@@ -57,6 +57,7 @@ class Through:
         self._stores = stores
         self._writes = writes
         self._leases = leases
+        self._serves = replication.serves
         self._now = replication.clock.monotonic
         self._looked: dict[int, int] = {}
         """By partition: the epoch in which its unfinished writes were looked for."""
@@ -212,11 +213,17 @@ class Through:
         stamp, origin = self._replication.stamp(), self._replication.origin
         return finished(map_name, key, stamp, origin, self._now())
 
-    def _serves(self, ownership: Ownership) -> bool:
-        is_owner = self._replication.owned.get(ownership.partition) is ownership
-        return is_owner and ownership.serving and not self._replication.stalled
-
     # -- unfinished writes -------------------------------------------------------------------
+
+    def invalidate_unfinished(self) -> None:
+        """Invalidate the keys of all unfinished writes, because a dump may outlive their intents."""
+        for map_name in self._stores.through:
+            places = [
+                (partition, key)
+                for partition, ownership in self._replication.owned.items()
+                for key in ownership.replica.keys(intents_of(map_name), self._now())
+            ]
+            self._leave(map_name, self._begun(map_name, places))
 
     def _leave(self, map_name: str, writes: Sequence[Decided]) -> None:
         """The store may have these or not: let the next read ask the store, and finish them later.

@@ -518,6 +518,8 @@ class StartProgress(_Message, frozen=True, tag=56):
     """Seconds since the cluster started, after nobody had run; infinite if that is not known."""
     before: SecondsRemaining
     """Seconds before, in which earlier runs forgot no delete."""
+    downtime: SecondsRemaining = 0.0
+    """Age of the latest dump that the cluster started with."""
 
 
 # -- map operations ------------------------------------------------------------------------------
