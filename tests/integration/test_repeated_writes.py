@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -27,7 +28,7 @@ from cache.cluster.wire.messages import (
     SetMany,
 )
 from cache.codec import encode_key, encode_value
-from cache.errors import IndeterminateError
+from cache.errors import BatchError, IndeterminateError, WrongTypeError
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, run_on
 
@@ -363,3 +364,48 @@ def test_a_patient_caller_that_hears_nothing_for_long_has_each_write_once() -> N
         assert [await users.get("count"), await users.get("name")] == [1, "late"]
 
     run_cluster(scenario, size=3, replica_count=2, partition_count=8)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("has_store", [False, True])
+@pytest.mark.parametrize(
+    ("method", "arguments", "expected"),
+    [
+        ("incr", (), WrongTypeError),
+        ("incr", (0.5,), WrongTypeError),
+        ("ttl", (), pytest.approx(1000, abs=1)),
+        ("exists", (), True),
+        ("get", (), "text"),
+    ],
+)
+def test_a_repeated_pipeline_repeats_failures_and_reads_as_they_were(
+    method: str, arguments: tuple[float, ...], expected: object, *, has_store: bool
+) -> None:
+    """The operation does not run a second time after the delete that follows it."""
+
+    async def call(node: Node) -> object:
+        with suppress(BatchError):
+            async with node.map("users").pipeline() as pipeline:
+                first = getattr(pipeline, method)(KEY, *arguments)
+                pipeline.delete(KEY)
+        try:
+            return first.result()
+        except WrongTypeError as error:
+            return type(error)
+
+    async def scene(cluster: TestCluster) -> None:
+        caller = await cluster.add_member(data=False)
+        await cluster.wait_for_convergence()
+        await caller.map("users").set(KEY, "text", ttl=1000)
+        owner = await cluster.owner_of(partition_of(cluster))
+        cluster.cut(owner, caller.index)
+        calling = asyncio.ensure_future(caller.run(call))
+        await cluster.sleep(0.2)
+        await cluster.kill(owner)
+        cluster.heal()
+
+        assert expected == await calling
+        assert await caller.map("users").get(KEY) is None
+
+    stores = {"users": StoreConfig(store=RecordingStore())} if has_store else {}
+    run_cluster(scene, size=3, replica_count=2, partition_count=8, stores=stores)

@@ -55,6 +55,8 @@ class Loading:
                 raise UnavailableError("the owner of the key has to ask the store")
             return answer
         replica = self._replication.serve(message.partition).replica
+        if isinstance(message, Modify | Execute) and replica.operations.get(message.operation):
+            return handler(message, peer)  # A retry gets the first answer.
         now = self._replication.clock.monotonic()
         if replica.peek(message.map, message.key, now) is not None:
             return handler(message, peer)

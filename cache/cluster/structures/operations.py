@@ -13,6 +13,7 @@ from typing import Final
 from cache.cluster.hlc import loaded_above
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.replica import PartitionReplica
+from cache.cluster.wire.encoding import decode_reply, encode_message
 from cache.cluster.wire.messages import (
     ENDLESS,
     MODIFY_ADD,
@@ -24,7 +25,10 @@ from cache.cluster.wire.messages import (
     MODIFY_REPLACE,
     MODIFY_TOUCH,
     NEVER,
+    Done,
     Modify,
+    Reply,
+    Value,
 )
 from cache.codec import decode_value, encode_value, with_tags_of
 from cache.durations import Default, parse_ttl
@@ -140,11 +144,17 @@ def wire_ttl(ttl: Ttl, default: float) -> float:
     return ENDLESS if seconds is None else seconds
 
 
-def pack_result(result: bytes | None) -> bytes:
-    """Return the result of an operation as it is remembered."""
-    return b"" if result is None else b"\x00" + result
+def pack_reply(reply: Reply) -> bytes:
+    """Return the reply to an operation as it is remembered; `Value` has a short form."""
+    if not isinstance(reply, Value):
+        return b"\x02" + encode_message(reply)
+    return b"" if reply.value is None else b"\x00" + reply.value
 
 
-def unpack_result(packed: bytes) -> bytes | None:
-    """Return the result of an operation that is remembered."""
-    return packed[1:] if packed else None
+def unpack_reply(packed: bytes | None) -> Reply:
+    """Return a remembered reply; None stands for that of a plain write."""
+    if packed is None:
+        return Done()
+    if packed[:1] == b"\x02":
+        return decode_reply(packed[1:])
+    return Value(packed[1:] if packed else None)

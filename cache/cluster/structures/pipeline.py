@@ -10,6 +10,8 @@ from collections.abc import Coroutine, Generator, Sequence
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar, overload
 
+import msgspec
+
 from cache.cluster.ids import MemberId
 from cache.cluster.structures.access import MapAccess
 from cache.cluster.structures.keyed import KeyOperations
@@ -29,6 +31,7 @@ from cache.cluster.wire.messages import (
     PipelineReplies,
     Reply,
     Set,
+    TimeToLive,
     Value,
 )
 from cache.durations import DEFAULT
@@ -360,6 +363,8 @@ def _number_reads(operations: Sequence[_Operation], first: int, over: int) -> No
         elif isinstance(message, Get) and message.key in written:
             place = (message.map, message.partition, message.key)
             operation.request.message = Modify(*place, number, MODIFY_NOTHING, b"", NEVER, 0, over)
+        elif isinstance(message, TimeToLive) and message.key in written:
+            operation.request.message = msgspec.structs.replace(message, operation=number)
 
 
 def _settle(batch: Sequence[_Operation], reply: Reply | CacheError) -> None:

@@ -37,8 +37,8 @@ from cache.cluster.structures.operations import (
     Outcome,
     Stamper,
     modify,
-    pack_result,
-    unpack_result,
+    pack_reply,
+    unpack_reply,
 )
 from cache.cluster.structures.processors import ExecutionError, MutableEntry, Processors
 from cache.cluster.structures.queries import QueryService
@@ -47,6 +47,7 @@ from cache.cluster.structures.removals import Removals
 from cache.cluster.structures.stores import Stores
 from cache.cluster.structures.through import Decision, Through
 from cache.cluster.structures.writes import Writes
+from cache.cluster.transport.failures import exception_to_failure, failure_to_exception
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.encoding import decode_request, encode_message
 from cache.cluster.wire.messages import (
@@ -59,6 +60,7 @@ from cache.cluster.wire.messages import (
     DeleteMany,
     Done,
     Execute,
+    Failure,
     Found,
     Get,
     GetEntry,
@@ -79,6 +81,7 @@ from cache.cluster.wire.messages import (
 )
 from cache.errors import (
     CacheError,
+    IndeterminateError,
     NotOwnerError,
     RejectedError,
     RemoteProtocolError,
@@ -220,8 +223,10 @@ class StructureService:
         )
 
     def _on_time_to_live(self, message: TimeToLive, peer: Peer | None) -> Answer:
-        replica = self._replication.serve(message.partition).replica
-        now = self._clock.monotonic()
+        ownership = self._replication.serve(message.partition)
+        if message.operation and (done := self._replication.find(ownership, message.operation)):
+            return unpack_reply(done.result)
+        replica, now = ownership.replica, self._clock.monotonic()
         if replica.get(message.map, message.key, now) is None:
             return Remaining(exists=False, ttl=NEVER)
         remaining = replica.remaining(message.map, message.key, now)
@@ -328,7 +333,9 @@ class StructureService:
         done = self._replication.find(ownership, message.operation, message.over)
         if done is None:
             return None
-        reply = Done() if done.result is None else Value(unpack_result(done.result))
+        reply = unpack_reply(done.result)
+        if isinstance(reply, Failure):
+            raise failure_to_exception(reply)
         keys = self._stores.keys(message.map, message.key)
         pending = self._replication.repeat(ownership, done, *keys)
         return reply if pending is None else after(pending, reply)
@@ -346,9 +353,8 @@ class StructureService:
             self._leases.outdate((message.partition, message.map, message.key))
         if entry is None and outdates and message.map in self._stores.writing:
             entry = stamper.tombstone()  # It is absent here; the store may have it.
-        if entry is None:
-            return None, Value(value=result), ()
-        return entry, Value(value=result), _records(message, pack_result(result))
+        reply = Value(result)
+        return entry, reply, () if entry is None else _records(message, pack_reply(reply))
 
     def _on_set_many(self, message: SetMany, peer: Peer | None) -> Answer:
         name = message.map
@@ -410,16 +416,21 @@ class StructureService:
                 answer = await outcome(answer, None)
             if isinstance(answer, RejectedError):
                 broken[place] = None
-            elif isinstance(answer, Value) and isinstance(request, Modify | Execute):
+            elif not isinstance(answer, Awaitable | IndeterminateError) and not isinstance(
+                request, Get | GetEntry | Set
+            ):
                 self._remember_unchanged(request, answer)
             answers.append(answer)
         return PipelineReplies([encode_message(reply) for reply in await outcomes(answers)])
 
-    def _remember_unchanged(self, request: Modify | Execute, answer: Value) -> None:
+    def _remember_unchanged(
+        self, request: Modify | Execute | TimeToLive, answer: Reply | CacheError
+    ) -> None:
         """Remember an operation that changed nothing: later ones of its pipeline may change the key."""
         ownership = self._replication.owned.get(request.partition)
         if ownership is not None and ownership.replica.operations.get(request.operation) is None:
-            for record in _records(request, pack_result(answer.value)):
+            reply = exception_to_failure(answer) if isinstance(answer, CacheError) else answer
+            for record in _records(request, pack_reply(reply)):
                 ownership.replica.operations.remember_unchanged(record)
 
 
@@ -438,7 +449,9 @@ async def _executed(answer: Awaitable[Reply]) -> Reply:
         return Raised(error.packed)
 
 
-def _records(message: Set | Modify | Execute, result: bytes | None) -> list[OperationRecord]:
+def _records(
+    message: Set | Modify | Execute | TimeToLive, result: bytes | None
+) -> list[OperationRecord]:
     """Return what is to be remembered of an operation."""
     number = message.operation
     return [OperationRecord(number, message.map, message.key, result)] if number else []

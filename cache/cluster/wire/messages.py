@@ -638,6 +638,8 @@ class TimeToLive(_Message, frozen=True, tag=69):
     map: str
     partition: int
     key: bytes
+    operation: int = 0
+    """Number of a read in a pipeline that a write of the key follows; else 0."""
 
 
 class Remaining(_Message, frozen=True, tag=70):
