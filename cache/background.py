@@ -19,6 +19,7 @@ from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakSet
 
 from cache.errors import ClosedError, WrongLoopError
+from cache.exits import call_at_child_exit
 from cache.forks import watch
 
 logger = logging.getLogger(__name__)
@@ -71,6 +72,7 @@ class LoopThread:
                 )
                 self._thread.start()
                 ready.wait()
+                call_at_child_exit(self.stop)
             assert self._loop is not None, "the thread said that it was ready"
             return self._loop
 

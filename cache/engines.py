@@ -21,6 +21,7 @@ from weakref import WeakKeyDictionary
 from cache.background import check_may_wait, loop_thread, submit, wait_for
 from cache.durations import Default
 from cache.errors import CacheError, ClosedError
+from cache.exits import call_at_sigterm
 from cache.flights import Flight, Loaded, check_factory
 from cache.forks import watch
 from cache.interface import Cache, CacheEntry, CacheStats, NamespacedCache
@@ -389,6 +390,12 @@ class LoopEngine:
         self._given_loop = loop
         self._loading = threading.local()  # keys whose factories run in this thread
         watch(self, LoopEngine._in_child)
+        if loop is None:  # The first call may come from a thread that cannot set a handler.
+            self._leave_at_sigterm()
+
+    def _leave_at_sigterm(self) -> None:
+        if getattr(self.root, "is_member", False):
+            call_at_sigterm(loop_thread().stop)
 
     def _in_child(self) -> None:
         self._given_loop = None  # It is the parent's.
@@ -402,6 +409,7 @@ class LoopEngine:
                 return found
         thread = loop_thread()
         thread.adopt(self.root)
+        self._leave_at_sigterm()
         return thread.loop()
 
     def run(self, method: Method[R], *args: object, **kwargs: object) -> R:

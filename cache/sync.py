@@ -90,11 +90,18 @@ class SyncCache(Generic[V]):
         """The async cache."""
         return self._cache
 
-    def __enter__(self) -> Self:
-        """Open it now: a cache of a cluster joins, where others do so with their first call."""
+    def start(self) -> None:
+        """Join the cluster now instead of at the first call; idempotent.
+
+        With several hosts, call it when a worker starts. A host that has not joined has no vote, and the
+        others miss the entries in its dumps.
+        """
         start = getattr(root_of(self._cache, "")[0], "open", None)
         if start is not None:
             self._run(start)
+
+    def __enter__(self) -> Self:
+        self.start()
         return self
 
     def __exit__(

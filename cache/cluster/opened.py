@@ -19,6 +19,7 @@ from typing import Any, Final, Generic, Protocol, Self, TypeVar, overload
 
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.hosts import settings_of_door
+from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.environment import Environment
 from cache.cluster.home import Home
 from cache.cluster.ids import format_address, parse_address
@@ -438,6 +439,9 @@ class ClusterCache(OpenedCache[V, Node]):
         environment: where clock, randomness and network come from; the real world by default.
     """
 
+    is_member: Final = True
+    """The process holds entries, so it has to leave in order."""
+
     def __init__(
         self,
         config: ClusterConfig,
@@ -504,6 +508,8 @@ class ClusterCache(OpenedCache[V, Node]):
         if not self._is_child:
             return config
         met = [life.link.address for life in self._parents if life.link is not None]
+        if isinstance(config.discovery, Siblings):  # Their `peers` are hosts.
+            met = []
         peers = tuple(dict.fromkeys((*config.peers, *met)))
         return config.with_changes(peers=peers, name=_own_name(config))
 

@@ -37,6 +37,7 @@ LAYERS: Final[Mapping[str, int]] = {
     "cache.keys": GROUND,
     "cache.flights": GROUND,
     "cache.file_locks": GROUND,
+    "cache.exits": GROUND,
     "cache.forks": GROUND,
     "cache.accelerator": GROUND,
     "cache.compiling": EDGES,

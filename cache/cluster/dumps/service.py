@@ -146,9 +146,9 @@ def dump_folder(config: ClusterConfig, environment: Environment, finder: Finder)
     if config.dump_lifetime is None or not config.data:
         return None
     if config.dump_dir is not None:
-        return Path(config.dump_dir)
+        return Path(config.dump_dir).absolute()
     if config.data_dir is not None and environment.has_folders:
-        return Path(config.data_dir)
+        return Path(config.data_dir).absolute()
     return finder.host_folder
 
 
@@ -389,7 +389,8 @@ class Dumps:
             if self._clock.monotonic() >= started_at + patience:
                 logger.warning(
                     "dumps.incomplete: entries of the last run are missing, and no other member brought them"
-                    " within %.0f s; serving without them",
+                    " within %.0f s; serving without them. Other hosts join at their first call, unless they"
+                    " use SyncCache.start() or `async with`",
                     patience,
                 )
                 break

@@ -1,0 +1,97 @@
+"""Blocking code keeps its entries however its processes end in order."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from typing import Final
+
+import pytest
+
+pytestmark = pytest.mark.timeout(120)
+
+Run = Callable[[str], tuple[int, str]]
+
+PRELUDE: Final = """
+import asyncio, multiprocessing, os, signal, sys, threading
+from cache import SyncCache
+
+def open_shop():
+    return SyncCache.open("cluster://siblings/shop?replica_count=1&directory=" + sys.argv[1])
+"""
+
+TERMINATED: Final = """
+open_shop().incr("n")
+os.kill(os.getpid(), signal.SIGTERM)
+threading.Event().wait()
+"""
+
+HANDLED: Final = """
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+"""
+
+UVICORN: Final = """
+import uvicorn
+
+async def app(scope, receive, send):
+    await receive()
+    await asyncio.to_thread(lambda: open_shop().incr("n"))
+    await send({"type": "lifespan.startup.complete"})
+    os.kill(os.getpid(), signal.SIGTERM)
+    await receive()
+    await send({"type": "lifespan.shutdown.complete"})
+
+uvicorn.run(app, port=0)
+"""
+
+CHILD: Final = """
+shop = open_shop()
+shop.set_many({key: key for key in range(200)})
+
+def work():
+    shop.start()
+    while not shop.cache.node.stats().owned:
+        shop.get(1)
+    with shop.consistent_lock("x"):
+        shop.set(200, 200)
+
+child = multiprocessing.get_context("fork").Process(target=work)
+child.start()
+child.join()
+print(child.exitcode, shop.size())
+"""
+
+
+@pytest.fixture
+def run() -> Iterator[Run]:
+    """Run programs of one application; give the exit status and the output of each."""
+    with tempfile.TemporaryDirectory(prefix="pc") as folder:
+
+        def run(program: str) -> tuple[int, str]:
+            command = [sys.executable, "-c", PRELUDE + program, folder]
+            done = subprocess.run(
+                command, stdout=subprocess.PIPE, text=True, timeout=90, check=False
+            )
+            return done.returncode, done.stdout.strip()
+
+        yield run
+
+
+@pytest.mark.parametrize(
+    ("program", "status"),
+    [(TERMINATED, -signal.SIGTERM), (HANDLED + TERMINATED, 7), (UVICORN, 0)],
+    ids=["no handler", "the application's handler", "uvicorn"],
+)
+def test_sigterm_keeps_the_entries(run: Run, program: str, status: int) -> None:
+    """The next process counts on."""
+    assert (status, "") == run(program)
+
+    assert (0, "2") == run("print(open_shop().incr('n'))")
+
+
+def test_a_forked_child_joins_its_parent_and_hands_its_entries_back(run: Run) -> None:
+    """There is one copy of each key, and `multiprocessing` runs no `atexit`."""
+    assert (0, "0 201") == run(CHILD)
