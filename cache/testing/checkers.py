@@ -151,7 +151,10 @@ def _check_expiry(history: History, read: Operation, write: Operation) -> Violat
         if write.outcome is Outcome.OK and read.started_at > latest:
             return [f"{_name(read)}: it should have expired by {latest:.3f}"]
         return []
-    earliest = write.started_at + write.ttl - TTL_BOUND
+    # An owner takes the round trip off the times to live that it copies, so that none is ever too long.
+    life = (write.started_at, read.ended_at)
+    delay = sum(seconds for span, seconds in history.slow_links if span.overlaps(*life))
+    earliest = write.started_at + write.ttl - TTL_BOUND - delay
     known = write.outcome is Outcome.OK and write.ended_at < read.started_at
     excused = _wiped(history, read, write) or any(
         span.overlaps(write.started_at, read.ended_at) for span in history.divided

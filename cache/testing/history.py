@@ -110,6 +110,8 @@ class History:
     """Owners seen in any member's table, by (partition, epoch)."""
     lag: float = 0.0
     """Seconds by which a copy may lag behind acknowledged writes, and its times to live with it."""
+    slow_links: list[tuple[Span, float]] = field(default_factory=list)
+    """When a link delayed messages, and by how many seconds."""
     clocks_disagree: bool = False
     """Wall clocks were set apart: which side of a split wins is then theirs to say."""
 

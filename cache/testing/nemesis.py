@@ -281,8 +281,10 @@ class Nemesis:
         source, target = fault.members
         if not (self._is_there(source) and self._is_there(target)):
             return False
+        now, latency = self.cluster.now(), fault.settings.get("latency", 0.0)
+        self.history.slow_links.append((Span(now, now + fault.lasting + latency), latency))
         if self._holders() < self.schedule.config.get("replica_count", 2):
-            self.history.lag = max(self.history.lag, fault.settings.get("latency", 0.0))
+            self.history.lag = max(self.history.lag, latency)
         self.cluster.link(source, target, **fault.settings)
         await self.cluster.sleep(fault.lasting)
         self.cluster.mend(source, target, may_be_idle=True)

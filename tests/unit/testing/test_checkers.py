@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 import pytest
 
@@ -147,3 +148,14 @@ def test_an_answer_that_never_came_has_no_end() -> None:
     waiting = Operation(SET, "k", 2, 1, math.inf, UNKNOWN)
 
     assert [] == check_reads(History([write(1, 0), waiting, read(2, 3), read(1, 4)]))
+
+
+@pytest.mark.parametrize(("start", "delay", "count"), [(1, 3.0, 0), (1, 1.0, 1), (8, 3.0, 1)])
+def test_a_key_may_expire_early_only_by_the_delay_of_a_link_during_its_life(
+    start: float, delay: float, count: int
+) -> None:
+    """The key is to live for ten seconds, and is gone after seven."""
+    operations = [replace(write(1, 0), ttl=10.0), read(None, 7)]
+    history = History(operations, slow_links=[(Span(start, start + 1), delay)])
+
+    assert count == len(check_expiry(history))
