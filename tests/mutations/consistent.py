@@ -158,8 +158,8 @@ CONSISTENT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     _of(
         "read what is there now for what was dropped, under the old offset",
         "state/logs.py",
-        "return Records(log.first, log.end, offset, values)",
-        "return Records(log.first, log.end, query.offset, values)",
+        "return Records(log.first, log.end, offset, values, log.generation)",
+        "return Records(log.first, log.end, query.offset, values, log.generation)",
         "test_structures.py::test_a_log_drops_its_oldest_records",
     ),
     _of(

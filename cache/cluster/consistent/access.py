@@ -78,7 +78,7 @@ class Reach:
     def __init__(self, group: Group, clock: Clock, scope: Scope) -> None:
         self.group = group
         self.clock = clock
-        self._scope = scope
+        self.scope = scope
         self._lost = 0
         self._owners = itertools.count(1)
         self._dependents: dict[Losable, None] = {}
@@ -127,7 +127,7 @@ class Reach:
         any case, and so does the end of the node.
         """
         try:
-            self._scope.spawn(self._settle(encode(command), self._lost), name="consistent.settle")
+            self.scope.spawn(self._settle(encode(command), self._lost), name="consistent.settle")
         except RuntimeError:
             return  # The node is closed, and with it its session: the caller's own error counts.
 
@@ -242,16 +242,14 @@ class Access:
         if session and self.reach.is_lost(session):
             raise SessionLostError(f"{self.label}: session {session} ended while it waited")
 
-    async def next(self, query: Query, kind: type[A]) -> A:
-        """Return the answer when there is one, however long that takes.
+    async def poll(self, query: Query, kind: type[A]) -> A | None:
+        """Return the answer as soon as there is one; None after `HOLD_MAX` seconds.
 
         Raises:
             RejectedError: the group cannot be asked.
         """
-        while True:
-            data = await self.reach.group.query(encode(query), wait=HOLD_MAX)
-            if data is not None:
-                return self._checked(decode_answer(data), kind)
+        data = await self.reach.group.query(encode(query), wait=HOLD_MAX)
+        return None if data is None else self._checked(decode_answer(data), kind)
 
     def _checked(self, answer: AnyAnswer, kind: type[A]) -> A:
         if isinstance(answer, Failure):

@@ -10,6 +10,7 @@ from typing import Any
 from cache.cluster.consistent.access import Access, Wait
 from cache.cluster.consistent.claims import Claims
 from cache.cluster.consistent.state.commands import Kind, Look, Seats
+from cache.cluster.consistent.watch import Watch
 from cache.cluster.structures.lock import LockToken
 
 
@@ -84,18 +85,17 @@ class ConsistentElection:
         query = Look(self._access.name, Kind.ELECTION)
         return self._leader_of(await self._access.ask(query, Seats, lease=lease))
 
-    async def observe(self) -> AsyncIterator[Leader | None]:
+    def observe(self) -> AsyncIterator[Leader | None]:
         """Yield who leads now, and then each change.
 
         Raises:
-            RejectedError: the group cannot be asked; observe anew.
+            RejectedError: the group cannot be asked; the next read tries again.
         """
-        known = -1
-        while True:
-            query = Look(self._access.name, Kind.ELECTION, known)
-            seats = await self._access.next(query, Seats)
-            known = seats.token
-            yield self._leader_of(seats)
+
+        def advance(query: Look, seats: Seats) -> tuple[list[Leader | None], Look]:
+            return [self._leader_of(seats)], Look(query.name, query.kind, seats.token)
+
+        return Watch(self._access, Look(self._access.name, Kind.ELECTION), Seats, advance)
 
     def _leader_of(self, seats: Seats) -> Leader | None:
         return Leader(seats.token, self._access.decode(seats.value)) if seats.token else None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar, cast
 
 from cache.cluster.consistent.access import Access
@@ -18,6 +18,7 @@ from cache.cluster.consistent.state.commands import (
     Outcome,
     Records,
 )
+from cache.cluster.consistent.watch import Watch
 from cache.errors import ConfigError
 
 V = TypeVar("V")
@@ -33,6 +34,8 @@ class LogRecord(Generic[V]):
 
     offset: int
     value: V
+    generation: int = field(default=0, repr=False, compare=False)
+    """Rises when the log is destroyed and created again, which restarts its offsets."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +60,7 @@ class ConsistentLog(Generic[V]):
         Retention: the oldest records go when an append finds more than its `entries_max` or `bytes_max`; the
             records of the latest append are always kept.
         Loss is reported by: `LogPage.first` above the offset that was asked for; in `subscribe`, an offset
-            that is not the next one.
+            that is not the next one, or another `generation`.
         Tested by: tests/unit/cluster/consistent (test_structures, test_map, test_linearizability).
     """
 
@@ -99,18 +102,25 @@ class ConsistentLog(Generic[V]):
         query = self._query(offset, limit)
         return self._page(await self._access.ask(query, Records, lease=lease))
 
-    async def subscribe(self, offset: int = 0) -> AsyncIterator[LogRecord[V]]:
+    def subscribe(self, offset: int = 0) -> AsyncIterator[LogRecord[V]]:
         """Yield the records from an offset on, and each new one when it is there.
 
+        After `destroy` it yields the next log from its beginning, with a higher `LogRecord.generation`.
+
         Raises:
-            RejectedError: the group cannot be asked; subscribe again from the offset after the last one seen.
+            RejectedError: the group cannot be asked; the next read tries again.
         """
-        while True:
-            query = self._query(offset, BATCH_MAX, until_some=True)
-            page = self._page(await self._access.next(query, Records))
-            for record in page.records:
-                yield record
-                offset = record.offset + 1
+
+        def advance(query: LogRead, answer: Records) -> tuple[list[LogRecord[V]], LogRead]:
+            if query.generation in (0, answer.generation):
+                records = self._page(answer).records
+                following = records[-1].offset + 1 if records else query.offset
+            else:
+                records, following = [], 0
+            return records, LogRead(query.name, following, BATCH_MAX, True, answer.generation)
+
+        first = self._query(offset, BATCH_MAX, until_some=True)
+        return Watch(self._access, first, Records, advance)
 
     async def destroy(self) -> bool:
         """Forget the log, which begins again at offset 0; return whether there was one."""
@@ -124,7 +134,7 @@ class ConsistentLog(Generic[V]):
 
     def _page(self, answer: Records) -> LogPage[V]:
         records = [
-            LogRecord(answer.offset + place, cast(V, self._access.decode(value)))
+            LogRecord(answer.offset + place, cast(V, self._access.decode(value)), answer.generation)
             for place, value in enumerate(answer.values)
         ]
         return LogPage(records, answer.first, answer.end)

@@ -47,7 +47,7 @@ from cache.cluster.consistent.state.commands import (
     encode,
 )
 from cache.cluster.consistent.state.counters import Counters, Latches, Sequences
-from cache.cluster.consistent.state.grants import Grants
+from cache.cluster.consistent.state.grants import Grants, claim_key
 from cache.cluster.consistent.state.logs import Logs
 from cache.cluster.consistent.state.maps import Maps
 from cache.cluster.consistent.state.room import Room, topic_of
@@ -102,7 +102,7 @@ class ConsistentMachine:
             case TakeIds():
                 return self._ids.take(command)
             case Append():
-                return self._logs.append(command)
+                return self._logs.append(command, index)
             case Destroy():
                 return self._destroy(command)
             case _:
@@ -175,7 +175,9 @@ class ConsistentMachine:
                 return topic_of(Kind.MAP, name)
             case CounterGet(name=name):
                 return topic_of(Kind.COUNTER, name)
-            case AwaitGrant(name=name, kind=kind) | Look(name=name, kind=kind):
+            case AwaitGrant(name=name, kind=kind, session=session, owner=owner):
+                return topic_of(kind, name, claim_key((session, owner)))
+            case Look(name=name, kind=kind):
                 return topic_of(kind, name)
             case LatchGet(name=name):
                 return topic_of(Kind.LATCH, name)
@@ -229,8 +231,7 @@ class ConsistentMachine:
         ):
             for name, _ in numbers.state():
                 self._room.changed(kind, name)
-        for kind, name, *_ in self._grants.state()[1]:
-            self._room.changed(kind, name)
+        self._grants.mark_changed()
         for name, *_ in self._logs.state():
             self._room.changed(Kind.LOG, name)
 

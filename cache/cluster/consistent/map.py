@@ -22,6 +22,7 @@ from cache.cluster.consistent.state.commands import (
     Outcome,
     Page,
 )
+from cache.cluster.consistent.watch import Watch
 from cache.codec import decode_key, encode_key
 from cache.keys import Key
 
@@ -76,11 +77,11 @@ class _Cell(Generic[V]):
         outcome = await self._access.tell(command, Outcome)
         return outcome.number if outcome.done else None
 
-    async def watch(self, known: int) -> AsyncIterator[Versioned[V]]:
-        while True:
-            entry = await self._access.next(MapGet(self._name, self._key, known), Entry)
-            known = entry.version
-            yield self._versioned(entry)
+    def watch(self, known: int) -> AsyncIterator[Versioned[V]]:
+        def advance(query: MapGet, entry: Entry) -> tuple[list[Versioned[V]], MapGet]:
+            return [self._versioned(entry)], MapGet(query.name, query.key, entry.version)
+
+        return Watch(self._access, MapGet(self._name, self._key, known), Entry, advance)
 
     def _or_absent(self, value: V | None) -> bytes | None:
         return None if value is None else self._access.encode(value)
@@ -153,7 +154,7 @@ class ConsistentRegister(Generic[V]):
         States that last are seen, in order; those that were overwritten meanwhile may be skipped.
 
         Raises:
-            RejectedError: the group cannot be asked; watch again from the version that was seen last.
+            RejectedError: the group cannot be asked; the next read tries again.
         """
         return self._cell.watch(version)
 

@@ -297,6 +297,8 @@ class LogRead(Query, frozen=True, tag=7):
     offset: int
     limit: int
     until_some: bool = False
+    generation: int = 0
+    """The query is held only while the log has this generation."""
 
 
 AnyQuery = MapGet | MapPage | CounterGet | AwaitGrant | Look | LatchGet | LogRead
@@ -377,6 +379,8 @@ class Records(Answer, frozen=True, tag=9):
     offset: int
     """Of the first one here."""
     values: list[bytes]
+    generation: int
+    """Index of the entry that created the log; 0 if there is no log."""
 
 
 AnyAnswer = Failure | Outcome | Entry | Page | Granted | Queued | Ended | Seats | Records

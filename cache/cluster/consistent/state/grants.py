@@ -252,7 +252,14 @@ class Grants:
                 if ends_at:
                     claim.ends_at = ends_at
                     self._leases[ends_at, kind, name, holder] = None
-            self._room.changed(kind, name)
+        self.mark_changed()
+
+    def mark_changed(self) -> None:
+        """Report every object and every claim as changed."""
+        for place, held in self._objects.items():
+            self._room.changed(*place)
+            for holder in (*held.holding, *held.waiting):
+                self._room.changed(*place, claim_key(holder))
 
     # -- steps -----------------------------------------------------------------------------------
 
@@ -272,6 +279,7 @@ class Grants:
 
     def _enter(self, place: Place, holder: Holder, claim: _Claim) -> None:
         session, owner = holder
+        self._room.changed(*place, claim_key(holder))
         self._room.take(_size(place[1], claim.value))
         self._sessions.setdefault(session, {})[*place, owner] = None
 
@@ -286,6 +294,7 @@ class Grants:
         if not self._sessions[session]:
             del self._sessions[session]
         self._leases.pop((claim.ends_at, *place, holder), None)
+        self._room.changed(*place, claim_key(holder))
         self._room.give(_size(place[1], claim.value))
         self._grant(place, held, index)
         if not held.holding and not held.waiting:
@@ -299,6 +308,7 @@ class Grants:
             holder, claim = next(iter(held.waiting.items()))
             if claim.permits > held.capacity - held.taken:
                 return
+            self._room.changed(*place, claim_key(holder))
             del held.waiting[holder]
             claim.token = index
             held.hold(holder, claim)
@@ -309,6 +319,11 @@ class Grants:
             self._leases.pop((claim.ends_at, *place, holder), None)
             claim.ends_at = self._time + claim.lease
             self._leases[claim.ends_at, *place, holder] = None
+
+
+def claim_key(holder: Holder) -> bytes:
+    """Return the key under which a claim's changes are reported, so that a hand-over wakes one waiter."""
+    return b"%d/%d" % holder
 
 
 def _refusal(command: Acquire, session: int) -> Failure | None:

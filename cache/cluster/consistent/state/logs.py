@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from cache.cluster.consistent.state.commands import (
     BATCH_BYTES_MAX,
@@ -21,11 +22,22 @@ from cache.cluster.consistent.state.commands import (
 )
 from cache.cluster.consistent.state.room import Room
 
-State = list[tuple[bytes, int, list[bytes]]]
+
+class Saved(NamedTuple):
+    """One log in a snapshot."""
+
+    name: bytes
+    first: int
+    values: list[bytes]
+    generation: int = 1
+
+
+State = list[Saved]
 
 
 @dataclass(slots=True)
 class _Log:
+    generation: int = 0
     first: int = 0
     size: int = 0
     values: dict[int, bytes] = field(default_factory=dict)
@@ -43,7 +55,7 @@ class Logs:
         self._room = room
         self._logs: dict[bytes, _Log] = {}
 
-    def append(self, command: Append) -> Outcome | Failure:
+    def append(self, command: Append, index: int) -> Outcome | Failure:
         """Append, and drop what is over the limits of this append, but never what it brings."""
         if failure := _refusal(command):
             return failure
@@ -53,7 +65,7 @@ class Logs:
         if not self._room.has(added + own + len(command.values) * COST):
             return Failure(Code.FULL, self._room.limit)
         if log is None:
-            log = self._logs[command.name] = _Log()
+            log = self._logs[command.name] = _Log(index)
             self._room.take(len(command.name))
         offset = log.end
         for value in command.values:
@@ -65,7 +77,7 @@ class Logs:
     def read(self, query: LogRead) -> Records | None:
         """Return records from an offset on, or from the oldest one that is kept; None while there is none."""
         log = self._logs.get(query.name) or _Log()
-        if query.until_some and query.offset >= log.end:
+        if query.until_some and query.offset >= log.end and query.generation == log.generation:
             return None
         offset = min(max(query.offset, log.first), log.end)
         values: list[bytes] = []
@@ -76,7 +88,7 @@ class Logs:
             size += len(log.values[place])
             if size >= BATCH_BYTES_MAX:
                 break
-        return Records(log.first, log.end, offset, values)
+        return Records(log.first, log.end, offset, values, log.generation)
 
     def destroy(self, name: bytes) -> bool:
         """Forget a log; the next one of that name begins at offset 0."""
@@ -92,13 +104,14 @@ class Logs:
     def state(self) -> State:
         """Return everything, in one order."""
         return [
-            (name, log.first, list(log.values.values())) for name, log in sorted(self._logs.items())
+            Saved(name, log.first, list(log.values.values()), log.generation)
+            for name, log in sorted(self._logs.items())
         ]
 
     def restore(self, state: State) -> None:
         """Add what `state` returned to what is empty."""
-        for name, first, values in state:
-            log = self._logs[name] = _Log(first)
+        for name, first, values, generation in state:
+            log = self._logs[name] = _Log(generation, first)
             self._room.take(len(name))
             for value in values:
                 self._add(log, value)

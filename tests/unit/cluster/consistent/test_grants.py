@@ -25,6 +25,7 @@ from cache.cluster.consistent.state.commands import (
     Renew,
     Seats,
     Withdraw,
+    encode,
 )
 from tests.unit.cluster.consistent.scene import LOCK, Scene
 
@@ -288,3 +289,16 @@ def test_a_queue_has_a_limit() -> None:
         scene.acquire(7, owner)
 
     assert Failure(Code.WAITERS, WAITERS_MAX) == scene.acquire(8)
+
+
+def test_a_hand_over_wakes_only_the_next_waiter() -> None:
+    """So its cost does not depend on the length of the queue."""
+    scene, owners = Scene(), range(1, 1001)
+    for owner in owners:
+        scene.acquire(7, owner)
+    scene.machine.take_changed()
+
+    scene.tell(Release(b"x", LOCK, 1, 1), session=7)
+
+    changed, topic = scene.machine.take_changed(), scene.machine.topic
+    assert [1, 2] == [n for n in owners if topic(encode(AwaitGrant(b"x", LOCK, 7, n))) in changed]

@@ -17,6 +17,7 @@ from cache.cluster.consistent.state.commands import (
     Acquire,
     AnyCommand,
     Append,
+    AwaitGrant,
     Code,
     CountDown,
     CounterAdd,
@@ -253,6 +254,7 @@ def test_a_restored_machine_names_what_either_state_had() -> None:
         topic(encode(query))
         for query in (Look(b"x", Kind.LOCK), LogRead(b"y", 0, 1), CounterGet(b"x"))
     ]
+    names.insert(1, other.machine.topic(encode(AwaitGrant(b"x", Kind.LOCK, 1, 1))))
     assert names == other.machine.take_changed()
 
 

@@ -139,11 +139,11 @@ def test_a_log_drops_its_oldest_records() -> None:
     scene = Scene()
     for value in (b"a", b"b", b"c", b"d"):
         scene.tell(Append(b"x", [value], 3, 100))
-    assert Records(1, 4, 1, [b"b", b"c", b"d"]) == scene.ask(LogRead(b"x", 0, 10))
-    assert Records(1, 4, 2, [b"c"]) == scene.ask(LogRead(b"x", 2, 1))
+    assert Records(1, 4, 1, [b"b", b"c", b"d"], 1) == scene.ask(LogRead(b"x", 0, 10))
+    assert Records(1, 4, 2, [b"c"], 1) == scene.ask(LogRead(b"x", 2, 1))
 
     assert Outcome(True, 4) == scene.tell(Append(b"x", [b"12345"], 3, 6))
-    assert Records(3, 5, 3, [b"d", b"12345"]) == scene.ask(LogRead(b"x", 0, 10))
+    assert Records(3, 5, 3, [b"d", b"12345"], 1) == scene.ask(LogRead(b"x", 0, 10))
 
 
 def test_a_batch_is_kept_whole_even_over_the_limits() -> None:
@@ -152,17 +152,17 @@ def test_a_batch_is_kept_whole_even_over_the_limits() -> None:
     scene.tell(Append(b"x", [b"a"], 1, 1))
 
     assert Outcome(True, 1) == scene.tell(Append(b"x", [b"b", b"c"], 1, 1))
-    assert Records(1, 3, 1, [b"b", b"c"]) == scene.ask(LogRead(b"x", 0, 10))
+    assert Records(1, 3, 1, [b"b", b"c"], 1) == scene.ask(LogRead(b"x", 0, 10))
 
 
 def test_a_reader_at_the_end_is_held() -> None:
     """Until there is a record; without being held it is told the end."""
     scene = Scene()
     assert scene.ask(LogRead(b"x", 0, 10, True)) is None
-    assert Records(0, 0, 0, []) == scene.ask(LogRead(b"x", 7, 10))
+    assert Records(0, 0, 0, [], 0) == scene.ask(LogRead(b"x", 7, 10))
     scene.tell(Append(b"x", [b"a"], 9, 9))
-    assert Records(0, 1, 0, [b"a"]) == scene.ask(LogRead(b"x", 0, 10, True))
-    assert scene.ask(LogRead(b"x", 1, 10, True)) is None
+    assert Records(0, 1, 0, [b"a"], 1) == scene.ask(LogRead(b"x", 0, 10, True))
+    assert scene.ask(LogRead(b"x", 1, 10, True, 1)) is None
 
 
 def test_a_page_of_a_log_ends_after_the_record_that_exceeds_it() -> None:

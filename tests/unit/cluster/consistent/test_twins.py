@@ -315,10 +315,16 @@ class Logs(Base):
     @rule(offset=st.integers(0, 12), limit=st.integers(1, 4))
     def read(self, offset: int, limit: int) -> None:
         start = min(max(offset, self.first), len(self.records))
-        page = Records(self.first, len(self.records), start, self.records[start : start + limit])
+        page = Records(
+            self.first,
+            len(self.records),
+            start,
+            self.records[start : start + limit],
+            1 if self.records else 0,
+        )
         assert page == self.scene.ask(LogRead(b"x", offset, limit))
         held = None if offset >= len(self.records) else page
-        assert held == self.scene.ask(LogRead(b"x", offset, limit, True))
+        assert held == self.scene.ask(LogRead(b"x", offset, limit, True, page.generation))
 
 
 TestRegisters = Registers.TestCase

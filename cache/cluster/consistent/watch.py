@@ -1,0 +1,75 @@
+"""`Watch`: the changes of one consistent object, as an iterator that survives a timeout of its reader.
+
+An async generator would end when `asyncio.wait_for` cancels one step of it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable
+from typing import Generic, TypeVar
+
+from cache.cluster.consistent.access import A, Access
+from cache.cluster.consistent.state.commands import Query
+from cache.errors import CacheError, ClosedError
+
+Q = TypeVar("Q", bound=Query)
+T = TypeVar("T")
+
+
+class Watch(AsyncIterator[T], Generic[Q, A, T]):
+    """Asks one held query after the other, and yields the items of the answers.
+
+    A query outlives a reader that is cancelled, and the next read continues it. So a reader whose timeout is
+    shorter than a round trip still makes progress. After an error the next read repeats the query.
+
+    Args:
+        query: the first query.
+        kind: the type of the answers.
+        advance: returns the items of an answer to a query, and the next query.
+    """
+
+    def __init__(
+        self,
+        access: Access,
+        query: Q,
+        kind: type[A],
+        advance: Callable[[Q, A], tuple[Iterable[T], Q]],
+    ) -> None:
+        self._access = access
+        self._query = query
+        self._kind = kind
+        self._advance = advance
+        self._items: deque[T] = deque()
+        self._outcome: A | CacheError | None = None
+        self._asking: asyncio.Task[None] | None = None
+
+    async def __anext__(self) -> T:
+        while not self._items:
+            outcome, self._outcome = self._outcome, None
+            if isinstance(outcome, CacheError):
+                raise outcome
+            if outcome is None:
+                await self._wait()
+            else:
+                items, self._query = self._advance(self._query, outcome)
+                self._items.extend(items)
+        return self._items.popleft()
+
+    async def _wait(self) -> None:
+        asking = self._asking
+        if asking is None or asking.done():
+            try:
+                asking = self._asking = self._access.reach.scope.spawn(self._ask(), name="watch")
+            except RuntimeError:
+                raise ClosedError(f"{self._access.label}: this node is closed") from None
+        await asyncio.wait((asking,))
+        if not asking.cancelled():
+            asking.result()
+
+    async def _ask(self) -> None:
+        try:
+            self._outcome = await self._access.poll(self._query, self._kind)
+        except CacheError as error:
+            self._outcome = error
