@@ -35,6 +35,7 @@ from cache.cluster.ids import Address
 from cache.cluster.partitions.table import Row
 from cache.cluster.system import system_environment
 from cache.cluster.wire.messages import OperationRecord, Reply
+from cache.codec import encode_key
 from cache.errors import CacheError, ConfigError
 from cache.keys import Key
 from tests.integration.waiting import eventually, free_port
@@ -231,11 +232,11 @@ async def test_hosts_that_were_all_off_for_hours_wait_for_each_others_entries(
         await one.start()
         return await one.map("shop").get_many(KEYS) == KEYS
 
-    async def has_read() -> bool:
-        return all(path.suffix != ".dump" for path in dumps(folder / "1"))
+    async def owns() -> bool:
+        return hasattr(after[0], "_replication") and bool(after[0]._replication.owned)
 
     early = asyncio.ensure_future(first_look(after[0]))
-    await eventually(has_read, within=20, what="the first host's reading of its dump")
+    await eventually(owns, within=20, what="the first table")
     found = await asyncio.gather(early, first_look(after[1]))
     for one in after:
         await one.abort()
@@ -912,3 +913,69 @@ async def test_a_dump_has_no_value_that_the_store_has_replaced(folder: Path) -> 
 
     async with later(folder, HOUR, stores=stores) as after:
         assert "new" == await after.map("shop").get("key")
+
+
+@pytest.mark.parametrize("forgets", [False, True], ids=["a short run", "a long run"])
+async def test_a_host_with_a_copy_of_everything_waits_for_one_that_ran_later(
+    folder: Path, ports: list[int], caplog: pytest.LogCaptureFixture, forgets: bool
+) -> None:
+    """Both stopped together, and then the second one ran alone."""
+    hosts = await filled([host(folder, ports, index, replica_count=2) for index in range(2)])
+
+    async def are_settled() -> bool:
+        return all(node.stats().settled and node.stats().owned for node in hosts)
+
+    await eventually(are_settled, within=20, what="two copies of everything")
+    for node in hosts:
+        await node._dumps.write()
+    await asyncio.gather(*(node.abort() for node in hosts))
+    environment = replace(system_environment(), clock=Later(3 * HOUR))
+    async with host(folder, ports, 1, environment, join_timeout=0.2) as alone:
+        assert 110 == await alone.map("shop").incr("count", 100)
+        if forgets:
+            alone._dumps._memory = Memory(began_at=SystemClock.monotonic())
+
+    found = await first_looks([host(folder, ports, index, environment) for index in range(2)])
+
+    assert (True, [(True, 111), (True, 112)]) == found
+    assert forgets == ("dumps.outlived" in caplog.text)
+
+
+async def test_workers_without_entries_are_not_awaited(
+    folder: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Two of three had nothing to write."""
+    workers = [worker(folder, replica_count=1) for _ in range(3)]
+    for one in workers:
+        await one.start()
+    await workers[0].map("shop").set("key", 1)
+    await asyncio.gather(*(one.drain() for one in workers))
+
+    async with worker(folder) as after:
+        assert 1 == await after.map("shop").get("key")
+    assert "dumps.incomplete" not in caplog.text
+
+
+@pytest.mark.parametrize("joins", [False, True])
+async def test_a_load_ages_entries_renews_deletes_and_advances_the_clock(
+    folder: Path, joins: bool
+) -> None:
+    """The writer's wall clock was ahead, and the next start is an hour later."""
+    config = ClusterConfig.local(discovery=Siblings("shop", folder))
+    ahead = replace(system_environment(), clock=Shifted(5 * HOUR))
+    async with Node(config, environment=ahead) as first:
+        await first.map("shop").set_many({"kept": 1, "deleted": 1}, ttl=2 * HOUR)
+        await first.map("shop").delete("deleted")
+
+    async with AsyncExitStack() as stack:
+        if joins:
+            await stack.enter_async_context(later(folder, HOUR, data=False))
+        after = await stack.enter_async_context(later(folder, HOUR))
+        shop = after.map("shop")
+        copy = after._replication.copies[shop.partition_of("deleted")]
+        delete = copy.entries("shop")[encode_key("deleted")]
+
+        assert delete.expires_at > Later(HOUR).monotonic()
+        assert 0 < (await shop.ttl("kept") or 0) <= HOUR
+        await shop.set("kept", 2)
+        assert 2 == await shop.get("kept")

@@ -63,6 +63,8 @@ class Header(_Record, frozen=True, tag=1):
     """The two clocks of the machine. Times to live count from here."""
     remembered: float
     """Seconds before, in which the cluster forgot no delete; infinite if it never forgot one."""
+    owned: list[int] = []
+    """Partitions of which no other host can have later entries, because the writer owned them."""
 
     def age(self, boot: str, clock: Clock) -> float:
         """Return the seconds since it was written.

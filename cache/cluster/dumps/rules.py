@@ -4,6 +4,9 @@ A dump may hold a key that was deleted after it was written. It counts as long a
 delete since then. Members forget a delete after `tombstone_lifetime`, but not while nobody runs: dumps have
 the deletes, too. So after a stop of hours every dump counts, whichever host starts first. One that was
 written more than `tombstone_lifetime` before the others stopped does not.
+
+Hosts that stopped together may each have a copy of everything. None of them can know whether another one ran
+again since. So only a host that was the last one starts by itself, and any other waits for a second one.
 """
 
 from __future__ import annotations
@@ -56,6 +59,14 @@ class Progress:
     """It has dumps whose entries are not with their owners yet."""
     whole: frozenset[int] | None
     """Partitions of which its dumps have complete copies; None if it found no dump."""
+    was_last: bool = False
+    """The writers of its dumps owned all partitions."""
+
+
+def knows_last_run(members: Sequence[Progress]) -> bool:
+    """Return whether these members may judge dumps without waiting for another host."""
+    found = [one for one in members if one.is_loading or one.whole is not None]
+    return len(found) != 1 or found[0].was_last
 
 
 def may_open(members: Sequence[Progress], partition_count: int) -> bool:
@@ -68,4 +79,5 @@ def may_open(members: Sequence[Progress], partition_count: int) -> bool:
         return False
     found = [one.whole for one in members if one.whole is not None]
     is_served = any(one.is_open for one in members)
-    return is_served or not found or len(frozenset().union(*found)) >= partition_count
+    is_complete = len(frozenset().union(*found)) >= partition_count
+    return is_served or not found or (is_complete and knows_last_run(members))

@@ -47,7 +47,7 @@ from cache.cluster.dumps.file import (
     is_dump,
     records,
 )
-from cache.cluster.dumps.rules import Memory, Progress, may_open, reach_at_start
+from cache.cluster.dumps.rules import Memory, Progress, knows_last_run, may_open, reach_at_start
 from cache.cluster.environment import Environment
 from cache.cluster.ids import GENERATION_SEPARATOR, Address
 from cache.cluster.membership.service import MembershipService
@@ -179,6 +179,7 @@ class Dumps:
         self._lifetime = config.dump_lifetime or 0.0
         self._folder = folder
         self._siblings = siblings
+        self._is_only_host = siblings is not None and not config.peers
         self._boot = boot
         self._membership = membership
         self._replication = replication
@@ -191,6 +192,8 @@ class Dumps:
         self._read: list[tuple[float, Path, BinaryIO]] = []
         """Dumps that were loaded and are kept, and since when."""
         self._whole: frozenset[int] | None = None
+        self._owned: set[int] = set()
+        """Partitions that the writers of the dumps owned."""
         self._is_open = False
         self._loaded = metrics.counter("dumps.entries_loaded")
         self._written = metrics.counter("dumps.entries_written")
@@ -256,6 +259,7 @@ class Dumps:
             theirs = f"cluster_name={header.cluster!r} and partition_count={header.partition_count}"
             self._ignore(path, f"it has {theirs}, this member has other settings")
         else:
+            self._owned.update(header.owned)
             self._found.append(_Dump(path, file, header, self._clock.monotonic() - age))
             return
         file.close()
@@ -274,8 +278,10 @@ class Dumps:
         """Load all dumps into this member's copies: it begins the cluster, and owns nothing yet.
 
         Returns:
-            How many entries there are.
+            How many entries there are; 0 if another host has to say first whether the dumps count.
         """
+        if not knows_last_run([self._progress()]):
+            return 0
         self._memory = self._memory_of_dumps()
         self._replication.room.expect(self._config.partition_count)
         loaded = 0
@@ -288,10 +294,11 @@ class Dumps:
             loaded += count
         return loaded
 
-    def _memory_of_dumps(self) -> Memory:
-        """Return how far back a cluster remembers that begins now, with the dumps of this member."""
+    def _memory_of_dumps(self, others: Sequence[StartProgress] = ()) -> Memory:
+        """Return how far back a cluster remembers that begins now, with the dumps here and of `others`."""
         now = self._clock.monotonic()
         found = [(now - dump.written_at, dump.header.remembered) for dump in self._found]
+        found += [(one.downtime, one.before - one.downtime) for one in others]
         return Memory(now, reach_at_start(found), min(found, default=(0.0,))[0])
 
     def _counting(self) -> list[_Dump]:
@@ -305,6 +312,7 @@ class Dumps:
                 *(dump.path, now - dump.written_at),
             )
             self._found.remove(dump)
+            self._whole = self._whole or frozenset()
             self._remove(dump.path, dump.file)
         return list(self._found)
 
@@ -378,7 +386,8 @@ class Dumps:
             return
         config, started_at = self._config, self._clock.monotonic()
         while True:
-            others = await self._ask_others()
+            is_late = self._clock.monotonic() >= started_at + config.join_timeout
+            others = await self._ask_others(is_late=is_late)
             await self._bring()
             members = [self._progress(), *others]
             if may_open(members, config.partition_count):
@@ -388,7 +397,7 @@ class Dumps:
             patience = config.join_timeout + is_loading * config.leave_timeout
             if self._clock.monotonic() >= started_at + patience:
                 logger.warning(
-                    "dumps.incomplete: entries of the last run are missing, and no other member brought them"
+                    "dumps.incomplete: entries of the last run may be missing, and no other host brought them"
                     " within %.0f s; serving without them. Other hosts join at their first call, unless they"
                     " use SyncCache.start() or `async with`",
                     patience,
@@ -450,21 +459,27 @@ class Dumps:
     # -- what others ask ---------------------------------------------------------------------
 
     def _progress(self) -> Progress:
-        return Progress(self._is_open, bool(self._found), self._whole)
+        was_last = len(self._owned) >= self._config.partition_count
+        return Progress(self._is_open, bool(self._found), self._whole, was_last)
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
-        mine, memory = self._progress(), self._memory
+        mine = self._progress()
+        memory = self._memory_of_dumps() if self._memory == Memory() else self._memory
         return StartProgress(
             is_open=mine.is_open,
             is_loading=mine.is_loading,
             whole=None if mine.is_open or mine.whole is None else sorted(mine.whole),
-            lived=self._clock.monotonic() - memory.began_at,
+            lived=self._clock.monotonic() - self._memory.began_at,
             before=memory.before,
             downtime=memory.downtime,
+            was_last=mine.was_last,
         )
 
-    async def _ask_others(self) -> list[Progress]:
-        """Ask all other members with data how far they are, and learn how far back the cluster remembers."""
+    async def _ask_others(self, *, is_late: bool) -> list[Progress]:
+        """Ask all other members with data how far they are, and learn how far back the cluster remembers.
+
+        `is_late` says that absent hosts are not awaited any more.
+        """
         local = self._membership.local().id
         others = [
             member.address
@@ -473,18 +488,16 @@ class Dumps:
         ]
         answers = await asyncio.gather(*map(self._ask, others))
         told = [answer for answer in answers if isinstance(answer, StartProgress)]
+        progress = [_progress_of(answer) for answer in told]
         if self._memory == Memory():
             now = self._clock.monotonic()
             if known := [answer for answer in told if answer.lived < math.inf]:
                 self._memory = Memory(now - known[0].lived, known[0].before, known[0].downtime)
-            elif len(told) == len(others):  # The cluster was begun by members without data.
-                self._memory = self._memory_of_dumps()
-        return [
-            Progress(
-                one.is_open, one.is_loading, None if one.whole is None else frozenset(one.whole)
-            )
-            for one in told
-        ]
+            elif len(told) == len(others) and (
+                is_late or knows_last_run([self._progress(), *progress])
+            ):
+                self._memory = self._memory_of_dumps([one for one in told if one.is_loading])
+        return progress
 
     async def _ask(self, address: Address) -> Reply | None:
         try:
@@ -508,7 +521,7 @@ class Dumps:
             if not self._membership.local().leaving:
                 self.find()
                 if self._found:
-                    await self._ask_others()
+                    await self._ask_others(is_late=True)
                     await self._bring()
 
     def discard_copied(self) -> None:
@@ -559,28 +572,35 @@ class Dumps:
             await asyncio.sleep(PROGRESS_INTERVAL)
         rows, member = self._replication.partitions.table.rows, self._replication.member
         whole = [partition for partition, row in enumerate(rows) if member in row.replicas]
-        return await self._write(self._folder, whole, self._replication.copies)
+        owned = [partition for partition in whole if rows[partition].owner == member]
+        if self._is_only_host:  # All dumps are in this folder, so the next start waits for nobody.
+            whole = owned = list(range(len(rows)))
+        return await self._write(self._folder, whole, owned, self._replication.copies)
 
     async def note(self) -> None:
         """Leave word that members elsewhere have the entries: the next start here waits for them.
 
         Not while siblings stay, which use this folder, too. What members say of their hosts is no help: all
-        containers of a machine say the same.
+        containers of a machine say the same. If several hosts leave together, an empty dump says that the
+        partitions here were empty.
         """
         local = self._membership.local().id
-        staying = [
-            member.address
-            for member in self._membership.members()
-            if member.id != local and member.holds_data and not member.leaving
-        ]
+        others = [one for one in self._membership.members() if one.id != local and one.holds_data]
+        staying = [member.address for member in others if not member.leaving]
         siblings = self._siblings
         has_sibling = siblings is not None and any(map(siblings.of, staying))
         if self._folder is not None and staying and not has_sibling:
-            await self._write(self._folder, [], {})
+            await self._write(self._folder, [], [], {})
+        elif not staying and not self._is_only_host and (others or self._config.peers):
+            await self.write()
         self.discard()
 
     async def _write(
-        self, folder: Path, whole: list[int], copies: Mapping[int, PartitionReplica]
+        self,
+        folder: Path,
+        whole: list[int],
+        owned: list[int],
+        copies: Mapping[int, PartitionReplica],
     ) -> int | None:
         self.discard()  # It is older: it may not outlive what follows, also if that cannot be written.
         now, count = self._clock.monotonic(), 0
@@ -592,6 +612,7 @@ class Dumps:
             monotonic=now,
             wall=self._clock.wall(),
             remembered=self._memory.reach(now, self._config.tombstone_lifetime),
+            owned=owned,
         )
         try:
             with create(folder, name) as file:
@@ -623,6 +644,11 @@ def _blocks(partition: int, replica: PartitionReplica, now: float) -> Iterator[B
         columns = (cut.keys, cut.values, cut.hlcs, cut.origins, cut.ttls)
         yield Block(partition, cut.maps, cut.counts, *columns, done)
         done = []
+
+
+def _progress_of(answer: StartProgress) -> Progress:
+    whole = None if answer.whole is None else frozenset(answer.whole)
+    return Progress(answer.is_open, answer.is_loading, whole, answer.was_last)
 
 
 def _names(block: Block) -> list[str]:

@@ -287,7 +287,7 @@ class PartitionService:
         """Return whether a member has left in order, or is about to: a table may come before its goodbye."""
         known = self._membership.member(member)
         if known is None:
-            return False
+            return True  # It was gone before this member joined; those who saw it die have warned.
         return known.state is MemberState.LEFT or (known.live and known.leaving)
 
     async def refresh(self) -> None:

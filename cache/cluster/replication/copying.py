@@ -165,7 +165,9 @@ class Copier:
             while sent:
                 slowest = max(slowest, await self._confirmed(ownership, sent, away, late))
         finally:
-            for _, message, _ in sent:
+            for _, message, call in sent:
+                if not call.cancel() and not call.cancelled():
+                    call.exception()  # Or asyncio logs it.
                 late.update(dict.fromkeys(mortal(message)))
         return slowest
 

@@ -519,7 +519,10 @@ class StartProgress(_Message, frozen=True, tag=56):
     before: SecondsRemaining
     """Seconds before, in which earlier runs forgot no delete."""
     downtime: SecondsRemaining = 0.0
-    """Age of the latest dump that the cluster started with."""
+    """Age of the latest dump that the cluster started with. While `lived` is not known, this and `before`
+    describe the member's own dumps."""
+    was_last: bool = False
+    """The writers of its dumps owned all partitions."""
 
 
 # -- map operations ------------------------------------------------------------------------------

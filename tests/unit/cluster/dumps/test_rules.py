@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 import pytest
 
@@ -61,7 +62,9 @@ def test_what_a_short_run_leaves_behind_does_not_outdate_what_it_loaded() -> Non
         ([IDLE, IDLE], True),
         ([IDLE, LOADING], False),
         ([OPEN, LOADING], False),
-        ([loaded(0, 1, 2, 3)], True),
+        ([replace(loaded(0, 1, 2, 3), was_last=True)], True),
+        ([loaded(0, 1, 2, 3)], False),
+        ([loaded(0, 1, 2, 3), IDLE], False),
         ([loaded(0, 1)], False),
         ([loaded(0, 1), IDLE], False),
         ([loaded(0, 1), loaded(1, 2, 3)], True),
