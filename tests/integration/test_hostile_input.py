@@ -22,6 +22,7 @@ from cache.cluster.transport.handshake import (
     derive_key,
     new_hello,
 )
+from cache.cluster.transport.seals import Sealer
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import decode_greeting, decode_reply, encode_message
 from cache.cluster.wire.frames import encode_frame
@@ -134,6 +135,9 @@ async def greeted(node: Node) -> RawPeer:
         await eventually(partial(_has_frames, peer, index + 1))
         said = handshake.receive(peer.frames()[index][2])
     assert handshake.state is HandshakeState.DONE
+    keys = handshake.stream_keys()
+    assert keys is not None
+    peer.sealer = Sealer(keys[0])
     return peer
 
 

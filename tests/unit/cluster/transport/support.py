@@ -14,6 +14,7 @@ from cache.cluster.ids import Address, MemberId, parse_address
 from cache.cluster.scope import Scope
 from cache.cluster.transport.handshake import Handshake, HandshakeState, Role, derive_key, new_hello
 from cache.cluster.transport.rpc import RpcEndpoint
+from cache.cluster.transport.seals import Sealer
 from cache.cluster.transport.sockets import SocketTransport
 from cache.cluster.wire import frames
 from cache.cluster.wire.frames import FrameParser, encode_frame
@@ -111,6 +112,7 @@ class RawPeer(asyncio.Protocol):
         self.stream: asyncio.Transport | None = None
         self.received = bytearray()
         self.lost = False
+        self.sealer: Sealer | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.stream = transport  # type: ignore[assignment]  # uvloop's own class
@@ -129,7 +131,7 @@ class RawPeer(asyncio.Protocol):
 
     def write(self, data: bytes) -> None:
         assert self.stream is not None
-        self.stream.write(data)
+        self.stream.write(data if self.sealer is None else self.sealer.seal(data) + data)
 
     async def greet(
         self,
