@@ -588,7 +588,9 @@ class Dumps:
         others = [one for one in self._membership.members() if one.id != local and one.holds_data]
         staying = [member.address for member in others if not member.leaving]
         siblings = self._siblings
-        has_sibling = siblings is not None and any(map(siblings.of, staying))
+        has_sibling = self._is_only_host or (
+            siblings is not None and any(map(siblings.of, staying))
+        )
         if self._folder is not None and staying and not has_sibling:
             await self._write(self._folder, [], [], {})
         elif not staying and not self._is_only_host and (others or self._config.peers):
