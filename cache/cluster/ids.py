@@ -21,6 +21,9 @@ PartitionId = NewType("PartitionId", int)
 
 GENERATION_SEPARATOR: Final = "#"
 
+STORE_DIGITS: Final = 8
+"""Length of `Member.store`."""
+
 
 def new_member_id(name: str, rng: Random) -> MemberId:
     """Return the id of a new life of the member called `name`."""

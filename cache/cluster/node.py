@@ -162,7 +162,8 @@ class Node(Messaging):
             ConfigError: a file of `config.tls` cannot be read or used; names the field. Or
                 `config.discovery` or `config.setup` cannot be used, or no dump can be written to
                 `config.dump_dir`.
-            StorageError: `config.data_dir` is another member's, in use, damaged, or cannot be written.
+            StorageError: `config.data_dir` is another member's or a copy of it, in use, damaged, or
+                cannot be written.
         """
         if self._state != "new":
             raise ClosedError(f"node {self._name} was started before; make a new one")

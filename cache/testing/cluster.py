@@ -95,16 +95,21 @@ class TestCluster:
         """Return a running member by index."""
         return self._members[index]
 
-    async def add_member(self, **overrides: Any) -> MemberHandle:  # Any: config fields
+    async def add_member(self, *, copy_of: int | None = None, **overrides: Any) -> MemberHandle:
         """Start one more member, with every running one as a peer, and return when it serves.
 
         A `data_dir` only says that it has a disk: the folder is one of its own, and ends with the cluster.
+        With `copy_of` it gets the name of that member and a copy of its disk. `overrides` are fields of
+        `ClusterConfig`, hence Any.
         """
         peers = overrides.pop("peers", None)
         if peers is None:
             peers = tuple(member.address for member in self.members)
         index = next(self._counter)
-        config = self._config.with_changes(name=f"m{index}", peers=peers, **overrides)
+        name = f"m{index}" if copy_of is None else self._configs[copy_of].name
+        config = self._config.with_changes(**{"name": name, "peers": peers, **overrides})
+        if copy_of is not None:
+            self._world.copy_disk(copy_of, index)
         if config.data_dir is not None:
             config = config.with_changes(data_dir=self._world.data_dir(index))
         return await self._start(index, config)

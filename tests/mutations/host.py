@@ -227,7 +227,7 @@ HOST_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "messages: a member that came back is sought where it was",
         "cluster/raft/people.py",
-        "        self._ids = None\n",
+        "        self._by_name = None\n",
         "        pass\n",
         _nodes("test_a_rolling_restart_in_memory_loses_nothing"),
     ),

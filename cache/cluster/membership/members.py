@@ -17,7 +17,7 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from cache.cluster.ids import Address, MemberId, member_name
+from cache.cluster.ids import STORE_DIGITS, Address, MemberId, member_name
 from cache.cluster.wire.messages import MemberRecord
 
 SENIORITY_MAX: Final = 2**62
@@ -62,6 +62,8 @@ class Member:
     tags: Mapping[str, str] = field(default_factory=dict)
     votes: bool = True
     """Whether it may have replicas of consensus."""
+    resumed_store: str = ""
+    """The `store` of an earlier life, if this one found Raft logs on its disk."""
     lag: float = field(default=0.0, compare=False)
     """Seconds by which its event loop was late at worst in the last minutes, as it told this member itself.
     An observation, not a part of the record: no rumour carries it."""
@@ -70,6 +72,15 @@ class Member:
     def name(self) -> str:
         """Name of the member."""
         return member_name(self.id)
+
+    @property
+    def store(self) -> str:
+        """Prefix of the ids of its Raft logs, which tells members of one name apart."""
+        return self.resumed_store or self.id[-STORE_DIGITS:]
+
+    def is_clone_of(self, other: Member) -> bool:
+        """Return whether both are different lives with the same Raft logs."""
+        return self.id != other.id and (self.name, self.store) == (other.name, other.store)
 
     @property
     def holds_data(self) -> bool:
@@ -95,6 +106,7 @@ class Member:
             zone=self.zone or "",
             tags=dict(self.tags),
             votes=self.votes,
+            resumed_store=self.resumed_store,
         )
 
 
@@ -107,6 +119,7 @@ def member_from_record(record: MemberRecord) -> Member | None:
         and record.address.isprintable()
         and 0 <= record.incarnation <= INCARNATION_MAX
         and 0 <= record.state <= MemberState.LEFT
+        and _bytes(record.resumed_store) <= STORE_DIGITS
         and 0 <= record.weight <= 1000
         and 1 <= record.seniority <= SENIORITY_MAX
         and _bytes(record.host) + _bytes(record.zone) + _bytes(*record.tags, *record.tags.values())
@@ -126,6 +139,7 @@ def member_from_record(record: MemberRecord) -> Member | None:
         zone=record.zone or None,
         tags=record.tags,
         votes=record.votes,
+        resumed_store=record.resumed_store,
     )
 
 

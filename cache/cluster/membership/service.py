@@ -17,7 +17,7 @@ from cache.cluster.discovery.finder import Finder
 from cache.cluster.driver import Driver
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.lag import to_tenths
-from cache.cluster.membership.members import SENIORITY_MAX, Member, MemberState
+from cache.cluster.membership.members import SENIORITY_MAX, Member, MemberState, member_from_record
 from cache.cluster.membership.outputs import (
     Event,
     Exchanged,
@@ -53,6 +53,7 @@ from cache.errors import (
     JoinRefusedError,
     OverloadedError,
     RemoteProtocolError,
+    StorageMismatchError,
     UnavailableError,
 )
 from cache.metrics import Metrics
@@ -201,6 +202,10 @@ class MembershipService:
 
     # -- life --------------------------------------------------------------------------------
 
+    def resume_store(self, store: str) -> None:
+        """Record that this member has the Raft logs of an earlier life; before `join`."""
+        self._swim.book.members.set_local(resumed_store=store)
+
     async def join(self, patience: float | None = None) -> bool:
         """Find the cluster through the peers that are known, or begin one; return whether it did that.
 
@@ -209,10 +214,11 @@ class MembershipService:
         Raises:
             JoinRefusedError: every peer that answered refused this node.
             UnavailableError: members run, and none of them let this one in.
+            StorageMismatchError: another member runs with a copy of this one's Raft logs.
         """
-        answers = await self._find_cluster(
-            self._config.join_timeout if patience is None else patience
-        )
+        patience = self._config.join_timeout if patience is None else patience
+        answers = await self._find_cluster(patience)
+        await self._refuse_to_clone(answers)
         records = [record for answer in answers for record in answer.records]
         now = self._clock.monotonic()
         self._joined = True
@@ -233,6 +239,34 @@ class MembershipService:
         if not self._finder.is_constant:
             self._scope.spawn(self._keep_looking(), name="keep_looking")
         return not records
+
+    async def _refuse_to_clone(self, answers: Sequence[PushPull]) -> None:
+        """Raise `StorageMismatchError` if a member with the same Raft logs answers.
+
+        A silent one may be the life before this one, whose disk was moved. The vote of those logs counts
+        again once that life is declared dead.
+        """
+        local = self.local()
+        if not local.resumed_store:
+            return
+        records = {record.id: record for answer in answers for record in answer.records}
+        for other in map(member_from_record, records.values()):
+            if other is None or not other.is_clone_of(local):
+                continue
+            if not other.live or other.address == local.address:
+                continue
+            try:
+                question = StreamPing(target=other.id)
+                await self._rpc.call(
+                    other.address, question, timeout=EXCHANGE_TIMEOUT, anybody=True
+                )
+            except CacheError:
+                continue
+            raise StorageMismatchError(
+                f"data_dir={self._config.data_dir!r} has the same Raft logs as member {other.name}, which"
+                f" runs at {other.address}. One vote cannot be on two machines: give this member an empty"
+                " data_dir"
+            )
 
     async def _keep_looking(self) -> None:
         """Ask for peers for ever; SWIM tries those that are no members."""

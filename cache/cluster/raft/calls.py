@@ -5,6 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Final, Protocol
 
+from cache.cluster.ids import STORE_DIGITS
 from cache.cluster.raft.messages import Kind, ReplicaId
 from cache.cluster.raft.sessions import Effect, StateMachine
 
@@ -66,3 +67,8 @@ def replica_id(member_name: str, log_id: str) -> ReplicaId:
 def replica_member(replica: str) -> str:
     """Return the name of the member whose log it is."""
     return replica.rpartition("/")[0]
+
+
+def replica_store(replica: str) -> str:
+    """Return the `Member.store` of the member whose log it is."""
+    return replica.rpartition("/")[2][:STORE_DIGITS]

@@ -182,6 +182,11 @@ class Consensus:
         """Who leads the present term, if that is known."""
         return self._election.leader
 
+    @property
+    def last_index(self) -> int:
+        """Index of the last entry of the log."""
+        return self._log.last_index
+
     def status(self) -> Status:
         """Return a replica's state, for its operator."""
         replica, log, election = self._replica, self._log, self._election

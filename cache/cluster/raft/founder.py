@@ -12,7 +12,6 @@ from cache.clock import Clock
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.ids import MemberId
 from cache.cluster.membership.members import Member
-from cache.cluster.raft.calls import replica_member
 from cache.cluster.raft.founding import (
     NO_GROUP,
     Known,
@@ -139,13 +138,12 @@ class Founder:
         replicas: dict[MemberId, ReplicaId],
     ) -> None:
         """Give the new group to its voters, to this member last."""
-        candidates = [Candidate(one.name, one.zone, one.host) for one in chosen]
-        names = choose((), candidates, self._config.voters).add
-        by_name = {replica_member(replica): replica for replica in replicas.values()}
-        voters = tuple(sorted(by_name[name] for name in names))
+        candidates = [Candidate(one.id, one.zone, one.host) for one in chosen]
+        seated = choose((), candidates, self._config.voters).add
+        voters = tuple(sorted(replicas[MemberId(one)] for one in seated))
         logger.info("raft.founding group=%s uuid=%s voters=%s", hosted.name, uuid.hex(), voters)
-        members = [one for one in chosen if one.name in names and one.id != self._people.me]
-        offers = (self._offer(hosted, uuid, one, by_name[one.name], voters) for one in members)
+        members = [one for one in chosen if one.id in seated and one.id != self._people.me]
+        offers = (self._offer(hosted, uuid, one, replicas[one.id], voters) for one in members)
         await asyncio.gather(*offers)
         if replicas[self._people.me] in voters:
             await self._accept(hosted, uuid, replicas[self._people.me], voters)
@@ -154,11 +152,10 @@ class Founder:
         """Offer an unborn group to those of its voters that may not have it; `birth` tells what they say."""
         birth = hosted.birth
         assert birth is not None, "or the group is not unborn"
-        live = self._people.live()
         uuid = hosted.witness.known
 
         async def offer(voter: ReplicaId) -> None:
-            member = live.get(replica_member(voter))
+            member = self._people.member_of(voter)
             if member is not None and voter != hosted.me:
                 birth.answered(voter, await self._offer(hosted, uuid, member, voter, birth.voters))
 

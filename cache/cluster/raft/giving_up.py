@@ -77,16 +77,14 @@ class GivingUp:
 
     def _others(self) -> dict[str, object]:
         people = self._host.people
-        return {one.name: one for one in people.live().values() if one.id != people.me}
+        return {one.id: one for one in people.live().values() if one.id != people.me}
 
     async def _ask(self, question: Request) -> dict[str, GroupView]:
-        """Return what the other live members say, by their names."""
+        """Return what the other live members say, by their ids."""
         people = self._host.people
         live = {one.id: one for one in people.live().values() if one.id != people.me}
         answers = await people.ask_all({one: (member, question) for one, member in live.items()})
-        return {
-            live[one].name: view for one, view in answers.items() if isinstance(view, GroupView)
-        }
+        return {one: view for one, view in answers.items() if isinstance(view, GroupView)}
 
     async def _on_forget(self, message: ForgetGroup, peer: Peer) -> GroupView:
         if peer.member is None:

@@ -19,9 +19,8 @@ from xxhash import xxh3_64_intdigest
 
 from cache.clock import Clock
 from cache.cluster.config.consistent import ConsistentConfig
-from cache.cluster.ids import member_name
 from cache.cluster.membership.service import MembershipService
-from cache.cluster.raft.calls import Machine, replica_member
+from cache.cluster.raft.calls import Machine, replica_member, replica_store
 from cache.cluster.raft.changes import everyone, is_voter
 from cache.cluster.raft.founder import Founder
 from cache.cluster.raft.founding import NO_GROUP, Birth, Reply
@@ -30,6 +29,7 @@ from cache.cluster.raft.keeper import Keeper
 from cache.cluster.raft.messages import (
     AnyMessage,
     GroupId,
+    Heartbeat,
     ReplicaId,
     decode_message,
     encode,
@@ -114,6 +114,7 @@ class RaftHost:
         self.founder = Founder(config, self.people, clock, rng, self._accept, foundings)
         around = Surroundings(
             member_name=self.people.my_name,
+            store=lambda: membership.local().store,
             config=config,
             clock=clock,
             rng=rng,
@@ -152,6 +153,10 @@ class RaftHost:
                 continue
             if kept is not None:
                 hosted.resume(kept, self._logs)
+                self._membership.resume_store(replica_store(hosted.me))
+        for hosted in self._all():
+            if hosted.replica is None and self._membership.local().resumed_store:
+                hosted.me = hosted.new_log()
 
     def listen(self) -> None:
         """Answer others."""
@@ -351,8 +356,24 @@ class RaftHost:
             self._tell_gone(notice, peer)
             return
         message = decode_message(notice.body)
-        if replica_member(message.sender) == member_name(peer.member):
+        if not self.people.speaks_for(peer.member, message.sender):
+            return
+        hosted.gone.pop(message.sender, None)  # A namesake may have answered while it was away.
+        if isinstance(message, Heartbeat) and message.commit > replica.last_index:
+            replica.close()
+            self._scope.spawn(self._end_rolled_back(hosted), name="raft.end")
+        else:
             replica.receive(message)
+
+    async def _end_rolled_back(self, hosted: Hosted) -> None:
+        """Discard a log that lacks entries which it acknowledged; a heartbeat commits no others."""
+        logger.error(
+            "raft.log_rolled_back group=%s replica=%s: the log lacks entries that it acknowledged, as an"
+            " old copy of a data_dir does. This member joins the group again with a new log",
+            *(hosted.name, hosted.me),
+        )
+        async with hosted.changing:
+            await self._end(hosted, "it lacks entries that it acknowledged")
 
     async def _begin_as(self, hosted: Hosted, notice: RaftNotice) -> None:
         """Begin with an empty log, where the group counts on this one, and its offer was lost.
@@ -376,7 +397,7 @@ class RaftHost:
     def _on_gone(self, notice: ReplicaGone, peer: Peer) -> None:
         """Believe a member about its own logs only."""
         replica = ReplicaId(notice.replica)
-        if peer.member is None or replica_member(replica) != member_name(peer.member):
+        if peer.member is None or not self.people.speaks_for(peer.member, replica):
             return
         for hosted in self._all():
             status = hosted.status()
@@ -459,12 +480,9 @@ class RaftHost:
         asked = hosted.status()
         if asked is None:
             return
-        live = self.people.live()
-        names = dict.fromkeys(replica_member(one) for one in everyone(asked.members))
         question = FindGroup(hosted.name)
-        members = [live[name] for name in names if name in live and name != self.people.my_name]
-        if hosted.leader is not None and (leader := live.get(replica_member(hosted.leader))):
-            members.append(leader)
+        replicas = (*everyone(asked.members), hosted.leader or hosted.me)
+        members = [one for one in map(self.people.member_of, replicas) if one is not None]
         answers = await self.people.ask_all(
             {one.id: (one, question) for one in members if one.id != self.people.me}
         )

@@ -48,6 +48,8 @@ class Surroundings:
     """What the groups of a node have in common."""
 
     member_name: str
+    store: Callable[[], str]
+    """Returns `Member.store` of this member."""
     config: ConsistentConfig
     clock: Clock
     rng: Random
@@ -95,7 +97,7 @@ class Hosted:
     def new_log(self) -> ReplicaId:
         """Return a name that no log had before."""
         number = self._around.rng.getrandbits(LOG_ID_BITS)
-        return replica_id(self._around.member_name, f"{number:016x}")
+        return replica_id(self._around.member_name, f"{self._around.store()}{number:016x}")
 
     # -- the replica -----------------------------------------------------------------------------
 

@@ -78,6 +78,7 @@ class Keeper:
     def _forget_strangers(self, members: Members) -> None:
         known = dict.fromkeys((*members.voters, *members.learners))
         self._hosted.gone = {one: None for one in self._hosted.gone if one in known}
+        self._dead_since = {one: at for one, at in self._dead_since.items() if one in known}
 
     async def _tell_all(self) -> bool:
         """Tell members of the group, lest they found another; return whether all know."""
@@ -100,28 +101,33 @@ class Keeper:
     # -- who is there ----------------------------------------------------------------------------
 
     def _judge(self, replica: ReplicaId) -> Voter:
-        name = replica_member(replica)
-        return Voter(replica, name, self._fate(replica, name, self._people.live().get(name)))
+        return Voter(replica, self._holder(replica), self._fate(replica))
 
-    def _fate(self, replica: ReplicaId, name: str, member: Member | None) -> Fate:
+    def _holder(self, replica: ReplicaId) -> str:
+        """Return the id of the member that has a replica; the replica's own if that member is away."""
+        member = self._people.member_of(replica)
+        return replica if member is None else member.id
+
+    def _fate(self, replica: ReplicaId) -> Fate:
+        member = self._people.member_of(replica)
         if replica in self._hosted.gone:
             return Fate.GONE
         if member is not None:
-            self._dead_since.pop(name, None)
+            self._dead_since.pop(replica, None)
             stays = member.votes and not member.leaving
             return Fate.LIVE if stays else Fate.LEAVING
         now = self._clock.monotonic()
-        since = self._dead_since.setdefault(name, now)
+        since = self._dead_since.setdefault(replica, now)
         return Fate.DEAD if now - since >= self._config.replace_after else Fate.MISSING
 
     def _candidates(self, members: Members) -> list[Candidate]:
         now = self._clock.monotonic()
-        learning = {replica_member(learner) for learner in self._learners(members)}
+        learning = {self._holder(learner) for learner in self._learners(members)}
         self._declined = {name: until for name, until in self._declined.items() if now < until}
         return [
-            Candidate(member.name, member.zone, member.host, member.name in learning)
+            Candidate(member.id, member.zone, member.host, member.id in learning)
             for member in self._people.stayers()
-            if member.name not in self._declined
+            if member.id not in self._declined
         ]
 
     def _learners(self, members: Members) -> list[ReplicaId]:
@@ -134,7 +140,7 @@ class Keeper:
         self, members: Members, plan: Plan
     ) -> tuple[tuple[str, ...], tuple[str, ...]] | None:
         """Return the next voters and learners, or None when these are right."""
-        learning = {replica_member(one): one for one in self._learners(members)}
+        learning = {self._holder(one): one for one in self._learners(members)}
         new = [name for name in plan.add if name not in learning]
         enlisted = [one for name in new if (one := await self._enlist(name)) is not None]
         if enlisted:
@@ -153,11 +159,11 @@ class Keeper:
         if member is None:
             return None
         hosted = self._hosted
-        if name == self._people.my_name:
+        if member.id == self._people.me:
             return None
         question = EnlistReplica(hosted.name, hosted.witness.known)
         answer = await self._people.ask(member, question)
-        if isinstance(answer, Enlisted) and replica_member(answer.replica) == name:
+        if isinstance(answer, Enlisted) and replica_member(answer.replica) == member.name:
             replica = ReplicaId(answer.replica)
             hosted.gone.pop(replica, None)
             return replica

@@ -1,8 +1,14 @@
-"""Who is where: members by name, as the groups of a node need to know them."""
+"""Finds the member that has a replica.
+
+Several members may have one name, as in a blue-green deploy. The id of a log names its member and that
+member's store, so a vote belongs to one log on one machine. *Clones* have the same store, because a
+`data_dir` was copied. Their logs take no part while more than one of them lives.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Mapping
 from typing import Final
 
@@ -10,11 +16,13 @@ from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.ids import Address, MemberId, member_name
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
-from cache.cluster.raft.calls import replica_member
+from cache.cluster.raft.calls import replica_member, replica_store
 from cache.cluster.raft.messages import ReplicaId
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.messages import Reply, Request
 from cache.errors import CacheError
+
+logger = logging.getLogger(__name__)
 
 ASK_TIMEOUT_MIN: Final = 1.0
 """Seconds for a question to a member, at least; longer where elections take longer."""
@@ -31,8 +39,10 @@ class People:
         self.me = membership.local().id
         self._membership = membership
         self._rpc = rpc
-        self._ids: dict[str, MemberId] | None = None
-        """Of live members by name; None: to be looked up, because something changed."""
+        self._by_name: dict[str, list[Member]] | None = None
+        """Live members, oldest first; None: to be looked up, because something changed."""
+        self._clones: list[Address] = []
+        """Addresses of this member's clones that were logged."""
         membership.subscribe(self._members_changed)
 
     @property
@@ -41,23 +51,58 @@ class People:
         return member_name(self.me)
 
     def live(self) -> dict[str, Member]:
-        """Return the live members by name; of two lives of one name the later one."""
-        return {member.name: member for member in self._membership.members()}
+        """Return the live members by id, oldest first."""
+        return {member.id: member for member in self._membership.members()}
 
     def stayers(self) -> list[Member]:
         """Return the live members that may vote and do not leave, oldest first."""
-        return [member for member in self.live().values() if member.votes and not member.leaving]
+        voting = [one for one in self._membership.members() if one.votes and not one.leaving]
+        return [one for one in voting if not any(map(one.is_clone_of, self._named(one.name)))]
+
+    def member_of(self, replica: str) -> Member | None:
+        """Return the live member that answers for a replica; None if there is none, or clones.
+
+        If no member has its store, the latest one of that name answers that the log is gone.
+        """
+        named = self._named(replica_member(replica))
+        if len(named) > 1:
+            named = [one for one in named if one.store == replica_store(replica)] or named[-1:]
+        member = self._membership.member(named[0].id) if len(named) == 1 else None
+        return member if member is not None and member.live else None
+
+    def speaks_for(self, member: MemberId, replica: str) -> bool:
+        """Return whether messages of a member about a replica count; gossip may not know it yet."""
+        name = member_name(member)
+        if name != replica_member(replica):
+            return False
+        named = self._named(name)
+        return not any(one.id != member and one.store == replica_store(replica) for one in named)
 
     def address_of(self, replica: ReplicaId) -> Address | None:
         """Return where a replica is now, if its member lives."""
-        if self._ids is None:
-            self._ids = {name: member.id for name, member in self.live().items()}
-        known = self._ids.get(replica_member(replica))
-        member = None if known is None else self._membership.member(known)
-        return member.address if member is not None and member.live else None
+        member = self.member_of(replica)
+        return None if member is None else member.address
+
+    def _named(self, name: str) -> list[Member]:
+        if self._by_name is None:
+            self._by_name = {}
+            for member in self._membership.members():
+                self._by_name.setdefault(member.name, []).append(member)
+        return self._by_name.get(name, [])
 
     def _members_changed(self) -> None:
-        self._ids = None
+        self._by_name = None
+        local = self._membership.local()
+        if not local.resumed_store:
+            return
+        clones = [one.address for one in self._named(local.name) if one.is_clone_of(local)]
+        if clones and clones != self._clones:
+            logger.warning(
+                "raft.cloned member=%s others=%s: they have the same Raft logs, so none of them votes while"
+                " more than one lives. If the data_dir was copied, restart the copy with an empty one",
+                *(local.name, clones),
+            )
+        self._clones = clones
 
     async def ask(self, member: Member, question: Request) -> Reply | None:
         """Return what a member answers, or None if it does not."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from cache.cluster.raft.calls import replica_member
 from cache.cluster.raft.founding import NO_GROUP
 from cache.cluster.raft.host import RaftHost
 from cache.cluster.raft.hosted import Hosted
@@ -21,11 +20,11 @@ def why_not(host: RaftHost, name: str) -> str:
         host.founder.is_idle(hosted)
         return f"it is not founded yet: {hosted.waits_for or 'the members are being asked'}"
     if status is None:
-        return f"no leader was found; the last one known is {hosted.leader or 'nobody'}"
-    live = host.people.live()
+        voting = [one.name for one in host.people.stayers()]
+        return f"no leader was found among {voting}; more than half of the voters have to run"
     voters = status.members.voters
     gone = [voter for voter in voters if voter in hosted.gone]
-    dead = [one for one in voters if one not in gone and replica_member(one) not in live]
+    dead = [one for one in voters if one not in gone and host.people.member_of(one) is None]
     text = f"{len(voters)} voters, not there: {dead or 'none'}, their log lost: {gone or 'none'}"
     if hosted.is_lost:
         text += (

@@ -145,6 +145,11 @@ class RaftGroup:
         """Who leads, as far as this replica knows."""
         return self._machine.leader
 
+    @property
+    def last_index(self) -> int:
+        """Index of the last entry of the log."""
+        return self._machine.last_index
+
     def status(self) -> Status:
         """Return the state of this replica."""
         return self._machine.status()

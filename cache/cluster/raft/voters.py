@@ -47,7 +47,7 @@ class Voter:
 
     replica: ReplicaId
     name: str
-    """Of its member."""
+    """Identifies its member, as `Candidate.name` does."""
     fate: Fate
 
 

@@ -149,6 +149,7 @@ class MemberRecord(_Message, frozen=True):
     zone: str
     tags: dict[str, str]
     votes: bool = True
+    resumed_store: str = ""
 
 
 class PushPull(_Message, frozen=True, tag=20):
@@ -1349,7 +1350,7 @@ class RaftNotice(_Message, frozen=True, tag=175):
 
 
 class ReplicaGone(_Message, frozen=True, tag=176):
-    """Notice: a message came for a replica that the sender, the one member of that name, does not have."""
+    """Notice: a message came for a replica that the sender, a member of that name, does not have."""
 
     uuid: bytes
     group: str

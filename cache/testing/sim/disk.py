@@ -135,6 +135,11 @@ class SimDisk:
 
     # -- what happens to it ----------------------------------------------------------------------
 
+    def copy_from(self, original: SimDisk) -> None:
+        """Replace the content by a snapshot of another disk."""
+        self._journal, self.name_kept = bytearray(original._journal), original.name_kept
+        self.recover()
+
     def crash(self, *, power_loss: bool) -> None:
         """The process that used it is dead; with `power_loss`, so is the machine."""
         self.user = None

@@ -81,6 +81,10 @@ class ClusterWorld(Protocol):
         """Return where a member that is to have a disk has it: a folder of its own."""
         ...
 
+    def copy_disk(self, source: int, target: int) -> None:
+        """Give a member that is about to start a copy of another one's disk."""
+        ...
+
     def drop_disk(self, index: int) -> None:
         """Remove all that a stopped member kept there."""
         ...

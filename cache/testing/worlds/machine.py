@@ -63,6 +63,10 @@ class RealMachine(NetworkFaults):
         """Return a folder that ends with this world."""
         return str(self.folder() / f"m{index}")
 
+    def copy_disk(self, source: int, target: int) -> None:
+        """Give a member that is about to start a copy of another one's disk."""
+        shutil.copytree(self.data_dir(source), self.data_dir(target))
+
     def drop_disk(self, index: int) -> None:
         """Remove that folder."""
         shutil.rmtree(self.data_dir(index), ignore_errors=True)

@@ -62,6 +62,8 @@ class SimulatedWorld:
         self._disks: dict[int, SimDisk] = {}
         self._faulty: dict[int, tuple[list[str], Counter[str]]] = {}
         """By member: the faults that were set, and how often each had happened before."""
+        self._originals: dict[int, SimDisk] = {}
+        """By member that is about to start: the disk that it gets a copy of."""
         self._lives = 0
         self._affected_before = 0
 
@@ -72,6 +74,8 @@ class SimulatedWorld:
         self._hosts[index] = process.host
         if config.data_dir is not None:
             self._disks[index] = self.world.disk(process.host, config.data_dir)
+            if index in self._originals:
+                self._disks[index].copy_from(self._originals.pop(index))
 
         async def build() -> Node:
             return Node(config, environment=process.environment())
@@ -156,6 +160,10 @@ class SimulatedWorld:
     def data_dir(self, index: int) -> str:
         """Return the path of a disk; it is on the member's simulated host."""
         return f"/m{index}"
+
+    def copy_disk(self, source: int, target: int) -> None:
+        """Give a member that is about to start a copy of another one's disk."""
+        self._originals[target] = self._disks[source]
 
     def drop_disk(self, index: int) -> None:
         """Give the member's host a new disk there."""

@@ -68,6 +68,7 @@ async def found(seconds: float) -> Willing:
     people = Willing(clock, seconds)
     around = Surroundings(
         member_name="m0",
+        store=lambda: "00000000",
         config=config,
         clock=clock,
         rng=Random(1),

@@ -19,6 +19,7 @@ OLD, NEW = ReplicaId("a/1"), ReplicaId("b/1")
 def hosted() -> Hosted:
     around = Surroundings(
         member_name="m",
+        store=lambda: "00000000",
         config=ConsistentConfig.local(),
         clock=SystemClock(),
         rng=Random(1),
