@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from cache.cluster import MapStore
 from cache.cluster.config import LimitsConfig, MapPolicy, StoreConfig
 from cache.cluster.structures.near import NearCache
 from cache.errors import CacheError, IndeterminateError, RejectedError, StoreError
@@ -820,3 +821,43 @@ def test_owners_die_at_random_and_the_store_ends_with_what_was_acknowledged(
 
     settings: dict[str, Any] = {"stores": {"users": config}, "partition_count": 8}
     run_cluster(scenario, world="simulated", size=3, seed=seed, **settings)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("bad_count", [1, 40])
+def test_rows_that_the_store_refuses_hold_back_no_others(
+    bad_count: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    """They are set aside and named once. Later writes do not wait, and a better value gets through."""
+    rows: dict[Key, Any] = {}  # Any: values of the map
+    good = {f"good-{number}": number for number in range(500)}
+    bad = [f"bad-{number}" for number in range(bad_count)]
+
+    class Table(MapStore):
+        async def store_many(self, items: Mapping[Key, Any], versions: Mapping[Key, int]) -> None:
+            if "too long" in items.values():
+                raise ValueError("a value is too long")
+            rows.update(items)
+
+        async def delete(self, key: Key, version: int) -> None:
+            del rows[key]
+
+    config = StoreConfig(store=Table(), read=False, write="behind", delay=0.5, batch_max=100)
+
+    async def scene(cluster: TestCluster) -> None:
+        users = cluster.member(0).map("users")
+        await users.set_many({**dict.fromkeys(bad, "too long"), **good})
+        await cluster.sleep(config.backoff_max)
+        assert good == rows
+        assert bad_count == (await cluster.member(0).inspect("stats"))["stores.set_aside"]
+
+        await users.set("later", 1)
+        await cluster.sleep(2 * config.delay)
+        assert "later" in rows
+
+        await users.set_many(dict.fromkeys(bad, "short"))
+        await cluster.sleep(config.backoff_max + 1)
+        assert {**good, "later": 1, **dict.fromkeys(bad, "short")} == rows
+
+    run_cluster(scene, size=1, partition_count=16, stores={"users": config})
+    assert bad_count == caplog.text.count("store.set_aside map=users key='bad-")

@@ -1161,12 +1161,8 @@ MUTATIONS: Final = (
     Mutation(
         "take a write out of the queue before the store has it",
         "cluster/structures/behind.py",
-        "                    await store.write({key: _unpacked(entry) for _, key, entry in batch})\n"
-        "                    self._flushed.add(len(batch))\n"
-        "                    self._take_out(store, batch)\n",
-        "                    self._take_out(store, batch)\n"
-        "                    await store.write({key: _unpacked(entry) for _, key, entry in batch})\n"
-        "                    self._flushed.add(len(batch))\n",
+        "            await store.write(",
+        "            self._take_out(store, batch)\n            await store.write(",
         STORES_TEST,
     ),
     Mutation(

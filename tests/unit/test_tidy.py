@@ -177,6 +177,7 @@ PURE: Final = (
     "cache.cluster.partitions.table",
     "cache.cluster.quorum",
     "cache.cluster.consistent.session",
+    "cache.cluster.structures.retries",
     "cache.cluster.raft.calls",
     "cache.cluster.raft.campaign",
     "cache.cluster.raft.changes",

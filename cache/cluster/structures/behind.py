@@ -4,14 +4,16 @@ At least once: what the store got is taken out of the queue afterwards, on all c
 the latest write of its key. An owner that dies in between leaves it to the next one, who brings it again.
 One call at a time for each map, so that the writes of a key reach the store in order.
 
-Only what its copies have confirmed is brought.
+Only what its copies have confirmed is brought. `retries.py` says what follows a failed call.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Collection, Iterator
+from itertools import islice
 from random import Random
 from typing import Final
 
@@ -19,7 +21,9 @@ from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.ownership import Change, Ownership
 from cache.cluster.replication.sending import CONFIRM_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
+from cache.cluster.structures.retries import Place, Retries
 from cache.cluster.structures.stores import DELETED, Store, Stores, queue_of
+from cache.codec import decode_key
 from cache.errors import CacheError
 from cache.metrics import Metrics
 
@@ -27,6 +31,9 @@ logger = logging.getLogger(__name__)
 
 LOOK_INTERVAL: Final = 0.05
 """Seconds between two looks whether a batch is full, at most."""
+
+FAILURES_MAX: Final = 2
+"""Failed calls in a row that end a round, because the store may be down."""
 
 Waiting = tuple[Ownership, bytes, Entry]
 
@@ -42,6 +49,9 @@ class Behind:
         self._rng = rng
         self._flushing = {name: asyncio.Lock() for name in stores.behind}
         """Guard the order of calls of one store."""
+        self._retries = {name: Retries(store.config) for name, store in stores.behind.items()}
+        retries = self._retries.values()
+        metrics.gauge("stores.set_aside", lambda: sum(one.aside_count for one in retries))
         self._flushed = metrics.counter("stores.flushed")
         metrics.gauge("stores.queued", self._count)
 
@@ -66,21 +76,23 @@ class Behind:
             if books is not None and books.pending:
                 yield ownership, books.pending
 
-    def _owned(
-        self, map_name: str, most: int | None, seen: Collection[tuple[int, bytes]] = ()
-    ) -> list[Waiting]:
-        """Return what waits in the partitions served here but for what was seen, `most` of it at most."""
+    def _places(self, map_name: str) -> Iterator[Place]:
+        return ((owned.partition, key) for owned, keys in self._queues(map_name) for key in keys)
+
+    def _has_full_batch(self, store: Store) -> bool:
+        failed = self._retries[store.map].failed
+        fresh = (place for place in self._places(store.map) if place not in failed)
+        return any(islice(fresh, store.config.batch_max - 1, None))
+
+    def _find(self, map_name: str, places: list[Place]) -> list[Waiting]:
+        """Return the writes of these keys that still wait here."""
         found: list[Waiting] = []
-        queue = queue_of(map_name)
-        for ownership, keys in self._queues(map_name):
-            for key in keys:
-                if (ownership.partition, key) in seen:
-                    continue
-                entry = ownership.replica.entry(queue, key)
-                assert entry is not None, "what is pending is there"
-                found.append((ownership, key, entry))
-                if len(found) == most:
-                    return found
+        for partition, key in places:
+            ownership = self._replication.owned.get(partition)
+            if ownership is not None and ownership.serving:
+                entry = ownership.replica.entry(queue_of(map_name), key)
+                if entry is not None and entry.value is not None:
+                    found.append((ownership, key, entry))
         return found
 
     async def _run(self, store: Store) -> None:
@@ -90,13 +102,10 @@ class Behind:
             deadline = clock.monotonic() + (backoff or config.delay)
             while clock.monotonic() < deadline:
                 await asyncio.sleep(min(LOOK_INTERVAL, config.delay))
-                if (
-                    not backoff
-                    and len(self._owned(store.map, config.batch_max)) >= config.batch_max
-                ):
+                if not backoff and self._has_full_batch(store):
                     break
             try:
-                await self._flush(store)
+                await self._flush(store, clock.monotonic())
                 backoff = 0.0
             except CacheError as error:
                 longer = min(config.backoff_max, 2 * (backoff or config.delay / 2))
@@ -111,31 +120,56 @@ class Behind:
         for store in self._stores.behind.values():
             while any(self._queues(store.map)) and clock.monotonic() < deadline:
                 try:
-                    is_idle = not await self._flush(store)
+                    is_idle = not await self._flush(store, math.inf)
                 except CacheError:
                     is_idle = True
                 if is_idle:
                     await asyncio.sleep(min(store.config.delay, LOOK_INTERVAL))
 
-    async def _flush(self, store: Store) -> bool:
-        """Bring what waits now to the store, batch by batch; return whether anything was brought."""
-        clock, is_any = self._replication.clock, False
+    async def _flush(self, store: Store, due_at: float) -> bool:
+        """Bring the writes that are due by `due_at` to the store; return whether it took any.
+
+        Raises:
+            CacheError: the store took nothing, not even keys that had not failed before.
+        """
+        replication, retries = self._replication, self._retries[store.map]
+        clock, is_any, failure_count = replication.clock, False, 0
+        outage: CacheError | None = None
         async with self._flushing[store.map]:
-            rounds = len(self._owned(store.map, None)) // store.config.batch_max + 1
             patient_until = clock.monotonic() + CONFIRM_TIMEOUT
-            seen: dict[tuple[int, bytes], None] = {}
-            for _ in range(rounds):
-                found = self._owned(store.map, store.config.batch_max, seen)
+            for places in retries.plan(list(self._places(store.map)), due_at):
+                found, is_retry = self._find(store.map, places), places[0] in retries.failed
                 batch = await self._confirmed(found, store.map, patient_until - clock.monotonic())
-                if not found or self._replication.stalled or self._replication.awaits_dumps:
+                if replication.stalled or replication.awaits_dumps or failure_count == FAILURES_MAX:
                     break
-                seen.update({(ownership.partition, key): None for ownership, key, _ in found})
-                if batch:
-                    is_any = True
-                    await store.write({key: _unpacked(entry) for _, key, entry in batch})
-                    self._flushed.add(len(batch))
-                    self._take_out(store, batch)
+                if not batch:
+                    continue
+                try:
+                    await self._write(store, batch)
+                    is_any, failure_count = True, 0
+                except CacheError as error:
+                    failure_count += 1
+                    outage = outage if is_retry else error
+        if outage is not None and not is_any:
+            raise outage
         return is_any
+
+    async def _write(self, store: Store, batch: list[Waiting]) -> None:
+        retries = self._retries[store.map]
+        places = [(ownership.partition, key) for ownership, key, _ in batch]
+        try:
+            await store.write({key: _unpacked(entry) for _, key, entry in batch})
+        except CacheError as error:
+            if retries.fail(places, self._replication.clock.monotonic()):
+                logger.warning(
+                    "store.set_aside map=%s key=%.80r error=%s: it is retried alone. If the store refuses"
+                    " the value, write another one or delete the key",
+                    *(store.map, decode_key(places[0][1]), error),
+                )
+            raise
+        retries.succeed(places)
+        self._flushed.add(len(batch))
+        self._take_out(store, batch)
 
     async def _confirmed(
         self, found: list[Waiting], map_name: str, patience: float

@@ -26,6 +26,7 @@ from cache.cluster.replication.ownership import Change, Ownership
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.structures.leases import Lease, LeaseKey, Leases
 from cache.cluster.structures.operations import wire_ttl
+from cache.cluster.structures.retries import Place
 from cache.cluster.structures.writes import Writes
 from cache.cluster.wire.messages import LOAD_BUSY, LOAD_PRESENT, NEVER
 from cache.codec import decode_key, decode_value, encode_value, untagged, with_tags
@@ -35,9 +36,6 @@ from cache.keys import Key, check_tags
 from cache.metrics import Metrics
 
 logger = logging.getLogger(__name__)
-
-Place = tuple[int, bytes]
-"""(partition, key)."""
 
 DELETED: Final = b"\x00"
 WRITTEN: Final = b"\x01"

@@ -21,7 +21,8 @@ from cache.cluster.replication.service import ReplicationService
 from cache.cluster.structures.answers import Answer, after
 from cache.cluster.structures.intents import decided, finished, intended, intents_of
 from cache.cluster.structures.leases import Leases
-from cache.cluster.structures.stores import Place, Stores
+from cache.cluster.structures.retries import Place
+from cache.cluster.structures.stores import Stores
 from cache.cluster.structures.writes import Writes
 from cache.cluster.wire.messages import Done, OperationRecord, Reply
 from cache.errors import CacheError, IndeterminateError
