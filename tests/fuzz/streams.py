@@ -9,6 +9,7 @@ from random import Random
 from cache.cluster.config import KIB, LimitsConfig
 from cache.cluster.ids import Address
 from cache.cluster.scope import Scope
+from cache.cluster.transport.backlog import Backlog
 from cache.cluster.transport.connection import Connection, Surroundings
 from cache.cluster.transport.handshake import Handshake, HandshakeState, Role, derive_key
 from cache.cluster.transport.inbound import InboundConnection, Peer
@@ -189,7 +190,12 @@ class InboundTarget(StreamTarget):
         handshake = Handshake(Role.ACCEPTOR, seeds.a_hello(seeds.LOCAL_ID), self._key)
         ended: list[InboundConnection] = []
         connection = InboundConnection(
-            self._around, handshake, self._handlers, self._notice_handlers, ended.append
+            self._around,
+            handshake,
+            self._handlers,
+            self._notice_handlers,
+            ended.append,
+            Backlog(self._around),
         )
         stream = Stream(connection)
         connection.connection_made(stream)

@@ -28,7 +28,12 @@ class LimitsConfig:
     """Requests outstanding to one peer; one more raises `OverloadedError`."""
 
     send_buffer_bytes_max: int = 256 * MIB
-    """Bytes waiting to be written to one peer; a request above it raises `OverloadedError`."""
+    """Bytes waiting to be written to one peer; a request above it raises `OverloadedError`. All clients
+    together count as one peer; above it, the client that is longest behind with reading is disconnected."""
+
+    client_read_timeout: float = 30.0
+    """Seconds for which a client may read none of its replies before it is disconnected. Its calls have
+    usually timed out by then, and it reconnects by itself."""
 
     connections_max: int = 1024
     """Clients connected to this member at once; one more gets an `OverloadedError`. Members have places of
@@ -96,7 +101,7 @@ class LimitsConfig:
         )
         if self.memory_bytes_max is not None:
             require_count(self, "memory_bytes_max")
-        require_seconds(self, "handshake_timeout")
+        require_seconds(self, "handshake_timeout", "client_read_timeout")
         room = self.value_bytes_max + self.key_bytes_max + 64 * KIB
         require(
             self.frame_bytes_max >= room,

@@ -75,6 +75,7 @@ class Surroundings:
         self.refused_handshakes = metrics.counter("rpc.refused_handshakes")
         self.handshake_timeouts = metrics.counter("rpc.handshake_timeouts")
         self.connections_rejected = metrics.counter("rpc.connections_rejected")
+        self.clients_dropped = metrics.counter("rpc.clients_dropped")
         self.links_opened = metrics.counter("rpc.links_opened")
         self.links_lost = metrics.counter("rpc.links_lost")
         self.links_silent = metrics.counter("rpc.links_silent")

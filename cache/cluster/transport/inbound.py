@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 
 from cache.cluster.ids import Address, MemberId
+from cache.cluster.transport.backlog import CLIENT_HIGH_WATER, Backlog
 from cache.cluster.transport.connection import Connection, Ending, Surroundings
 from cache.cluster.transport.failures import exception_to_failure
 from cache.cluster.transport.handshake import Handshake
@@ -70,6 +71,7 @@ class InboundConnection(Connection):
         handlers: by request type; other requests are answered with a failure.
         notice_handlers: by type; other notices are ignored and counted.
         on_ended: called with this connection when it has ended.
+        backlog: bounds what the clients of this member leave unread.
     """
 
     def __init__(
@@ -79,7 +81,9 @@ class InboundConnection(Connection):
         handlers: Mapping[type, Handler],
         notice_handlers: Mapping[type, NoticeHandler],
         on_ended: Callable[[InboundConnection], None],
+        backlog: Backlog,
     ) -> None:
+        self._backlog = backlog
         self._reply_bytes_max = around.limits.send_buffer_bytes_max
         super().__init__(around, handshake, high_water=self._reply_bytes_max)
         self._body_bytes_max = around.limits.frame_bytes_max - frames.ENVELOPE_BYTES
@@ -88,6 +92,7 @@ class InboundConnection(Connection):
         self._on_ended = on_ended
         self._peer = Peer(None, None)
         self._waiting_count = 0
+        self._is_count_due = False
         self._held: list[frames.Frame] = []
         self._handshake_timer: asyncio.TimerHandle | None = None
 
@@ -104,6 +109,9 @@ class InboundConnection(Connection):
         """Remember who calls."""
         self._stop_timer()
         self._peer = Peer(MemberId(peer.member) or None, Address(peer.address) or None, peer.nonce)
+        if not peer.member and self.stream is not None:
+            self._reply_bytes_max = min(self._reply_bytes_max, CLIENT_HIGH_WATER)
+            self.stream.set_write_buffer_limits(high=self._reply_bytes_max)
 
     def receive(self, kind: int, request_id: int, body: bytes) -> None:
         """Serve a request, a notice or a heartbeat."""
@@ -137,6 +145,7 @@ class InboundConnection(Connection):
     def on_end(self, ending: Ending) -> None:
         """Forget this connection; handlers that still run finish unheard."""
         self._held.clear()
+        self._backlog.discard(self)
         self._on_ended(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -179,10 +188,23 @@ class InboundConnection(Connection):
         super().pause_writing()
         if self.stream is not None and not self.stream.is_closing():
             self.stream.pause_reading()
+            self._count_soon()
+
+    def _count_soon(self) -> None:
+        """Report a client's unread bytes once in this tick, outside the transport's own call."""
+        if self._peer.member is None and not self._is_count_due:
+            self._is_count_due = True
+            self.loop.call_soon(self._count)
+
+    def _count(self) -> None:
+        self._is_count_due = False
+        if self.congested and not self.ended:
+            self._backlog.add(self)
 
     def resume_writing(self) -> None:
         """The peer reads again."""
         super().resume_writing()
+        self._backlog.discard(self)
         held, self._held = self._held, []
         try:
             self.handle(held)
@@ -284,6 +306,8 @@ class InboundConnection(Connection):
             self.send_apart(frames.REPLY, request_id, body, detached)
         else:
             self.send(frames.REPLY, request_id, body)
+        if self.congested:
+            self._count_soon()
 
     def _fail(self, request_id: int, failure: Failure) -> None:
         self.around.failures.add()

@@ -21,6 +21,7 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.home import Home
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.scope import Scope
+from cache.cluster.transport.backlog import Backlog
 from cache.cluster.transport.base import Transport
 from cache.cluster.transport.connection import Connection, Ending, Surroundings
 from cache.cluster.transport.handshake import NONCE_BYTES, Handshake, Role, derive_key, new_hello
@@ -81,6 +82,7 @@ class RpcEndpoint:
         self._clock = clock
         self._rng = rng
         self._around = Surroundings(config.limits, clock, scope, metrics)
+        self._backlog = Backlog(self._around)
         self._handlers: dict[type, Handler] = {}
         self._notice_handlers: dict[type, NoticeHandler] = {}
         self._links: dict[Address, Link] = {}
@@ -124,6 +126,7 @@ class RpcEndpoint:
             self._handlers,
             self._notice_handlers,
             self._forget_inbound,
+            self._backlog,
         )
         handshake.admit = partial(self._admit, connection)
         if self._closed:

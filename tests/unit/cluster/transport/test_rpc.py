@@ -493,6 +493,43 @@ async def test_caller_that_reads_nothing_is_not_read(endpoints: Endpoints) -> No
     assert await asyncio.gather(*calls) == [Value(b"x" * 50_000)] * 1000
 
 
+async def _stopped_client(endpoints: Endpoints, server: Endpoint) -> Endpoint:
+    """Return a client that has asked for 100 values, and reads none."""
+    client = endpoints.client()
+    await client.rpc.call(server.address, GET, timeout=60)
+    (link,) = client.rpc._links.values()
+    assert link.stream is not None
+    link.stream.pause_reading()
+    for _ in range(100):
+        call = client.rpc.call(server.address, GET, timeout=60)
+        call.add_done_callback(asyncio.Future.exception)
+    return client
+
+
+async def test_clients_that_read_nothing_share_one_bound(endpoints: Endpoints) -> None:
+    """Each leaves one large reply unread; the first is disconnected when there is no room for the third."""
+    server, value = await endpoints.member({"send_buffer_bytes_max": 80 << 20}), bytes(38 << 20)
+    server.rpc.register(Get, lambda request, peer: Value(value))
+
+    for _ in range(3):
+        await _stopped_client(endpoints, server)
+    await eventually(lambda: server.count("clients_dropped") > 0)
+
+    assert sum(one.buffered_bytes() for one in server.rpc._inbound) <= 80 << 20
+
+
+async def test_a_client_that_reads_nothing_is_disconnected_in_time(endpoints: Endpoints) -> None:
+    """Until then its requests wait instead of their replies."""
+    server = await endpoints.member({"client_read_timeout": 0.2})
+    server.rpc.register(Get, lambda request, peer: Value(bytes(200_000)))
+
+    await _stopped_client(endpoints, server)
+    await eventually(lambda: server.count("clients_dropped") == 1)
+
+    assert 0 == server.count("inbound_connections")
+    assert server.count("requests") < 100
+
+
 async def test_clients_are_bounded_and_members_have_places_of_their_own(
     endpoints: Endpoints,
 ) -> None:
