@@ -59,6 +59,9 @@ def open_cache(target: str | ClusterConfig, **options: Any) -> Cache[Any]:  # An
     Nothing is started yet: a `cluster://` cache joins its cluster, and a `client://` one connects, with the
     first awaited call, or with `async with`. Each call returns a cache of its own.
 
+    A URL is trusted like code: it can import modules, and send files and environment variables to a server.
+    Never build one from input of users.
+
     Args:
         target: a URL, see `docs/modes.md` for every scheme and option; or the settings of a node, with the
             name of the map as `map="users"`.

@@ -122,7 +122,11 @@ class EtcdGateway:
 
         body = bytearray()
         try:
-            async with session.post(url, json=question, headers=headers) as response:
+            async with session.post(
+                url, json=question, headers=headers, allow_redirects=False
+            ) as response:
+                if 300 <= response.status < 400:  # The password would go along.
+                    raise EtcdError(f"{url}: redirects are not followed; name the server itself")
                 async for chunk in response.content.iter_any():
                     body += chunk
                     if len(body) > ANSWER_BYTES_MAX:
@@ -142,7 +146,7 @@ class EtcdGateway:
 def _parse(url: str, body: bytearray) -> Json:
     try:
         answer = json.loads(body)
-    except ValueError as error:
+    except (ValueError, RecursionError) as error:
         raise EtcdError(f"{url}: an answer that is not JSON; is this etcd?") from error
     if not isinstance(answer, dict):
         raise EtcdError(f"{url}: an answer that is no object; is this etcd?")
