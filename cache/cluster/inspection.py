@@ -45,7 +45,7 @@ class NodeStats:
     orphans: int
     """Partitions held here that are still to be handed to their owner."""
     entries: int
-    """Entries held here, copies and tombstones included."""
+    """Live entries held here, copies included. The gauge `replication.entries` counts deletes, too."""
     bytes: int
     """Bytes of keys and values held here."""
     readings: dict[str, float]
@@ -105,7 +105,7 @@ class Inspection:
             migrating=sum(bool(row.joining) for row in rows),
             unsettled=self._partitions.unsettled(),
             orphans=len(self._repair.orphans()),
-            entries=sum(copy.entry_count for copy in copies),
+            entries=sum(copy.value_count for copy in copies),
             bytes=sum(copy.size_bytes for copy in copies),
             readings=readings,
         )

@@ -47,7 +47,7 @@ class DrainReceipt:
     partitions: int
     """Partitions held here when the drain began."""
     keys: int
-    """Entries held here when the drain began, deletes remembered included."""
+    """Live entries held here when the drain began."""
     seconds: float
     """How long it took."""
     remaining: int
@@ -87,7 +87,7 @@ class Leaving:
         clock, copies = self._replication.clock, self._replication.copies
         started_at = clock.monotonic()
         held = [copy for copy in copies.values() if copy.entry_count]
-        keys = sum(copy.entry_count for copy in held)
+        keys = sum(copy.value_count for copy in held)
         deadline = started_at + self._replication.config.leave_timeout
         # What waits for a store goes there first, for half of the time: the rest moves with its partition.
         await self._behind.flush(started_at + self._replication.config.leave_timeout / 2)
@@ -98,6 +98,8 @@ class Leaving:
         if dumped is None:
             await self._behind.flush(deadline)  # Nobody is left to take it.
         is_safe = is_last and dumped is not None
+        # Deletes matter only to members that stay.
+        is_safe = is_safe or (is_last and not any(copy.value_count for copy in copies.values()))
         remaining = 0 if is_safe else self._remaining_with_data()
         queued = 0 if is_safe else self._behind.waiting()
         if (remaining or queued) and not is_last:

@@ -13,10 +13,12 @@ from cache.codec import has_tag
 class Contents:
     """What is stored in a copy; `PartitionReplica` says how it changes."""
 
-    __slots__ = ("_maps",)
+    __slots__ = ("_maps", "_tombstones")
 
     def __init__(self) -> None:
         self._maps: dict[str, dict[bytes, Entry]] = {}
+        self._tombstones: dict[str, int] = {}
+        """By map: how many of its entries are deletes."""
 
     def entry(self, map_name: str, key: bytes) -> Entry | None:
         """Return what is stored for a key, tombstones and expired entries included."""
@@ -29,7 +31,9 @@ class Contents:
 
     def keys(self, map_name: str, now: float) -> list[bytes]:
         """Return the live keys of a map, sorted."""
-        entries = self._maps.get(map_name, {})
+        entries = self._maps.get(map_name)
+        if not entries or len(entries) == self._tombstones[map_name]:
+            return []
         return sorted(k for k, e in entries.items() if e.value is not None and now < e.expires_at)
 
     def entries(self, map_name: str) -> Mapping[bytes, Entry]:

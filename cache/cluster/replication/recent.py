@@ -13,7 +13,7 @@ in the processor's caches; what stands here is one look-up away. Rules:
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
@@ -64,6 +64,12 @@ class RecentReads:
         """
         return self._maps.setdefault(map_name, {})
 
+    def keep(self, map_names: Collection[str]) -> None:
+        """Forget all other maps, once they are the majority."""
+        if len(self._maps) > 2 * len(map_names):
+            self.clear()
+            self._maps = {name: kept for name, kept in self._maps.items() if name in map_names}
+
     def has_turn(self) -> bool:
         """Return whether what was just read is to be remembered."""
         self._passed += 1
@@ -76,7 +82,7 @@ class RecentReads:
         self, replica: PartitionReplica, map_name: str, key: bytes, value: object, entry: Entry
     ) -> None:
         """Remember the value of an entry, which `replica` holds and serves, in this very turn."""
-        raw, values = entry.value, self._maps[map_name]
+        raw, values = entry.value, self.of(map_name)
         if raw is None or type(value) not in SHARED or len(raw) > VALUE_BYTES_MAX:
             return
         text = key[1:].decode()

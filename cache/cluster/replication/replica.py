@@ -48,6 +48,7 @@ class PartitionReplica(Contents):
 
     __slots__ = (
         "_digest",
+        "_emptied",
         "_tombstone_lifetime",
         "_usage",
         "_views",
@@ -75,6 +76,8 @@ class PartitionReplica(Contents):
         """Entries of those maps of which it does not matter when one was read: the hot path."""
         self.kept: dict[str, Kept] = {}
         """The books of those maps whose policy asks for some."""
+        self._emptied = False
+        """Whether a map has lost its last entry since the last sweep."""
         self._digest = Digest()
         self._wheel = ExpiryWheel()
         self._tombstone_lifetime = tombstone_lifetime
@@ -146,6 +149,7 @@ class PartitionReplica(Contents):
         value, hlc, expires_at = entry.value, entry.hlc, entry.expires_at
         if held is None:
             self.entry_count += 1
+            self._tombstones[map_name] += value is None
             self._count(len(key) + len(value or b""), ENTRY_BYTES)
             self._sign(map_name, key, entry)
         elif held.hlc < hlc or (held.hlc == hlc and held.origin < entry.origin):
@@ -156,6 +160,8 @@ class PartitionReplica(Contents):
                 self._sign(map_name, key, entry)
             else:
                 self._digest.replace(map_name, key, held, entry)
+            if value is None or held.value is None:
+                self._tombstones[map_name] += (value is None) - (held.value is None)
             growth = len(value or b"") - len(held.value or b"")
             if growth:
                 self._count(growth)
@@ -204,7 +210,9 @@ class PartitionReplica(Contents):
         held, entries = self._maps[map_name], fresh.values()
         held.update(fresh)
         self.entry_count += len(fresh)
-        size = sum(map(len, fresh)) + sum(map(len, filter(None, [e.value for e in entries])))
+        values = [entry.value for entry in entries]
+        self._tombstones[map_name] += values.count(None)
+        size = sum(map(len, fresh)) + sum(map(len, filter(None, values)))
         self._count(size, ENTRY_BYTES * len(fresh))
         self._digest.add(map_name, fresh, [e.hlc for e in entries], [e.origin for e in entries])
         for key, entry in fresh.items():
@@ -213,6 +221,7 @@ class PartitionReplica(Contents):
 
     def _open(self, map_name: str) -> dict[bytes, Entry]:
         entries = self._maps[map_name] = {}
+        self._tombstones[map_name] = 0
         rules = self._usage.policies.of(map_name)
         if not rules.is_plain:
             self.kept[map_name] = Kept(rules)
@@ -266,6 +275,7 @@ class PartitionReplica(Contents):
         if self.recent is not None:
             self.recent.forget(map_name, key, held)
         entries[key] = entry
+        self._tombstones[map_name] += (entry.value is None) - (held.value is None)
         self._count(len(entry.value or b"") - len(held.value or b""))
         if self.kept:
             self._sign(map_name, key, held)
@@ -275,6 +285,11 @@ class PartitionReplica(Contents):
             self.listener(map_name, key, held, entry, cause)
         if self._views:
             self._show(map_name, key, held, entry)
+
+    @property
+    def value_count(self) -> int:
+        """Entries that are no tombstones; one that expired counts until the next sweep."""
+        return self.entry_count - sum(self._tombstones.values())
 
     @property
     def memory_bytes(self) -> int:
@@ -418,8 +433,7 @@ class PartitionReplica(Contents):
         expired = forgotten = 0
         due = self._wheel.due(now, limit)
         for map_name, key in due:
-            entries = self._maps[map_name]
-            entry = entries.get(key)
+            entry = self.entry(map_name, key)
             if entry is None:
                 continue
             if now < entry.expires_at:
@@ -438,7 +452,15 @@ class PartitionReplica(Contents):
                 forgotten += 1
                 if self.listener is not None and value is not None:
                     self.listener(map_name, key, entry, None, EXPIRED)
+        if self._emptied:
+            self._forget_empty_maps()
         return expired, forgotten, len(due)
+
+    def _forget_empty_maps(self) -> None:
+        self._emptied = False
+        for name in [name for name, entries in self._maps.items() if not entries]:
+            for table in (self._maps, self._tombstones, self.readable, self.kept):
+                table.pop(name, None)
 
     # -- uses --------------------------------------------------------------------------------
 
@@ -481,6 +503,8 @@ class PartitionReplica(Contents):
         if self.recent is not None:
             self.recent.forget(map_name, key, entry)
         del self._maps[map_name][key]
+        self._tombstones[map_name] -= entry.value is None
+        self._emptied = self._emptied or not self._maps[map_name]
         if self.kept:
             self._keep_books(map_name, key, entry, None)
         self._sign(map_name, key, entry)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import OrderedDict
 from typing import Final
 
 from cache.cluster.config.maps import Policies
@@ -12,6 +13,9 @@ RESULT_BYTES_MIN: Final = 1024 * 1024
 
 RESULT_SHARE: Final = 8
 """Results of operations may take this part of the memory limit, approximately. Beyond it they are dropped."""
+
+MAPS_MAX: Final = 4096
+"""Maps whose statistics are kept: those in which something happened last."""
 
 
 class MapUsage:
@@ -52,11 +56,15 @@ class Usage:
         self.limit = limit
         """Bytes above which old entries make room for new ones; None is no limit."""
         self.policies = policies or Policies()
-        self._maps: dict[str, MapUsage] = {}
+        self._maps: OrderedDict[str, MapUsage] = OrderedDict()
 
     def of(self, map_name: str) -> MapUsage:
-        """Return the counts of a map. There are as many as names of maps with entries."""
+        """Return the counts of a map."""
         counts = self._maps.get(map_name)
         if counts is None:
             counts = self._maps[map_name] = MapUsage()
+            if len(self._maps) > MAPS_MAX:  # The length of a queue is more than statistics.
+                del self._maps[next(name for name, one in self._maps.items() if not one.pending)]
+        else:
+            self._maps.move_to_end(map_name)
         return counts

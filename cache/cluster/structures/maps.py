@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from cache.cluster.config.maps import HIDDEN
 from cache.cluster.structures.access import MapAccess
@@ -17,7 +19,8 @@ from cache.serializers import Serializer
 
 MAP_NAME_MAX: Final = 128
 
-"""What the names of the maps that reliable topics are stored in begin with."""
+RECENT_MAX: Final = 1024
+"""Maps whose statistics are kept while they have no handle: those that were opened last."""
 
 
 class Maps:
@@ -26,7 +29,8 @@ class Maps:
     def __init__(self, router: Router, near: NearReader) -> None:
         self.router = router
         self.near = near
-        self._states: dict[str, MapState] = {}
+        self._states: WeakValueDictionary[str, MapState] = WeakValueDictionary()
+        self._recent: OrderedDict[str, MapState] = OrderedDict()
 
     def open(
         self, name: str, *, ttl: Ttl, serializer: Serializer | None, near_cache: NearCache | None
@@ -40,9 +44,7 @@ class Maps:
             raise ConfigError(f"map name {name!r}: must be 1 to {MAP_NAME_MAX} characters")
         if name.startswith(HIDDEN):
             raise ConfigError(f"map name {name!r}: names that begin with NUL are the library's")
-        state = self._states.get(name)
-        if state is None:
-            state = self._states[name] = MapState()
+        state = self._state_of(name)
         access = MapAccess(
             name,
             self.router,
@@ -52,6 +54,18 @@ class Maps:
         )
         return DistributedMap(access, state)
 
+    def _state_of(self, name: str) -> MapState:
+        """Return what the handles of a map share; forget maps that are not used any more."""
+        state = self._states.get(name)
+        if state is None:
+            state = self._states[name] = MapState()
+        self._recent[name] = state
+        self._recent.move_to_end(name)
+        if len(self._recent) > RECENT_MAX:
+            self._recent.popitem(last=False)
+            self.router.site.recent.keep(self._states)
+        return state
+
     def stop(self) -> None:
         """Refuse every further operation, and give up near copies."""
         self.router.close()
@@ -60,5 +74,5 @@ class Maps:
     async def close(self) -> None:
         """Stop, and end the loads that run."""
         self.stop()
-        for state in self._states.values():
+        for state in list(self._states.values()):
             await state.flights.close()

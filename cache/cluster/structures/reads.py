@@ -13,6 +13,7 @@ from functools import partial
 from typing import Final
 
 from cache.cluster.ids import Address
+from cache.cluster.replication.usage import MAPS_MAX
 from cache.cluster.structures.gathered import BATCH_MAX, fail, is_failed
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.messages import Get, GetMany, Many, Reply, Value
@@ -137,6 +138,8 @@ class Reads:
             fail(readings, RemoteProtocolError("a read was answered with something else"))
             return
         if values[0] is not None and len(values[0]) >= ALONE_BYTES:
+            if len(self._large_maps) >= MAPS_MAX:
+                self._large_maps.clear()
             self._large_maps[map_name] = None
         elif self._large_maps:
             self._large_maps.pop(map_name, None)

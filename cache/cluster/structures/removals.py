@@ -166,6 +166,8 @@ class Removals:
         confirmations: Confirmations,
     ) -> int:
         """Delete keys of one partition; return how many the operation has deleted in all."""
+        if not keys and not ownership.replica.operations:  # Nothing to remove, and no retry.
+            return 0
         removal = self._begin(ownership, message, keys, self._replication.stamp())
         return self._commit(ownership, message, removal, confirmations)
 

@@ -13,7 +13,7 @@ from cache.flights import SingleFlight
 class MapState:
     """What all handles of one map on one member share."""
 
-    __slots__ = ("counts", "flights")
+    __slots__ = ("__weakref__", "counts", "flights")
 
     def __init__(self) -> None:
         self.flights: SingleFlight[Any] = SingleFlight()  # Any: values of the map

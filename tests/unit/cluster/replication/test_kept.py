@@ -156,9 +156,10 @@ def test_bytes_are_counted_exactly() -> None:
     expiring = Entry(b"v", 4, 1, 5.0)
     copy.apply("m", b"key", expiring)
     copy.sweep(6.0, 10)
+    books = copy.kept["m"]
     copy.sweep(6.0 + LIFETIME, 10)
 
-    assert (0, 0) == (copy.kept["m"].size_bytes, copy.kept["m"].live)
+    assert (0, 0) == (books.size_bytes, books.live)
     assert 0 == copy.memory_bytes
 
 
