@@ -22,6 +22,9 @@ from cache.testing.members import MemberHandle
 from cache.testing.schedule import DIVIDING, Fault, Schedule
 from cache.testing.sim.world import ProcessKilledError
 
+ROUND_TRIP_MAX: Final = 1.0
+"""Seconds above which members may take each other for dead, as docs/guarantees.md says."""
+
 WHOLE_TIMEOUT: Final = 20.0
 """Seconds to wait for complete copies before a kill is given up."""
 
@@ -286,9 +289,24 @@ class Nemesis:
         if self._holders() < self.schedule.config.get("replica_count", 2):
             self.history.lag = max(self.history.lag, latency)
         self.cluster.link(source, target, **fault.settings)
-        await self.cluster.sleep(fault.lasting)
+        ends_at, divides = now + fault.lasting, False
+        while latency > ROUND_TRIP_MAX and not divides and self.cluster.now() < ends_at:
+            await self.cluster.sleep(POLL_INTERVAL)
+            divides = await self._are_divided(source, target)
+        if divides:
+            self._begin_division()
+        await self.cluster.sleep(max(0.0, ends_at - self.cluster.now()))
         self.cluster.mend(source, target, may_be_idle=True)
+        if divides:
+            await self._end_division()
         return True
+
+    async def _are_divided(self, *indexes: int) -> bool:
+        """Return whether one of two running members has declared the other one dead."""
+        if any(not self._is_there(i) or i in self._paused or i in self._ending for i in indexes):
+            return False
+        pairs = itertools.permutations(map(self.cluster.member, indexes))
+        return any([other.id not in await one.members() for one, other in pairs])
 
     def _note(self, event: str) -> None:
         self.events.append((self.cluster.now(), event))

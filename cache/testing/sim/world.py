@@ -137,6 +137,8 @@ class SimProcess:
             raise
         finally:
             self._waiting.pop(answer, None)
+            if not task:  # The process was killed before it began.
+                coroutine.close()
 
     def pause(self) -> None:
         """Stop execution, as SIGSTOP does: what arrives waits."""
