@@ -36,7 +36,7 @@ JUMPS: Final = (-10 * 86_400.0, -3600.0, -60.0, 0.8, 5.0, 2 * 86_400.0)
 SINGLE: Final = ("kill", "restart", "drain", "pause", "isolate", "slow", "clock")
 PAIRED: Final = ("cut", "noise", "loss")
 KINDS: Final = (*SINGLE, *PAIRED, "join", "split", "massacre")
-OF_GROUPS: Final = ("down", "blackout", "disk")
+OF_GROUPS: Final = ("down", "blackout", "disk", "namesake", "clone")
 """Faults that are drawn for groups of consensus only: see `groups/schedule.py`."""
 
 

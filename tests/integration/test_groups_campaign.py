@@ -8,12 +8,13 @@ from typing import Final
 import pytest
 
 from cache.testing.campaign import run_schedule
-from cache.testing.groups.schedule import draw_groups
+from cache.testing.groups.schedule import CONSISTENT, draw_groups
 from cache.testing.result import Result
+from cache.testing.schedule import Fault, Schedule
 
 BLOCK: Final = 4
 
-USED: Final = ("register ok", "map ok", "counter ok", "log ok", "lock ok")
+USED: Final = ("register ok", "map ok", "counter ok", "log ok", "lock ok", "latch ok")
 
 
 def total(results: list[Result]) -> Counter[str]:
@@ -38,8 +39,7 @@ def test_groups_keep_their_word_under_random_faults(first: int) -> None:
 @pytest.mark.sim
 def test_a_group_that_really_lost_its_majority_says_so() -> None:
     """No member says that anything is done, and those with a replica say why."""
-    drawn = (draw_groups(seed) for seed in range(1000))
-    losing = [schedule for schedule in drawn if schedule.config["may_lose"]]
-    counts = total([run_schedule(schedule) for schedule in losing[:4]])
+    faults = (Fault(0.5, "down", (1,), 1.0), Fault(0.5, "down", (2,), 1.0))
+    result = run_schedule(Schedule(0, 3, {"may_lose": 1}, faults, CONSISTENT))
 
-    assert counts["groups that were lost"] > 0
+    assert ([], 1) == (result.violations, result.counts["groups that were lost"])

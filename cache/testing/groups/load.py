@@ -35,11 +35,12 @@ LEASE_PART: Final = 0.3
 """Part of the reads that go by the leader's lease."""
 
 KEYS: Final = ("a", "b", "c")
+LATCH_COUNT: Final = 1_000_000
 STEPS_MAX: Final = 300_000
 """Of the check of one key; more is undecided."""
 
 MODELS: Final[Mapping[str, Callable[[], Model]]] = MappingProxyType(
-    {"register": Register, "map": CasMap, "counter": Counter, "log": Log}
+    {"register": Register, "map": CasMap, "counter": Counter, "log": Log, "latch": Counter}
 )
 
 
@@ -128,7 +129,7 @@ class GroupClients:
     async def _note(
         self, member: MemberHandle, call: Call, recorder: Recorder, caller: _Caller
     ) -> None:
-        key = "" if call.structure in ("counter", "log") else caller.key
+        key = "" if call.structure in ("counter", "log", "latch") else caller.key
         operation = recorder.begin(call.name, key, call.argument)
         operation.member = member.index
 
@@ -230,6 +231,8 @@ class _Caller:
                 return self._map(value)
             case "counter":
                 return self._counter()
+            case "latch":
+                return self._latch()
             case _:
                 return self._log(value)
 
@@ -301,6 +304,19 @@ class _Caller:
         return Call(
             "counter", "get", None, lambda node: node.consistent.counter("n").get(lease=lease)
         )
+
+    def _latch(self) -> Call:
+        """Return a call of a latch that stays closed, and so counts like a counter."""
+
+        async def count_down(node: Node) -> int:
+            return LATCH_COUNT - await node.consistent.latch("l", LATCH_COUNT).count_down()
+
+        async def counted(node: Node) -> int:
+            return LATCH_COUNT - await node.consistent.latch("l", LATCH_COUNT).left()
+
+        if self._rng.random() < 0.5:
+            return Call("latch", "add", 1, count_down)
+        return Call("latch", "get", None, counted)
 
     def _log(self, value: str) -> Call:
         offset = self._rng.randint(0, self._end + 1)

@@ -1,4 +1,4 @@
-"""Clients that take consistent locks and give them back: at most one holder, and tokens that only rise.
+"""Clients of a lock, an election and a semaphore: never too many holders, and tokens that only rise.
 
 A holder counts as one until it is told that its session is lost, begins to give the lock back, or its
 process is dead. One that stands still may believe it until it goes on: only the token protects then.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from itertools import pairwise
 from random import Random
@@ -22,7 +23,9 @@ from cache.testing.history import History, Outcome
 from cache.testing.members import MemberHandle
 from cache.testing.sim.world import ProcessKilledError
 
-LOCKS: Final = ("x", "y")
+LOCKS: Final = ("lock", "election")
+SEMAPHORE: Final = "semaphore"
+PERMITS: Final = 2
 WAITS: Final = (0.0, 0.3, 3.0)
 HOLDS_MAX: Final = 1.5
 """Seconds that a lock is held, at most."""
@@ -66,7 +69,7 @@ class LockCallers:
 
     async def call(self, member: MemberHandle, rng: Random) -> None:
         """Take a lock through a member, hold it for a while, give it back."""
-        key, wait = rng.choice(LOCKS), rng.choice(WAITS)
+        key, wait = rng.choice((*LOCKS, SEMAPHORE)), rng.choice(WAITS)
         seconds = rng.uniform(0.0, HOLDS_MAX) if rng.random() < 0.5 else 0.0
         hold = Hold(key, member.index, self._cluster.now())
         self.holds.append(hold)
@@ -83,27 +86,37 @@ class LockCallers:
         """
 
         async def take(node: Node) -> None:
-            for key in LOCKS:
+            for key in (*LOCKS, SEMAPHORE):
                 hold = Hold(key, member.index, self._cluster.now())
                 self.holds.append(hold)
-                lock = node.consistent.lock(key)
-                token = await lock.acquire(wait=FINAL_WAIT)
+                acquire, release = _verbs(node, key)
+                token = await acquire(wait=FINAL_WAIT)
                 hold.ended_at, hold.token, hold.outcome = (
                     self._cluster.now(),
                     int(token),
                     Outcome.OK,
                 )
                 hold.until = self._cluster.now()
-                await lock.release(token)
+                await release(token)
 
         await member.run(take)
+
+    async def taken(self, node: Node) -> list[str]:
+        """Return the objects that somebody holds; only reads."""
+        consistent = node.consistent
+        is_taken = {
+            "lock": await consistent.lock("x").locked(),
+            "election": await consistent.election("x").leader() is not None,
+            SEMAPHORE: await consistent.semaphore("x", permits=PERMITS).available() < PERMITS,
+        }
+        return [key for key in is_taken if is_taken[key]]
 
     async def _hold(self, node: Node, hold: Hold, wait: float, seconds: float) -> None:
         """Get a lock, keep it, give it back; runs on a member."""
         now = self._cluster.now
-        lock = node.consistent.lock(hold.key)
+        acquire, release = _verbs(node, hold.key)
         try:
-            token = await lock.acquire(wait=wait)
+            token = await acquire(wait=wait)
         except RejectedError:
             hold.outcome = Outcome.FAIL
             return
@@ -115,7 +128,7 @@ class LockCallers:
         await self._keep(token, hold, seconds)
         hold.until = min(hold.until, now())
         try:
-            await lock.release(token)
+            await release(token)
         except CacheError:
             return
 
@@ -140,6 +153,11 @@ class LockCallers:
             granted.sort(key=lambda hold: hold.token)
             for earlier, later in pairwise(granted):
                 violations += self._compare(earlier, later)
+        permits = [h for h in self.holds if h.key == SEMAPHORE and h.outcome is Outcome.OK]
+        for hold in permits:
+            before = [h for h in permits if h is not hold and h.ended_at <= hold.ended_at]
+            if sum(self._still_holds(one, hold.ended_at) for one in before) >= PERMITS:
+                violations.append(f"more than {PERMITS} holders at once: {hold}")
         return violations
 
     def _compare(self, earlier: Hold, later: Hold) -> list[str]:
@@ -148,10 +166,25 @@ class LockCallers:
             return [f"one token for two: {earlier}; {later}"]
         if later.ended_at < earlier.started_at:
             return [f"tokens go back: {later}; {earlier}"]
+        if self._still_holds(earlier, later.ended_at):
+            return [f"two holders at once: {earlier}; {later}"]
+        return []
+
+    def _still_holds(self, hold: Hold, at: float) -> bool:
         slack = DRIFT_SLACK if self._history.clocks_disagree else 0.0
-        at = later.ended_at
-        if earlier.until <= at + slack:
-            return []
-        if self._history.was_stalled(earlier.member, at - RESUME_SLACK, at):
-            return []
-        return [f"two holders at once: {earlier}; {later}"]
+        was_stalled = self._history.was_stalled(hold.member, at - RESUME_SLACK, at)
+        return hold.until > at + slack and not was_stalled
+
+
+def _verbs(
+    node: Node, key: str
+) -> tuple[Callable[..., Awaitable[LockToken]], Callable[[LockToken], Awaitable[None]]]:
+    """Return the methods that acquire and release an object."""
+    consistent = node.consistent
+    if key == "election":
+        election = consistent.election("x")
+        return election.campaign, election.resign
+    handle = (
+        consistent.semaphore("x", permits=PERMITS) if key == SEMAPHORE else consistent.lock("x")
+    )
+    return handle.acquire, handle.release

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 
-from cache.errors import CacheError
+from cache.errors import CacheError, StorageMismatchError
 from cache.testing.groups.logs import Replica, can_go_on, replica_of, replicas_of
 from cache.testing.groups.schedule import LEADER
 from cache.testing.nemesis import Nemesis
@@ -112,6 +112,34 @@ class GroupNemesis(Nemesis):
                 return False
         await self.cluster.sleep(fault.lasting)
         return await self._start_again(index, keep_disk=keeps)
+
+    async def _namesake(self, fault: Fault) -> bool:
+        """Start a member with the name of another one, and drain that one later."""
+        (index,) = fault.members
+        if not self._is_there(index):
+            return False
+        try:
+            await self.cluster.add_member(name=self.cluster.member(index).name)
+        except (CacheError, TimeoutError):
+            return False
+        await self.cluster.sleep(fault.lasting)
+        await self._drain(fault)
+        return True
+
+    async def _clone(self, fault: Fault) -> bool:
+        """Start a member with a copy of a running voter's disk, which has to be refused."""
+        (index,) = fault.members
+        async with self._destroying:
+            if not self._may_stop(index) or await replica_of(self.cluster, index) is None:
+                return False
+            try:
+                peers = (self.cluster.member(index).address,)
+                clone = await self.cluster.add_member(copy_of=index, peers=peers)
+            except CacheError as error:
+                return isinstance(error, StorageMismatchError)
+            await self.cluster.kill(clone.index)
+        assert index in self._paused, f"a clone of member {index} has started beside it"
+        return False
 
     async def _blackout(self, fault: Fault) -> bool:
         """Let all die at once, and start them again."""

@@ -33,6 +33,9 @@ EQUAL_BOUND: Final = 10.0
 REPORT_BOUND: Final = 20.0
 """Seconds after which whoever has a replica of a group that is lost knows it."""
 
+QUIET_AFTER: Final = 120.0
+"""Idle seconds after which sessions have expired and dead voters are replaced."""
+
 PARTITIONS: Final = 8
 PACE: Final = 0.06
 LOOK_INTERVAL: Final = 0.05
@@ -69,6 +72,8 @@ async def run_groups(cluster: TestCluster, result: Result) -> None:
     await cluster.wait_for_convergence(timeout=CONVERGENCE_BOUND)
     replicas = list((await replicas_of(cluster)).values())
     if can_go_on(replicas) or not nemesis.may_lose:
+        await cluster.wait_for_consensus(LIVENESS_BOUND)
+        result.violations += await _idles(cluster, clients, schedule.config.get("idle", 0))
         await _goes_on(cluster, clients)
         fate = "groups that went on"
     elif is_lost(replicas):
@@ -103,6 +108,20 @@ async def _under_faults(
         await cluster.sleep(CALM_BEFORE_END)
         clients.stop()
         watching = False
+
+
+async def _idles(cluster: TestCluster, clients: GroupClients, seconds: float) -> list[str]:
+    """While nobody calls, what the dead held becomes free, and the log stops growing."""
+    if not seconds:
+        return []
+    await cluster.sleep(min(seconds, QUIET_AFTER))
+    leader = cluster.member(await cluster.wait_for_consensus(LIVENESS_BOUND))
+    violations = [f"{key} is still held" for key in await leader.run(clients.locks.taken)]
+    before = (await leader.raft()).commit
+    await cluster.sleep(max(0.0, seconds - QUIET_AFTER))
+    if written := (await leader.raft()).commit - before:
+        violations.append(f"an idle group wrote {written} entries in {seconds} s")
+    return violations
 
 
 async def _goes_on(cluster: TestCluster, clients: GroupClients) -> None:

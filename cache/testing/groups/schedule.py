@@ -8,6 +8,7 @@ Member -1 is who leads when the fault begins. `config` is not of members, but of
 | expected | `expected_size` |
 | snapshots | entries between two snapshots of the state |
 | may_lose | 1: a majority of the logs may be destroyed; the group is lost then, and says so |
+| idle | seconds after the faults in which nobody calls |
 """
 
 from __future__ import annotations
@@ -58,6 +59,13 @@ def draw_groups(seed: int) -> Schedule:
     for _ in range(rng.randint(3, 12)):
         at += rng.uniform(0.05, pace)
         faults.append(_draw_fault(rng, at, rng.choice(kinds), size))
+    faults += [
+        _draw_fault(rng, rng.uniform(0.0, at), kind, size)
+        for kind in (("namesake", "clone") if disk else ("namesake",))
+        if rng.random() < 0.25 and not config["may_lose"]
+    ]
+    faults.sort(key=lambda fault: fault.at)
+    config["idle"] = rng.choices((0, 15, 3600), weights=(300, 99, 1))[0]
     return Schedule(seed, size, config, tuple(faults), CONSISTENT)
 
 
