@@ -65,6 +65,10 @@ async def test_a_web_page_cannot_execute_commands(cluster: TestCluster) -> None:
             await browser.send(request + b"\r\nContent-Length: 14\r\n\r\nSET owned yes\r\n")
             await browser.end()
     assert reading(node, "resp.protocol_errors") == 3
+    for binary in (b"\x16\x03\x01", b"\x00\x03"):  # How TLS and STUN begin.
+        async with RawClient(node.resp_address) as browser:
+            await browser.send(binary + b"\r\nSET owned yes\r\n")
+            await browser.end()
 
     async with RawClient(node.resp_address) as client:
         assert await client.ask(b"EXISTS", b"owned") == b":0\r\n"
@@ -78,6 +82,7 @@ async def test_commands_of_a_refused_transaction_are_not_executed(cluster: TestC
     async with RawClient(node.resp_address) as client:
         for end, answer in ((b"EXEC", b"-EXECABORT"), (b"DISCARD", b"+OK"), (b"RESET", b"+RESET")):
             assert (await client.ask(b"MULTI")).startswith(b"-ERR unknown command")
+            assert (await client.ask(end, b"malformed")).startswith(b"-ERR not executed")
             assert (await client.ask(b"INCR", b"orders")).startswith(b"-ERR not executed")
             assert (await client.ask(end)).startswith(answer)
         assert await client.ask(b"INCR", b"orders") == b":1\r\n"

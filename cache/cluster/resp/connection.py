@@ -194,7 +194,9 @@ class Connection(asyncio.Protocol):
         Any web page can make a browser send a POST request to this port, with commands in its body.
         """
         self._counts.protocol_errors.add()
-        logger.warning(
+        count = int(self._counts.protocol_errors.value)
+        logger.log(
+            logging.WARNING if count.bit_count() == 1 else logging.DEBUG,  # Ever more rarely.
             "resp.web_request client=%s: this is an HTTP request, maybe of a web page that attacks this "
             "member; the connection was ended",
             self.client.address,

@@ -50,7 +50,7 @@ def execute(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, R
     """
     name = words[0].lower()
     if client.is_skipping:
-        return _skip(client, name)
+        return _skip(client, name if len(words) == 1 else b"")
     command = TABLE.get(name)
     if command is None:
         client.is_skipping = name == b"multi"

@@ -24,6 +24,7 @@ ARGUMENT_OVERHEAD: Final = 64
 LARGE_BYTES: Final = 32 * 1024
 """A bulk string above it is gathered in place; parts of shorter ones are joined with what follows."""
 
+TLS_HANDSHAKE: Final = b"\x16"
 ARRAY: Final = ord("*")
 BULK: Final = ord("$")
 
@@ -104,6 +105,11 @@ class RequestParser:
                     line = self._line(b"\n", "inline request")
                     if line is None:
                         return None
+                    if line.startswith(TLS_HANDSHAKE) or b"\0" in line:
+                        # A web page can put lines of its own into the browser's binary protocols.
+                        raise ProtocolError(
+                            "binary data in an inline request; this port has no TLS"
+                        )
                     if arguments := split_line(line.removesuffix(b"\r")):
                         return arguments
                     continue
