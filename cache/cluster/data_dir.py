@@ -61,7 +61,7 @@ def _refuse_named(folder: Path) -> None:
 
 def _write_once(path: Path, name: str) -> None:
     """Make the file, whole and durable, unless another process was faster: then that one stays."""
-    path.parent.mkdir(parents=True, exist_ok=True)
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     draft = path.with_name(f"{NAME}.{os.getpid()}.{threading.get_ident()}")
     descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o644)
     try:

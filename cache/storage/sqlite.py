@@ -144,7 +144,7 @@ class SqliteStorage(RecordedStorage):
     def _take_lock(self) -> None:
         if not HAS_FILE_LOCKS:
             raise StorageFailedError(f"{self.directory}: a store needs flock, which Windows lacks")
-        self.directory.mkdir(parents=True, exist_ok=True)
+        self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         descriptor = os.open(self.directory / LOCK, os.O_RDWR | os.O_CREAT, 0o600)
         if not lock_file(descriptor):
             owner = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip()
@@ -156,6 +156,7 @@ class SqliteStorage(RecordedStorage):
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
         self._lock_descriptor = descriptor
+        (self.directory / DATABASE).touch(mode=0o600)  # SQLite gives its journals the same mode.
 
     async def _end(self) -> None:
         if self._thread is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
+import os
 import socket
 import tempfile
 import time
@@ -979,3 +980,11 @@ async def test_a_load_ages_entries_renews_deletes_and_advances_the_clock(
         assert 0 < (await shop.ttl("kept") or 0) <= HOUR
         await shop.set("kept", 2)
         assert 2 == await shop.get("kept")
+
+
+async def test_a_fifo_is_no_dump(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """Opening it would block the start."""
+    os.mkfifo(folder / "pipe.dump")
+
+    async with Node(ClusterConfig.local(dump_dir=str(folder))):
+        assert "it is no regular file" in caplog.text

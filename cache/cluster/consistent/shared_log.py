@@ -124,6 +124,9 @@ class SharedLog:
             file = os.open(self.path(number), os.O_RDWR | os.O_APPEND | os.O_CLOEXEC)
         except FileNotFoundError:
             return None
+        if os.fstat(file).st_uid != os.geteuid():
+            os.close(file)
+            raise PermissionError(errno.EPERM, "another user made it", str(self.path(number)))
         data = os.pread(file, READ_BYTES, 0)
         mark, rest = data[:MARK_BYTES], data[MARK_BYTES:]
         found = Frames(mark).cut(rest) if len(mark) == MARK_BYTES else []

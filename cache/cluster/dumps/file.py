@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import errno
 import os
+import stat
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -115,6 +116,8 @@ class End(_Record, frozen=True, tag=3):
 _FLAGS: Final = (
     getattr(os, "O_CLOEXEC", 0) | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)
 )
+_READ_FLAGS: Final = os.O_RDONLY | _FLAGS | getattr(os, "O_NONBLOCK", 0)
+"""Without O_NONBLOCK, a FIFO with the name of a dump would block the event loop."""
 _ENCODER: Final = msgspec.msgpack.Encoder()
 _DECODER: Final = msgspec.msgpack.Decoder(Header | Block | End)
 
@@ -156,13 +159,15 @@ def claim(path: Path) -> BinaryIO | None:
         OSError: it cannot be read, or another user made it.
     """
     try:
-        file = os.fdopen(os.open(path, os.O_RDONLY | _FLAGS), "rb")
+        file = os.fdopen(os.open(path, _READ_FLAGS), "rb")
     except FileNotFoundError:
         return None
     try:
         status = os.fstat(file.fileno())
         if not _is_ours(status):
             raise PermissionError(errno.EPERM, "another user made it")
+        if not stat.S_ISREG(status.st_mode):
+            raise OSError(errno.EINVAL, "it is no regular file")
         if lock(file) and os.path.samestat(status, path.lstat()):
             return file
     except FileNotFoundError:
@@ -211,7 +216,7 @@ def age_of(file: BinaryIO, header: object, boot: str, clock: Clock) -> float:
 def is_dump(path: Path, beginning: bytes = MAGIC) -> bool:
     """Return whether a file begins as dumps do, by default also those of other versions."""
     try:
-        with path.open("rb") as file:
+        with os.fdopen(os.open(path, _READ_FLAGS), "rb") as file:
             return file.read(len(beginning)) == beginning
     except OSError:
         return False

@@ -419,3 +419,13 @@ def test_a_forked_child_is_refused_and_does_not_disturb_its_parent(tmp_path: Pat
     expected = ["ForkedProcessError", 0, ["1", "3"], "StorageInUseError", []]
 
     assert expected == run(FORK, tmp_path)
+
+
+async def test_other_users_cannot_read_the_records(tmp_path: Path) -> None:
+    """Not in the database, and not in its write-ahead log."""
+    storage = SqliteStorage(tmp_path, IDENTITY)
+    await storage.open()
+    modes = [(tmp_path / f"records.sqlite{end}").stat().st_mode & 0o777 for end in ("", "-wal")]
+    await storage.close()
+
+    assert [0o600, 0o600] == modes

@@ -192,3 +192,13 @@ def test_sessions_of_a_group_whose_name_begins_alike_are_left_alone(tmp_path: Pa
     Lives(tmp_path, "main-3").begin(17)
 
     assert Lives(tmp_path, "main").dead() == []
+
+
+def test_a_log_of_another_user_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Anybody can recreate a folder that a cleaner removed from the temporary directory."""
+    log = SharedLog(tmp_path, "g")
+    log.make(1, b"head", b"state")
+    monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
+
+    with pytest.raises(PermissionError, match="another user"):
+        log.open(1)
