@@ -91,6 +91,8 @@ class EtcdPresence(Presence):
 
     def __init__(self, settings: EtcdPeers) -> None:
         self._settings = settings
+        self._bad: dict[str, str] = {}
+        """Entries of the last answer that are no addresses, with the reason."""
         name, password = settings.username, settings.password
         self._gateway = EtcdGateway(
             settings.endpoints,
@@ -166,14 +168,17 @@ class EtcdPresence(Presence):
             "limit": str(PEERS_MAX),
         }
         answer = await ask("/v3/kv/range", question)
-        found = []
+        found, bad = [], {}
         for pair in answer.get("kvs", ()):
             try:
                 address = _decode(pair.get("value", ""))
                 check_address("etcd", address, port_required=True)
                 found.append(Address(address))
             except ValueError as error:  # A ConfigError is one, too.
-                logger.warning("etcd.bad_entry key=%r error=%s", pair.get("key"), error)
+                bad[str(pair.get("key"))] = str(error)
+        for key, reason in sorted(bad.items() - self._bad.items()):
+            logger.warning("etcd.bad_entry key=%r error=%s", key, reason)
+        self._bad = bad
         return found
 
     async def withdraw(self) -> None:

@@ -41,7 +41,12 @@ class RespServer:
         """
         host, port = parse_address(bind)
         loop = asyncio.get_running_loop()
-        self._server = await loop.create_server(self._accept, host, port, backlog=BACKLOG)
+        try:
+            self._server = await loop.create_server(self._accept, host, port, backlog=BACKLOG)
+        except OSError as error:
+            raise OSError(
+                error.errno, f"resp_bind={bind} (TCP): {error.strerror or error}"
+            ) from error
         watch(self, RespServer._forked)
         bound = format_address(host, self._server.sockets[0].getsockname()[1])
         self._shared.address = bound

@@ -89,15 +89,19 @@ class Surroundings:
             return
         if len(self._refusals) >= REFUSALS_MAX:
             del self._refusals[next(iter(self._refusals))]
-        self._refusals[host, reason] = None
+        if not self._is_quiet():
+            self._refusals[host, reason] = None
         self.complain("rpc.refused peer=%s by=%s reason=%s", peer, by, reason)
+
+    def _is_quiet(self) -> bool:
+        warned_at = self._warned_at
+        return warned_at is not None and self.clock.monotonic() - warned_at < WARNING_INTERVAL
 
     def complain(self, event: str, *arguments: object) -> None:
         """Log as a warning, but at most one per `WARNING_INTERVAL`: a stranger cannot fill the log."""
-        now = self.clock.monotonic()
-        quiet = self._warned_at is not None and now - self._warned_at < WARNING_INTERVAL
+        quiet = self._is_quiet()
         if not quiet:
-            self._warned_at = now
+            self._warned_at = self.clock.monotonic()
         logger.log(logging.DEBUG if quiet else logging.WARNING, event, *arguments)
 
 

@@ -116,7 +116,10 @@ class SocketTransport:
         """
         self.load_tls()
         host, port = parse_address(self._bind)
-        where = (await _resolve(host, port, socket.SOCK_STREAM, passive=True))[0]
+        try:
+            where = (await _resolve(host, port, socket.SOCK_STREAM, passive=True))[0]
+        except socket.gaierror as error:
+            raise socket.gaierror(error.errno, f"bind={self._bind}: {error.strerror}") from error
         choices = [port] if port else self._ports or [0] * BIND_ATTEMPTS
         for choice in choices:
             try:
