@@ -108,7 +108,7 @@ class RequestParser:
                     if line.startswith(TLS_HANDSHAKE) or b"\0" in line:
                         # A web page can put lines of its own into the browser's binary protocols.
                         raise ProtocolError(
-                            "binary data in an inline request; this port has no TLS"
+                            "Protocol error: binary inline request; this port has no TLS"
                         )
                     if arguments := split_line(line.removesuffix(b"\r")):
                         return arguments
