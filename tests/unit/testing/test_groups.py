@@ -53,7 +53,7 @@ def test_nothing_can_go_on_without_logs() -> None:
 
 def hold(token: int, start: float, until: float, member: int = 0) -> Hold:
     """Return a lock that was held."""
-    return Hold("x", member, start, start, Outcome.OK, token, until)
+    return Hold("lock", member, start, start, Outcome.OK, token, until)
 
 
 def told(*holds: Hold, history: History | None = None) -> list[str]:

@@ -503,6 +503,7 @@ async def _stopped_client(endpoints: Endpoints, server: Endpoint) -> Endpoint:
     for _ in range(100):
         call = client.rpc.call(server.address, GET, timeout=60)
         call.add_done_callback(asyncio.Future.exception)
+    client.rpc._stop_sweep()  # A stopped process does not give up its link either.
     return client
 
 
