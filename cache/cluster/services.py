@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from cache.clock import Clock
@@ -118,7 +118,7 @@ def build_services(around: Surroundings) -> Services:
     repair = Repair(replication=replication, rng=seed("repair"), metrics=metrics)
     consensus = Consensus(
         config=config,
-        environment=around.environment,
+        environment=replace(around.environment, clock=agreed),  # Tokens begin at its time.
         storage=around.storage,
         membership=membership,
         rpc=rpc,

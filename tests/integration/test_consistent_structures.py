@@ -7,11 +7,17 @@ from typing import Any
 
 import pytest
 
-from cache.cluster import Node
+from cache.cluster import ConsistentConfig, LimitsConfig, Node
 from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.structures.lock import LockToken
-from cache.errors import CacheError, LockTimeoutError, RejectedError, SessionLostError
-from cache.testing import TestCluster
+from cache.errors import (
+    CacheError,
+    CorruptStorageError,
+    LockTimeoutError,
+    RejectedError,
+    SessionLostError,
+)
+from cache.testing import TestCluster, cluster_test
 from cache.testing.history import Operation, Outcome, Recorder
 from cache.testing.linearizability import check
 from cache.testing.models import Counter, Register
@@ -217,3 +223,32 @@ async def test_a_waiter_learns_that_its_session_was_lost(cluster: TestCluster) -
         await waiting
     await cluster.sleep(AT_START.session_ttl)
     assert not await cluster.member(1).run(lambda node: node.consistent.lock("x").locked())
+
+
+@consensus_test("simulated", size=3, limits=LimitsConfig(in_flight_max=64))
+async def test_many_watchers_leave_room_for_other_calls(cluster: TestCluster) -> None:
+    """There are more of them than calls may be under way; each still sees the change."""
+
+    async def watch(node: Node) -> None:
+        register = node.consistent.register("r")
+        async with node.consistent.lock("x").held():
+            watching = asyncio.gather(*(anext(register.watch(0)) for _ in range(200)))
+            await asyncio.wait([watching], timeout=5 * AT_START.session_ttl)
+            await register.set(1)
+            assert [1] * 200 == [one.value for one in await watching]
+
+    await cluster.member((await leader_of(cluster) + 1) % 3).run(watch)
+
+
+@cluster_test(
+    "simulated", size=1, data_dir="kept", consistent=ConsistentConfig.local(expected_size=1)
+)
+async def test_the_only_log_of_a_group_is_kept_when_it_is_damaged(cluster: TestCluster) -> None:
+    """An empty group in its place would count from 0 again."""
+    await acquire(cluster, 0)
+    await cluster.kill(0)
+    cluster.rot(0, "entry 3")
+
+    for _ in range(2):
+        with pytest.raises(CorruptStorageError, match="the only log of group main"):
+            await cluster.restart(0)

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from cache.cluster import ConsistentConfig
+from cache.cluster.raft.people import ASK_TIMEOUT_MIN
 from cache.errors import CacheError, StorageMismatchError
 from cache.testing import TestCluster, run_cluster
 from tests.integration.counting import Counter, add_many, consensus_test, leader_of, voters_of
@@ -68,19 +69,37 @@ async def test_a_disk_that_moved_to_another_machine_keeps_its_vote(cluster: Test
 
 
 @consensus_test("simulated", size=3, data_dir="kept")
-async def test_clones_have_no_vote_while_both_run(cluster: TestCluster) -> None:
-    """The copy started while the original stood still. A write needs both other voters then."""
+async def test_clones_that_met_vote_on_neither_side_of_a_split(cluster: TestCluster) -> None:
+    """The copy started while the original stood still."""
     assert 1 == await Counter(cluster, 0).add()
     await cluster.pause(0)
     await cluster.add_member(copy_of=0)
     await cluster.resume(0)
     await cluster.wait_for_convergence()
-    await cluster.kill(2)
+    await cluster.sleep(2 * ASK_TIMEOUT_MIN)
+    cluster.partition([0, 1], [2, 3])
+    await cluster.sleep(20.0)
 
-    with pytest.raises(CacheError, match="did not answer in time"):
-        await Counter(cluster, 1).add()
-    await cluster.kill(0)
-    assert await Counter(cluster, 1).get() in (1, 2)
+    for index in (1, 2):
+        with pytest.raises(CacheError, match="did not answer in time"):
+            await Counter(cluster, index).add()
+    cluster.heal()
+    assert 2 == await Counter(cluster, 1).add(timeout=30.0)
+
+
+@consensus_test("simulated", size=3)
+async def test_namesakes_do_not_call_each_others_logs_lost(cluster: TestCluster) -> None:
+    """Otherwise an operator could give up a group that goes on beyond a split."""
+    await leader_of(cluster)
+    for index in range(3):
+        await cluster.add_member(name=f"m{index}")
+    await voters_of(cluster, 5)
+
+    cluster.partition([0, 1, 2], [3, 4, 5])
+    await cluster.sleep(20.0)
+
+    assert [] == [log for member in cluster.members for log in (await member.raft()).gone]
+    assert 1 == await Counter(cluster, 0).add()
 
 
 @consensus_test("simulated", size=3, data_dir="kept")

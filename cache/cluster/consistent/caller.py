@@ -142,11 +142,21 @@ class GroupCaller:
         trying.deadline += wait
         while True:
             hold = min(max(0.0, ends_at - self._clock.monotonic()), self._hold_max)
+            if hold and self._host.held_count >= self._config.limits.in_flight_max // 2:
+                # Poll instead, so that keep-alives and other calls still reach the leader's member.
+                await asyncio.sleep(min(hold, self._hold_max * self._rng.random()))
+                if self._clock.monotonic() >= ends_at and wait > self._hold_max:
+                    return None  # Queries that began together would all ask now.
+                hold = 0.0
 
             def ask(uuid: bytes, remaining: float, hold: float = hold) -> QueryGroup:
                 return QueryGroup(self.name, uuid, data, hold, lease, remaining)
 
-            answer = await self._call(ask, trying, hold=hold)
+            self._host.held_count += hold > 0
+            try:
+                answer = await self._call(ask, trying, hold=hold)
+            finally:
+                self._host.held_count -= hold > 0
             if answer.outcome == Outcome.DONE:
                 return answer.data
             if self._clock.monotonic() >= ends_at:

@@ -6,6 +6,8 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar, cast
 
+from msgspec.structs import replace
+
 from cache.cluster.consistent.access import Access
 from cache.cluster.consistent.state.commands import (
     BATCH_MAX,
@@ -102,10 +104,11 @@ class ConsistentLog(Generic[V]):
         query = self._query(offset, limit)
         return self._page(await self._access.ask(query, Records, lease=lease))
 
-    def subscribe(self, offset: int = 0) -> AsyncIterator[LogRecord[V]]:
+    def subscribe(self, offset: int = 0, *, generation: int = 0) -> AsyncIterator[LogRecord[V]]:
         """Yield the records from an offset on, and each new one when it is there.
 
         After `destroy` it yields the next log from its beginning, with a higher `LogRecord.generation`.
+        A reader that resumes passes the `generation` of its last record to get the same.
 
         Raises:
             RejectedError: the group cannot be asked; the next read tries again.
@@ -119,18 +122,18 @@ class ConsistentLog(Generic[V]):
                 records, following = [], 0
             return records, LogRead(query.name, following, BATCH_MAX, True, answer.generation)
 
-        first = self._query(offset, BATCH_MAX, until_some=True)
+        first = replace(self._query(offset, BATCH_MAX), until_some=True, generation=generation)
         return Watch(self._access, first, Records, advance)
 
     async def destroy(self) -> bool:
         """Forget the log, which begins again at offset 0; return whether there was one."""
         return (await self._access.tell(Destroy(self._access.name, Kind.LOG), Outcome)).done
 
-    def _query(self, offset: int, limit: int, *, until_some: bool = False) -> LogRead:
+    def _query(self, offset: int, limit: int) -> LogRead:
         for name, value in (("offset", offset), ("limit", limit)):
             if type(value) is not int or not 0 <= value < 2**63:
                 raise ConfigError(f"{self._access.label}: {name}={value!r}: must be 0 or more")
-        return LogRead(self._access.name, offset, limit, until_some)
+        return LogRead(self._access.name, offset, limit)
 
     def _page(self, answer: Records) -> LogPage[V]:
         records = [

@@ -46,6 +46,8 @@ class Watch(AsyncIterator[T], Generic[Q, A, T]):
         self._asking: asyncio.Task[None] | None = None
 
     async def __anext__(self) -> T:
+        if isinstance(self._outcome, CacheError):
+            self._outcome = None  # No reader waited for it, and its cause may be over.
         while not self._items:
             outcome, self._outcome = self._outcome, None
             if isinstance(outcome, CacheError):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from random import Random
@@ -19,6 +20,8 @@ from xxhash import xxh3_64_intdigest
 
 from cache.clock import Clock
 from cache.cluster.config.consistent import ConsistentConfig
+from cache.cluster.ids import MemberId
+from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.raft.calls import Machine, replica_member, replica_store
 from cache.cluster.raft.changes import everyone, is_voter
@@ -37,6 +40,7 @@ from cache.cluster.raft.messages import (
 from cache.cluster.raft.outputs import Persisted
 from cache.cluster.raft.people import People
 from cache.cluster.raft.status import bootstrap
+from cache.cluster.raft.voters import target_size
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.messages import (
@@ -52,6 +56,7 @@ from cache.cluster.wire.messages import (
     RaftNotice,
     ReplicaGone,
     ReserveMember,
+    StreamPing,
 )
 from cache.cluster.wire.messages import (
     Reply as WireReply,
@@ -66,6 +71,8 @@ logger = logging.getLogger(__name__)
 
 STRAY_AFTER: Final = 2.0
 """Times `election_timeout_max` without a leader, until a replica asks whether it was removed."""
+
+NAMESAKES_MAX: Final = 256
 
 M = TypeVar("M")
 
@@ -128,6 +135,12 @@ class RaftHost:
             name: Keeper(hosted, config, self.people, clock) for name, hosted in self.groups.items()
         }
         self._wakes = {name: asyncio.Event() for name in self.groups}
+        self._namesakes: dict[MemberId, None] = {}
+        """Other live members of this one's name."""
+        self._other_stores: deque[str] = deque(maxlen=NAMESAKES_MAX)
+        """Stores of those that have answered: they are no earlier lives of this member."""
+        self.held_count = 0
+        """Queries of this node that leaders hold."""
         self._gone_told = metrics.counter("raft.gone_told")
         self._unreachable = metrics.counter("raft.unreachable")
         metrics.gauge("raft.replicas", lambda: sum(h.status() is not None for h in self._all()))
@@ -140,6 +153,7 @@ class RaftHost:
         again, and this member joins anew, as another replica.
 
         Raises:
+            CorruptStorageError: a log is damaged, and may be the only one of its group.
             StorageError: the store cannot be read at all, or a newer version of this library wrote it.
         """
         if self._logs is None:
@@ -148,6 +162,12 @@ class RaftHost:
             try:
                 kept = await self._logs.load(hosted.name)
             except CorruptStorageError as error:
+                if target_size(self.config.expected_size, self.config.voters) == 1:
+                    raise CorruptStorageError(
+                        f"{error}. It may be the only log of group {hosted.name}, so it is kept. To start"
+                        " without it, give this member an empty data_dir",
+                        error.record,
+                    ) from error
                 logger.error("raft.log_damaged group=%s error=%s", hosted.name, error)
                 await self._logs.forget(hosted.name)
                 continue
@@ -174,6 +194,8 @@ class RaftHost:
     def start(self) -> None:
         """Look after the groups, once the members are known: one that joins must not found."""
         self._membership.subscribe(self._wake_all)
+        self._membership.subscribe(self._find_namesakes)
+        self._find_namesakes()
         for name in self.groups:
             self._scope.spawn(self._look_after(name), name=f"raft.{name}")
 
@@ -392,12 +414,17 @@ class RaftHost:
         """Say that a log of this member is no more; of another member's nothing is known here."""
         if replica_member(notice.target) == self.people.my_name and peer.address is not None:
             self._gone_told.add()
-            self._rpc.notify(peer.address, ReplicaGone(notice.uuid, "", notice.target))
+            is_foreign = replica_store(notice.target) in self._other_stores
+            self._rpc.notify(peer.address, ReplicaGone(notice.uuid, "", notice.target, is_foreign))
 
     def _on_gone(self, notice: ReplicaGone, peer: Peer) -> None:
         """Believe a member about its own logs only."""
         replica = ReplicaId(notice.replica)
         if peer.member is None or not self.people.speaks_for(peer.member, replica):
+            return
+        if notice.is_foreign:
+            self.people.disown(peer.member, replica)
+            self._wake_all()
             return
         for hosted in self._all():
             status = hosted.status()
@@ -407,6 +434,35 @@ class RaftHost:
                 hosted.gone[replica] = None
                 logger.info("raft.gone group=%s replica=%s", hosted.name, replica)
                 self._wake(hosted.name)
+
+    # -- members of the same name ----------------------------------------------------------------
+
+    def _find_namesakes(self) -> None:
+        found = [one for one in self.people.named(self.people.my_name) if one.id != self.people.me]
+        known, self._namesakes = self._namesakes, {one.id: None for one in found}
+        for other in found:
+            if other.id not in known:
+                self._scope.spawn_if_open(self._meet(other), name="raft.namesake")
+
+    async def _meet(self, other: Member) -> None:
+        """Find out whether a namesake runs beside this member, or is its earlier life.
+
+        Clones stop their replicas for good. In a later split each of them would vote on its own side.
+        """
+        while await self.people.ask(other, StreamPing(target=other.id)) is None:
+            await asyncio.sleep(self.people.timeout)
+            if other.id not in self._namesakes:
+                return
+        if not other.is_clone_of(self._membership.local()):
+            self._other_stores.append(other.store)
+            return
+        logger.error(
+            "raft.cloned member=%s other=%s: both run with the same Raft logs, so neither votes any more."
+            " Restart both, and give one of them an empty data_dir",
+            *(other.name, other.address),
+        )
+        for hosted in self._all():
+            hosted.close()
 
     # -- looking after the groups ----------------------------------------------------------------
 

@@ -8,7 +8,6 @@ member's store, so a vote belongs to one log on one machine. *Clones* have the s
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Mapping
 from typing import Final
 
@@ -21,8 +20,6 @@ from cache.cluster.raft.messages import ReplicaId
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.messages import Reply, Request
 from cache.errors import CacheError
-
-logger = logging.getLogger(__name__)
 
 ASK_TIMEOUT_MIN: Final = 1.0
 """Seconds for a question to a member, at least; longer where elections take longer."""
@@ -41,8 +38,8 @@ class People:
         self._rpc = rpc
         self._by_name: dict[str, list[Member]] | None = None
         """Live members, oldest first; None: to be looked up, because something changed."""
-        self._clones: list[Address] = []
-        """Addresses of this member's clones that were logged."""
+        self._disowned: dict[str, MemberId] = {}
+        """By replica: the member of its name that said that it is another one's."""
         membership.subscribe(self._members_changed)
 
     @property
@@ -57,25 +54,31 @@ class People:
     def stayers(self) -> list[Member]:
         """Return the live members that may vote and do not leave, oldest first."""
         voting = [one for one in self._membership.members() if one.votes and not one.leaving]
-        return [one for one in voting if not any(map(one.is_clone_of, self._named(one.name)))]
+        return [one for one in voting if not any(map(one.is_clone_of, self.named(one.name)))]
 
     def member_of(self, replica: str) -> Member | None:
         """Return the live member that answers for a replica; None if there is none, or clones.
 
         If no member has its store, the latest one of that name answers that the log is gone.
         """
-        named = self._named(replica_member(replica))
+        named = self.named(replica_member(replica))
         if len(named) > 1:
             named = [one for one in named if one.store == replica_store(replica)] or named[-1:]
-        member = self._membership.member(named[0].id) if len(named) == 1 else None
+        if len(named) != 1 or named[0].id == self._disowned.get(replica):
+            return None
+        member = self._membership.member(named[0].id)
         return member if member is not None and member.live else None
+
+    def disown(self, member: MemberId, replica: str) -> None:
+        """Record that a member does not answer for the replica of its namesake."""
+        self._disowned[replica] = member
 
     def speaks_for(self, member: MemberId, replica: str) -> bool:
         """Return whether messages of a member about a replica count; gossip may not know it yet."""
         name = member_name(member)
         if name != replica_member(replica):
             return False
-        named = self._named(name)
+        named = self.named(name)
         return not any(one.id != member and one.store == replica_store(replica) for one in named)
 
     def address_of(self, replica: ReplicaId) -> Address | None:
@@ -83,7 +86,8 @@ class People:
         member = self.member_of(replica)
         return None if member is None else member.address
 
-    def _named(self, name: str) -> list[Member]:
+    def named(self, name: str) -> list[Member]:
+        """Return the live members of one name, oldest first."""
         if self._by_name is None:
             self._by_name = {}
             for member in self._membership.members():
@@ -92,17 +96,7 @@ class People:
 
     def _members_changed(self) -> None:
         self._by_name = None
-        local = self._membership.local()
-        if not local.resumed_store:
-            return
-        clones = [one.address for one in self._named(local.name) if one.is_clone_of(local)]
-        if clones and clones != self._clones:
-            logger.warning(
-                "raft.cloned member=%s others=%s: they have the same Raft logs, so none of them votes while"
-                " more than one lives. If the data_dir was copied, restart the copy with an empty one",
-                *(local.name, clones),
-            )
-        self._clones = clones
+        self._disowned.clear()
 
     async def ask(self, member: Member, question: Request) -> Reply | None:
         """Return what a member answers, or None if it does not."""

@@ -26,7 +26,12 @@ def why_not(host: RaftHost, name: str) -> str:
     gone = [voter for voter in voters if voter in hosted.gone]
     dead = [one for one in voters if one not in gone and host.people.member_of(one) is None]
     text = f"{len(voters)} voters, not there: {dead or 'none'}, their log lost: {gone or 'none'}"
-    if hosted.is_lost:
+    if hosted.is_lost and host.has_disk:
+        text += (
+            "; a majority of its logs is lost, or stopped by their disks (raft.halted): "
+            "repair the disks and restart those members with their data_dir"
+        )
+    elif hosted.is_lost:
         text += (
             "; a majority of its logs is lost, and with it what they held: "
             "give it up by node.consistent.give_up, to found another"

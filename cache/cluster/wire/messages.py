@@ -1355,6 +1355,8 @@ class ReplicaGone(_Message, frozen=True, tag=176):
     uuid: bytes
     group: str
     replica: str
+    is_foreign: bool = False
+    """It belongs to another member of that name, and may still exist there."""
 
 
 Notice = RaftNotice | ReplicaGone

@@ -62,5 +62,6 @@ def test_a_subscriber_reads_a_recreated_log_from_its_beginning(count: int, *, wa
         new = await read_impatiently(records)
         assert list(range(count)) == [one.offset for one in new]
         assert new[0].generation > old.generation
+        assert new == await read_impatiently(log.subscribe(3, generation=old.generation))
 
     play(scene)
