@@ -847,7 +847,7 @@ def test_rows_that_the_store_refuses_hold_back_no_others(
     async def scene(cluster: TestCluster) -> None:
         users = cluster.member(0).map("users")
         await users.set_many({**dict.fromkeys(bad, "too long"), **good})
-        await cluster.sleep(config.backoff_max)
+        await cluster.sleep(4 * config.delay)
         assert good == rows
         assert bad_count == (await cluster.member(0).inspect("stats"))["stores.set_aside"]
 
@@ -861,3 +861,23 @@ def test_rows_that_the_store_refuses_hold_back_no_others(
 
     run_cluster(scene, size=1, partition_count=16, stores={"users": config})
     assert bad_count == caplog.text.count("store.set_aside map=users key='bad-")
+
+
+@pytest.mark.sim
+def test_a_slow_store_does_not_hold_up_a_drain() -> None:
+    """Flushing everything would take a hundred seconds; the rest moves with its partitions."""
+
+    class Slow(RecordingStore):
+        async def store(self, key: Key, value: Any, version: int) -> None:  # Any: values of the map
+            await asyncio.wait([asyncio.Future()], timeout=1.0)
+
+    async def scene(cluster: TestCluster) -> None:
+        await cluster.member(0).map("users").set_many(dict.fromkeys(range(200), 1))
+
+        receipt = await cluster.remove_member(0)
+
+        assert receipt["complete"]
+        assert receipt["seconds"] < 10.0
+
+    stores = {"users": StoreConfig(store=Slow(), write="behind", batch_max=1)}
+    run_cluster(scene, size=2, partition_count=16, stores=stores, leave_timeout=10.0)

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from itertools import islice
 from random import Random
 from typing import Final
@@ -32,9 +32,6 @@ logger = logging.getLogger(__name__)
 LOOK_INTERVAL: Final = 0.05
 """Seconds between two looks whether a batch is full, at most."""
 
-FAILURES_MAX: Final = 2
-"""Failed calls in a row that end a round, because the store may be down."""
-
 Waiting = tuple[Ownership, bytes, Entry]
 
 
@@ -49,9 +46,9 @@ class Behind:
         self._rng = rng
         self._flushing = {name: asyncio.Lock() for name in stores.behind}
         """Guard the order of calls of one store."""
-        self._retries = {name: Retries(store.config) for name, store in stores.behind.items()}
+        self._retries = {name: Retries(store.config, rng) for name, store in stores.behind.items()}
         retries = self._retries.values()
-        metrics.gauge("stores.set_aside", lambda: sum(one.aside_count for one in retries))
+        metrics.gauge("stores.set_aside", lambda: sum(len(one.aside) for one in retries))
         self._flushed = metrics.counter("stores.flushed")
         metrics.gauge("stores.queued", self._count)
 
@@ -80,11 +77,11 @@ class Behind:
         return ((owned.partition, key) for owned, keys in self._queues(map_name) for key in keys)
 
     def _has_full_batch(self, store: Store) -> bool:
-        failed = self._retries[store.map].failed
-        fresh = (place for place in self._places(store.map) if place not in failed)
+        aside = self._retries[store.map].aside
+        fresh = (place for place in self._places(store.map) if place not in aside)
         return any(islice(fresh, store.config.batch_max - 1, None))
 
-    def _find(self, map_name: str, places: list[Place]) -> list[Waiting]:
+    def _find(self, map_name: str, places: Sequence[Place]) -> list[Waiting]:
         """Return the writes of these keys that still wait here."""
         found: list[Waiting] = []
         for partition, key in places:
@@ -120,8 +117,9 @@ class Behind:
         for store in self._stores.behind.values():
             while any(self._queues(store.map)) and clock.monotonic() < deadline:
                 try:
-                    is_idle = not await self._flush(store, math.inf)
-                except CacheError:
+                    async with asyncio.timeout(deadline - clock.monotonic()):
+                        is_idle = not await self._flush(store, math.inf)
+                except (CacheError, TimeoutError):
                     is_idle = True
                 if is_idle:
                     await asyncio.sleep(min(store.config.delay, LOOK_INTERVAL))
@@ -133,22 +131,21 @@ class Behind:
             CacheError: the store took nothing, not even keys that had not failed before.
         """
         replication, retries = self._replication, self._retries[store.map]
-        clock, is_any, failure_count = replication.clock, False, 0
+        clock, is_any = replication.clock, False
         outage: CacheError | None = None
         async with self._flushing[store.map]:
             patient_until = clock.monotonic() + CONFIRM_TIMEOUT
-            for places in retries.plan(list(self._places(store.map)), due_at):
-                found, is_retry = self._find(store.map, places), places[0] in retries.failed
+            for places in retries.round(list(self._places(store.map)), due_at):
+                found, is_retry = self._find(store.map, places), places[0] in retries.aside
                 batch = await self._confirmed(found, store.map, patient_until - clock.monotonic())
-                if replication.stalled or replication.awaits_dumps or failure_count == FAILURES_MAX:
+                if replication.stalled or replication.awaits_dumps:
                     break
                 if not batch:
                     continue
                 try:
                     await self._write(store, batch)
-                    is_any, failure_count = True, 0
+                    is_any = True
                 except CacheError as error:
-                    failure_count += 1
                     outage = outage if is_retry else error
         if outage is not None and not is_any:
             raise outage

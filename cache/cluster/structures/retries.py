@@ -1,13 +1,15 @@
 """Plans the calls of a write-behind store, so that a row that it refuses holds back no others. Pure.
 
-A failed call does not say whether the store is down or one row is bad. So its keys are retried later in
-smaller batches, after all keys that have not failed. A key that fails alone is *set aside*: it stays in the
-queue, and is retried alone.
+A failed call does not say whether the store is down or one row is bad. So its batch is split at once, down to
+single keys. A key that fails alone is *set aside*: it stays in the queue, and is retried alone with back-off.
+When several keys in a row fail alone, the store counts as down, and the round ends.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
+from random import Random
 from typing import Final, NamedTuple
 
 from cache.cluster.config.stores import StoreConfig
@@ -16,49 +18,57 @@ Place = tuple[int, bytes]
 """(partition, key)."""
 
 SPLIT: Final = 4
-"""Parts into which a failed batch is split: one bad row of 256 is alone after four failures."""
+"""Parts into which a failed batch is split: one bad row of 256 costs 16 further calls."""
+
+FAILURES_MAX: Final = 2
+FAILURES_AFTER_SUCCESS_MAX: Final = 32
+"""Keys in a row that fail alone until a round ends; more once the store has taken something in it."""
 
 
 class _Retry(NamedTuple):
-    batch_max: int
-    """Keys of the next call; 0 if the key is set aside."""
-    backoff: float
     due_at: float
+    backoff: float
 
 
 class Retries:
-    """The keys of one map whose last call of the store failed."""
+    """The calls of one store: iterate `round`, and report each batch to `succeed` or `fail`."""
 
-    def __init__(self, config: StoreConfig) -> None:
+    def __init__(self, config: StoreConfig, rng: Random) -> None:
         self._config = config
-        self.failed: dict[Place, _Retry] = {}
+        self._rng = rng
+        self.aside: dict[Place, _Retry] = {}
+        self._batches: list[Sequence[Place]] = []
+        """The rest of the round; the last one is next."""
+        self._failures_left = FAILURES_MAX
 
-    @property
-    def aside_count(self) -> int:
-        """Keys that are set aside."""
-        return sum(not retry.batch_max for retry in self.failed.values())
-
-    def plan(self, waiting: Sequence[Place], now: float) -> Iterator[list[Place]]:
-        """Yield the batches that are due, largest first; forget keys that no longer wait."""
-        failed = self.failed = {one: self.failed[one] for one in waiting if one in self.failed}
-        by_size = {self._config.batch_max: [one for one in waiting if one not in failed]}
-        for place in sorted(failed, key=lambda one: failed[one].due_at):
-            if failed[place].due_at <= now:
-                by_size.setdefault(failed[place].batch_max, []).append(place)
-        for size, places in sorted(by_size.items(), reverse=True):
-            step = max(size, 1)
-            for start in range(0, len(places), step):
-                yield places[start : start + step]
+    def round(self, waiting: Sequence[Place], now: float) -> Iterator[Sequence[Place]]:
+        """Yield batches of the keys that wait, then the keys that are set aside and due."""
+        aside = self.aside = {one: self.aside[one] for one in waiting if one in self.aside}
+        fresh = [one for one in waiting if one not in aside]
+        if not self._failures_left:  # A run of bad rows must not end every round.
+            self._rng.shuffle(fresh)
+        due = sorted((one for one in aside if aside[one].due_at <= now), key=aside.__getitem__)
+        self._batches, self._failures_left = [], FAILURES_MAX
+        self._push(due, 1)
+        self._push(fresh, self._config.batch_max)
+        while self._batches and self._failures_left:
+            yield self._batches.pop()
 
     def succeed(self, batch: Sequence[Place]) -> None:
         """Record that the store took a batch."""
-        for place in batch:
-            self.failed.pop(place, None)
+        self._failures_left = FAILURES_AFTER_SUCCESS_MAX
+        self.aside.pop(batch[0], None)
 
     def fail(self, batch: Sequence[Place], now: float) -> bool:
         """Record that a call failed; return whether that sets a key aside."""
-        config, before = self._config, self.failed.get(batch[0])
+        if len(batch) > 1:
+            self._push(batch, math.ceil(len(batch) / SPLIT))
+            return False
+        config, before = self._config, self.aside.get(batch[0])
         backoff = min(config.backoff_max, config.delay if before is None else 2 * before.backoff)
-        size = 0 if len(batch) == 1 else max(1, len(batch) // SPLIT)
-        self.failed.update(dict.fromkeys(batch, _Retry(size, backoff, now + backoff)))
-        return not size and (before is None or before.batch_max > 0)
+        self.aside[batch[0]] = _Retry(now + backoff, backoff)
+        self._failures_left -= 1
+        return before is None
+
+    def _push(self, places: Sequence[Place], size: int) -> None:
+        self._batches += [places[at : at + size] for at in reversed(range(0, len(places), size))]
