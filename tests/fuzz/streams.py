@@ -195,7 +195,7 @@ class InboundTarget(StreamTarget):
             self._handlers,
             self._notice_handlers,
             ended.append,
-            Backlog(self._around),
+            Backlog(LIMITS),
         )
         stream = Stream(connection)
         connection.connection_made(stream)

@@ -226,3 +226,20 @@ async def test_a_closed_node_lets_go_of_its_clients_and_its_port(cluster: TestCl
     server = await asyncio.start_server(lambda reader, writer: None, host, port)
     server.close()
     close([idle, listening])
+
+
+@cluster_test(
+    "sockets", size=1, resp_bind="127.0.0.1:0", limits=LimitsConfig(client_read_timeout=0.2)
+)
+async def test_a_client_that_stops_reading_is_disconnected(cluster: TestCluster) -> None:
+    """Its replies do not stay in memory for ever."""
+    node = cluster.member(0).node
+    (client,) = await open_clients(node, 1)
+    await client.ask(b"SET", b"large", bytes(8 << 20))
+    await client.send(b"GET large\r\n" * 100)
+
+    async def is_dropped() -> bool:
+        return reading(node, "resp.slow_clients") == 1
+
+    await cluster.eventually(is_dropped)
+    close([client])

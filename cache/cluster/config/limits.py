@@ -37,7 +37,8 @@ class LimitsConfig:
 
     connections_max: int = 1024
     """Clients connected to this member at once; one more gets an `OverloadedError`. Members have places of
-    their own. As many streams may be in the middle of their handshake; one more ends the oldest."""
+    their own. As many streams may be in the middle of their handshake; one more ends the oldest. A quarter
+    of `ulimit -n` bounds each of these, and `resp_clients_max`, too."""
 
     handshake_timeout: float = 5.0
     """Seconds a new stream has to introduce itself before it is closed."""

@@ -14,6 +14,7 @@ from cache.cluster.resp.command import Command
 from cache.cluster.resp.parser import RequestLimits
 from cache.cluster.resp.replies import RESP2, Reply
 from cache.cluster.structures.map import DistributedMap
+from cache.cluster.transport.backlog import Backlog
 from cache.metrics import Metrics
 
 DATABASES: Final = 16
@@ -66,6 +67,7 @@ class Shared:
         self.table = table
         self.counts = Counts(metrics)
         self.channels = Channels(topics)
+        self.backlog = Backlog(config.limits)
         self.clients: dict[int, Client] = {}
         self.address = ""
         self.is_closed = False

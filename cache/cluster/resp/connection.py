@@ -18,6 +18,7 @@ from cache.cluster.resp.dispatch import execute, failure
 from cache.cluster.resp.parser import ProtocolError, RequestParser
 from cache.cluster.resp.replies import Failed, Reply, encode, size_bytes
 from cache.cluster.scope import Scope
+from cache.cluster.transport.backlog import within_descriptors
 from cache.cluster.transport.sockets import tune
 
 logger = logging.getLogger(__name__)
@@ -77,7 +78,7 @@ class Connection(asyncio.Protocol):
             return
         self._connections[self] = None
         self._counts.connections.add()
-        if len(self._shared.clients) >= self._limits.resp_clients_max:
+        if len(self._shared.clients) >= within_descriptors(self._limits.resp_clients_max):
             self._counts.rejected_clients.add()
             self._ended = True
             self.stream.write(b"-ERR max number of clients reached\r\n")
@@ -109,10 +110,26 @@ class Connection(asyncio.Protocol):
         """The client does not take its replies: carry out no more."""
         self._writable = False
         self._regulate()
+        asyncio.get_running_loop().call_soon(self._count_unread)
+
+    def _count_unread(self) -> None:
+        if not self._writable and self in self._connections:
+            self._shared.backlog.add(self)
+
+    def buffered_bytes(self) -> int:
+        """Return how many bytes wait to be written."""
+        return self.stream.get_write_buffer_size() + self._replies_bytes
+
+    def drop(self, reason: str) -> None:
+        """Disconnect a client that does not read."""
+        self._counts.slow_clients.add()
+        logger.info("resp.client_dropped client=%s: %s", self.client.address, reason)
+        self.abort()
 
     def resume_writing(self) -> None:
         """It does again."""
         self._writable = True
+        self._shared.backlog.discard(self)
         self._advance()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -123,6 +140,7 @@ class Connection(asyncio.Protocol):
         if self._shared.clients.pop(self._number, None) is not None:
             self._shared.channels.forget(self.client)
         self._connections.pop(self, None)
+        self._shared.backlog.discard(self)
 
     def abort(self) -> None:
         """End it without waiting for what is unsent."""
@@ -130,8 +148,7 @@ class Connection(asyncio.Protocol):
         self.stream.abort()
 
     def _waiting_bytes(self) -> tuple[int, int]:
-        unsent = self.stream.get_write_buffer_size() + self._replies_bytes
-        return self._parser.waiting_bytes, unsent
+        return self._parser.waiting_bytes, self.buffered_bytes()
 
     # -- commands ----------------------------------------------------------------------------
 
@@ -229,12 +246,11 @@ class Connection(asyncio.Protocol):
         if self._ended:
             return
         data = encode(reply, self.client.protocol)
-        unsent = self.stream.get_write_buffer_size() + self._replies_bytes + len(data)
-        if unsent > self._limits.resp_output_bytes_max:
-            self._counts.slow_clients.add()
-            self.abort()
+        if self.buffered_bytes() + len(data) > self._limits.resp_output_bytes_max:
+            self.drop("it left too many messages unread (limits.resp_output_bytes_max)")
             return
         self._gather(data)
+        self._count_unread()
         if not self._flush_is_due:
             self._flush_is_due = True
             asyncio.get_running_loop().call_soon(self._flush)

@@ -1,27 +1,50 @@
-"""Bounds the replies that clients have not read: one limit of bytes for all of them, and a time for each."""
+"""Bounds what clients take of a member: file descriptors, and replies that they have not read."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+import os
+from typing import Final, Protocol
 
-from cache.cluster.transport.connection import Connection, Ending, Surroundings
+from cache.cluster.config import LimitsConfig
 
 CLIENT_HIGH_WATER: Final = 256 * 1024
 """Unread bytes of one client from which on its requests wait, and it counts towards the common limit."""
 
 
-class Backlog:
-    """The clients of one member that are behind with reading."""
+DESCRIPTOR_SHARES: Final = 4
+"""Clients, Redis clients and streams in their handshake get a share of the descriptors each. The last one is
+left for members, files and the application."""
 
-    def __init__(self, around: Surroundings) -> None:
-        limits = around.limits
-        self._around = around
+
+def within_descriptors(limit: int) -> int:
+    """Return a limit of connections, lowered to one share of this process's `ulimit -n`."""
+    descriptors = os.sysconf("SC_OPEN_MAX") if hasattr(os, "sysconf") else -1
+    return limit if descriptors < 0 else min(limit, descriptors // DESCRIPTOR_SHARES)
+
+
+class Reader(Protocol):
+    """The connection of a client."""
+
+    def buffered_bytes(self) -> int:
+        """Return how many bytes wait to be written."""
+        ...
+
+    def drop(self, reason: str) -> None:
+        """End the connection at once, and count that."""
+        ...
+
+
+class Backlog:
+    """The clients of one port that are behind with reading: one limit of bytes for all, a time for each."""
+
+    def __init__(self, limits: LimitsConfig) -> None:
+        self._timeout = limits.client_read_timeout
         self._bytes_max = max(limits.send_buffer_bytes_max, limits.frame_bytes_max)
-        self._timers: dict[Connection, asyncio.TimerHandle] = {}
+        self._timers: dict[Reader, asyncio.TimerHandle] = {}
         """In the order in which the clients fell behind."""
 
-    def add(self, client: Connection) -> None:
+    def add(self, client: Reader) -> None:
         """Count a client's unread bytes; disconnect those longest behind while all have too many."""
         if client not in self._timers:
             self._watch(client)
@@ -32,13 +55,13 @@ class Backlog:
             reason = f"clients left over {self._bytes_max} bytes unread"
             self._disconnect(oldest, f"{reason} (limits.send_buffer_bytes_max)")
 
-    def discard(self, client: Connection) -> None:
+    def discard(self, client: Reader) -> None:
         """Forget a client that caught up or is gone."""
         if (timer := self._timers.pop(client, None)) is not None:
             timer.cancel()
 
-    def _watch(self, client: Connection) -> None:
-        timeout, unread = self._around.limits.client_read_timeout, client.buffered_bytes()
+    def _watch(self, client: Reader) -> None:
+        timeout, unread = self._timeout, client.buffered_bytes()
 
         def check() -> None:
             if client.buffered_bytes() != unread:
@@ -47,10 +70,8 @@ class Backlog:
                 reason = f"it read nothing for {timeout:g} s (limits.client_read_timeout)"
                 self._disconnect(client, reason)
 
-        self._timers[client] = client.loop.call_later(timeout, check)
+        self._timers[client] = asyncio.get_running_loop().call_later(timeout, check)
 
-    def _disconnect(self, client: Connection, reason: str) -> None:
+    def _disconnect(self, client: Reader, reason: str) -> None:
         self.discard(client)
-        self._around.clients_dropped.add()
-        self._around.complain("rpc.client_dropped peer=%s: %s", client.peer_name(), reason)
-        client.end(Ending(reason))
+        client.drop(reason)

@@ -201,6 +201,12 @@ class InboundConnection(Connection):
         if self.congested and not self.ended:
             self._backlog.add(self)
 
+    def drop(self, reason: str) -> None:
+        """Disconnect a client that does not read."""
+        self.around.clients_dropped.add()
+        self.around.complain("rpc.client_dropped peer=%s: %s", self.peer_name(), reason)
+        self.end(Ending(reason))
+
     def resume_writing(self) -> None:
         """The peer reads again."""
         super().resume_writing()

@@ -21,7 +21,7 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.home import Home
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.scope import Scope
-from cache.cluster.transport.backlog import Backlog
+from cache.cluster.transport.backlog import Backlog, within_descriptors
 from cache.cluster.transport.base import Transport
 from cache.cluster.transport.connection import Connection, Ending, Surroundings
 from cache.cluster.transport.handshake import NONCE_BYTES, Handshake, Role, derive_key, new_hello
@@ -82,7 +82,7 @@ class RpcEndpoint:
         self._clock = clock
         self._rng = rng
         self._around = Surroundings(config.limits, clock, scope, metrics)
-        self._backlog = Backlog(self._around)
+        self._backlog = Backlog(config.limits)
         self._handlers: dict[type, Handler] = {}
         self._notice_handlers: dict[type, NoticeHandler] = {}
         self._links: dict[Address, Link] = {}
@@ -132,7 +132,7 @@ class RpcEndpoint:
         if self._closed:
             connection.end(Ending("this member is closed"))
             return connection
-        if len(self._newcomers) >= self._config.limits.connections_max:
+        if len(self._newcomers) >= within_descriptors(self._config.limits.connections_max):
             self._around.connections_rejected.add()
             self._around.complain("rpc.connection_rejected newcomers=%d", len(self._newcomers))
             next(iter(self._newcomers)).end(Ending("too many streams without a handshake"))
@@ -149,8 +149,11 @@ class RpcEndpoint:
         if caller.member:
             if len(self._inbound) - len(self._newcomers) - len(self._clients) >= limits.members_max:
                 return f"{limits.members_max} members are connected (limits.members_max)"
-        elif len(self._clients) >= limits.connections_max:
-            return f"{limits.connections_max} clients are connected (limits.connections_max)"
+        elif len(self._clients) >= within_descriptors(limits.connections_max):
+            return (
+                f"{len(self._clients)} clients are connected (limits.connections_max, or a quarter of the"
+                " member's ulimit -n)"
+            )
         else:
             self._clients[connection] = None
         del self._newcomers[connection]

@@ -496,7 +496,8 @@ async def test_caller_that_reads_nothing_is_not_read(endpoints: Endpoints) -> No
 async def _stopped_client(endpoints: Endpoints, server: Endpoint) -> Endpoint:
     """Return a client that has asked for 100 values, and reads none."""
     client = endpoints.client()
-    await client.rpc.call(server.address, GET, timeout=60)
+    client.rpc.connect(server.address)  # No large reply yet, which would grow the kernel's buffer.
+    await eventually(lambda: client.rpc.is_connected(server.address))
     (link,) = client.rpc._links.values()
     assert link.stream is not None
     link.stream.pause_reading()
@@ -551,6 +552,20 @@ async def test_clients_are_bounded_and_members_have_places_of_their_own(
     await clients[0].rpc.close()
     await eventually(lambda: server.count("inbound_connections") == 4)
     assert Value(b"key") == await clients[2].rpc.call(server.address, GET, timeout=5)
+
+
+async def test_clients_leave_file_descriptors_for_members(
+    endpoints: Endpoints, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The default of `connections_max` equals the usual `ulimit -n`."""
+    server = await endpoints.member()
+    server.rpc.register(Get, _echo)
+    monkeypatch.setattr("os.sysconf", lambda name: 8)
+    for _ in range(2):
+        await endpoints.client().rpc.call(server.address, GET, timeout=5)
+
+    with pytest.raises(OverloadedError, match="ulimit -n"):
+        await endpoints.client().rpc.call(server.address, GET, timeout=5)
 
 
 async def test_members_are_bounded_too(endpoints: Endpoints) -> None:
