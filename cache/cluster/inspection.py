@@ -45,7 +45,9 @@ class NodeStats:
     orphans: int
     """Partitions held here that are still to be handed to their owner."""
     entries: int
-    """Live entries held here, copies included. The gauge `replication.entries` counts deletes, too."""
+    """Live entries held here: copies, locks, and queued writes and messages included.
+
+    The gauge `replication.entries` counts deletes, too."""
     bytes: int
     """Bytes of keys and values held here."""
     readings: dict[str, float]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 
-from cache.cluster import MapPolicy, Node
+from cache.cluster import MapPolicy, NearCache, Node
 from cache.cluster.replication.usage import MAPS_MAX
 from cache.cluster.structures.maps import RECENT_MAX
 from cache.testing import TestCluster, cluster_test
@@ -18,7 +18,7 @@ async def test_maps_that_are_empty_and_unused_are_forgotten(cluster: TestCluster
         kept = node.map("kept")
         await kept.set("key", 1)
         for number in range(MAPS_MAX + 100):
-            await node.map(f"session-{number}").set("key", 1, ttl=1.0)
+            await node.map(f"session-{number}", near_cache=NearCache()).set("key", 1, ttl=1.0)
         assert 1 == node.map("kept").stats().sets
 
     async def look(node: Node) -> None:
@@ -27,6 +27,7 @@ async def test_maps_that_are_empty_and_unused_are_forgotten(cluster: TestCluster
         assert ["kept"] == [name for copy in replication.copies.values() for name in copy._maps]
         assert len(node._maps._states) <= RECENT_MAX + 1
         assert len(replication.recent._maps) <= 2 * (RECENT_MAX + 2)
+        assert len(node._maps.near.copies.maps) <= 2 * (RECENT_MAX + 2)
         assert MAPS_MAX == len(replication.room.usage._maps)
         await again.set("key", 2)
         assert 2 == await again.get("key")

@@ -55,6 +55,10 @@ class ExpiryWheel:
         bucket[key] = None
         self.count += len(bucket)
 
+    def forget(self, map_name: str) -> None:
+        """Forget the keys of a map that is empty."""
+        self.count -= sum(map(len, self._buckets.pop(map_name, {}).values()))
+
     def due(self, now: float, limit: int) -> list[Reference]:
         """Take out at most `limit` keys to look at: all that ended a quarter second ago, others too."""
         self._now = int(now * TICKS)

@@ -461,6 +461,7 @@ class PartitionReplica(Contents):
         for name in [name for name, entries in self._maps.items() if not entries]:
             for table in (self._maps, self._tombstones, self.readable, self.kept):
                 table.pop(name, None)
+            self._wheel.forget(name)
 
     # -- uses --------------------------------------------------------------------------------
 

@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from random import Random
 from typing import Final, NamedTuple
 
@@ -325,6 +325,10 @@ class NearCopies:
         self.maps: dict[str, MapCopies] = {}
         self.sources: dict[MemberId, Source] = {}
         self.gaps = 0
+        self._forgotten = dict.fromkeys(
+            ("hits", "misses", "unverified", "invalidations", "overtaken"), 0
+        )
+        """Counts of maps that were forgotten."""
         self._places = Places()
 
     def open(self, name: str, settings: NearCache) -> MapCopies:
@@ -333,6 +337,14 @@ class NearCopies:
         if copies is None:
             copies = self.maps[name] = MapCopies(name, settings, self._places)
         return copies
+
+    def keep(self, map_names: Collection[str]) -> None:
+        """Forget all other maps, which have no handle, once they are the majority."""
+        if len(self.maps) > 2 * len(map_names):
+            for copies in [self.maps.pop(one) for one in list(self.maps) if one not in map_names]:
+                for name in self._forgotten:
+                    self._forgotten[name] += getattr(copies, name)
+                copies.outdate_all()
 
     def outdate(self, request: object) -> None:
         """A request of this member begins or ends; if it is a write, give up the copies that it is about.
@@ -462,11 +474,10 @@ class NearCopies:
         """Return the counts of all maps together, by name."""
         maps = list(self.maps.values())
         return {
-            "hits": sum(copies.hits for copies in maps),
-            "misses": sum(copies.misses for copies in maps),
-            "unverified": sum(copies.unverified for copies in maps),
-            "invalidations": sum(copies.invalidations for copies in maps),
-            "overtaken": sum(copies.overtaken for copies in maps),
+            **{
+                name: count + sum(getattr(copies, name) for copies in maps)
+                for name, count in self._forgotten.items()
+            },
             "gaps": self.gaps,
             "entries": sum(copies.count for copies in maps),
             "bytes": sum(copies.size_bytes for copies in maps),
