@@ -59,7 +59,7 @@ pytestmark = pytest.mark.sockets
 SECRET: Final = "the secret of this cluster"
 HANDSHAKE_TIMEOUT: Final = 1.0
 IDLE_COUNT: Final = 1000
-IDLE_COUNT_SMALL: Final = 400
+IDLE_COUNT_SMALL: Final = 200
 DRIP_INTERVAL: Final = 0.05
 LIMITS: Final = LimitsConfig(handshake_timeout=HANDSHAKE_TIMEOUT, connections_max=2 * IDLE_COUNT)
 TOO_LONG: Final = (2**31).to_bytes(4, "big") + bytes([frames.GREETING]) + bytes(8)
@@ -366,7 +366,7 @@ class Crowd:
 def _crowd_size() -> int:
     """Return how many connections this process may open, both of whose ends are in it."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = 2 * IDLE_COUNT + 300
+    wanted = 4 * IDLE_COUNT + 300  # Streams in their handshake get a quarter.
     if soft < wanted <= hard:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
     return IDLE_COUNT if hard >= wanted else IDLE_COUNT_SMALL

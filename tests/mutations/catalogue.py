@@ -1098,7 +1098,7 @@ MUTATIONS: Final = (
     Mutation(
         "on the RESP port, keep slow subscribers",
         RESP_CONNECTION,
-        "if unsent > self._limits.resp_output_bytes_max:",
+        "if self.buffered_bytes() + len(data) > self._limits.resp_output_bytes_max:",
         "if False:",
         "tests/unit/cluster/resp/test_connection.py",
     ),
@@ -1112,7 +1112,7 @@ MUTATIONS: Final = (
     Mutation(
         "on the RESP port, let any number of clients in",
         RESP_CONNECTION,
-        "if len(self._shared.clients) >= self._limits.resp_clients_max:",
+        "if len(self._shared.clients) >= within_descriptors(self._limits.resp_clients_max):",
         "if False:",
         "tests/integration/test_resp_limits.py::test_a_thousand_idle_connections_do_not_hinder_the_next",
     ),
