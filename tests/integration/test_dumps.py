@@ -17,6 +17,7 @@ from typing import Any, BinaryIO, Final
 
 import pytest
 
+from cache.background import EXIT_TIMEOUT
 from cache.clock import SystemClock
 from cache.cluster import (
     BEGINNING,
@@ -988,3 +989,39 @@ async def test_a_fifo_is_no_dump(folder: Path, caplog: pytest.LogCaptureFixture)
 
     async with Node(ClusterConfig.local(dump_dir=str(folder))):
         assert "it is no regular file" in caplog.text
+
+
+@pytest.mark.parametrize("shares_folder", [False, True])
+async def test_a_member_that_joins_one_that_is_dumping_waits_for_that_dump(
+    folder: Path, ports: list[int], shares_folder: bool
+) -> None:
+    """The last member has stopped serving, but still answers."""
+    settings: dict[str, Any] = (
+        {"dump_dir": str(folder)} if shares_folder else {}
+    )  # Any: field values
+    (last,) = await filled([host(folder, ports, 0, **settings)])
+    last._membership.announce_leaving()
+    await last._dumps.write()
+
+    async def count() -> int:
+        await early.start()
+        return await early.map("shop").incr("count")
+
+    async def has_asked() -> bool:
+        return hasattr(early, "_dumps") and early._dumps._memory != Memory()
+
+    early = host(folder, ports, 1, **settings)
+    counting = asyncio.ensure_future(count())
+    await eventually(has_asked, within=20, what="the question of the next member")
+    assert early._replication.awaits_dumps
+    await last._membership.leave()
+    await last.abort()
+
+    async with host(folder, ports, 0, **settings):
+        assert 11 == await counting
+        await early.close()
+
+
+def test_a_hand_over_leaves_time_for_a_dump() -> None:
+    """Before blocking code gives up, and before gunicorn or Kubernetes kill the process."""
+    assert ClusterConfig.lan().leave_timeout + 5 <= EXIT_TIMEOUT < 30

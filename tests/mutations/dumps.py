@@ -54,8 +54,8 @@ DUMP_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "dumps: a member without data opens for all",
         SERVICE,
-        "            if member.id != local and member.holds_data\n",
-        "            if member.id != local\n",
+        "if one.id != local and one.holds_data]",
+        "if one.id != local]",
         _restart("test_hosts_wait_for_each_other_beside_a_member_without_data"),
     ),
 )

@@ -107,8 +107,9 @@ class ClusterConfig:
     """Seconds `start` tries to reach peers. If none shows that it runs, the node then serves alone (and goes
     on trying). Peers that refuse the connection count as absent at once."""
 
-    leave_timeout: float = 30.0
-    """Seconds `drain` may take to move every copy elsewhere."""
+    leave_timeout: float = 20.0
+    """Seconds `drain` may take to move every copy elsewhere. The default leaves time to dump the rest before
+    gunicorn or Kubernetes kill the process, which they do after 30 s."""
 
     tombstone_lifetime: float = 600.0
     """Seconds for which a delete is remembered. A split that lasts longer can bring a deleted key

@@ -50,6 +50,7 @@ from cache.cluster.dumps.file import (
 from cache.cluster.dumps.rules import Memory, Progress, knows_last_run, may_open, reach_at_start
 from cache.cluster.environment import Environment
 from cache.cluster.ids import GENERATION_SEPARATOR, Address
+from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.replication.chunks import Cutter
 from cache.cluster.replication.entries import entries_of, for_each
@@ -194,7 +195,9 @@ class Dumps:
         self._whole: frozenset[int] | None = None
         self._owned: set[int] = set()
         """Partitions that the writers of the dumps owned."""
-        self._is_open = False
+        self._is_open = self._is_dumping = False
+        self._saw_dumping = False
+        """Whether another member was writing its dump during this start."""
         self._loaded = metrics.counter("dumps.entries_loaded")
         self._written = metrics.counter("dumps.entries_written")
         replication.rpc.register(FetchProgress, self._on_fetch_progress)
@@ -388,9 +391,10 @@ class Dumps:
         while True:
             is_late = self._clock.monotonic() >= started_at + config.join_timeout
             others = await self._ask_others(is_late=is_late)
+            self.find()  # After the question: members that are gone by now have written theirs.
             await self._bring()
             members = [self._progress(), *others]
-            if may_open(members, config.partition_count):
+            if may_open(members, config.partition_count) and not self._misses_member(members):
                 break
             # Absent hosts may never come. Who loads will soon have done it, like one who leaves.
             is_loading = any(one.is_loading for one in members)
@@ -404,11 +408,21 @@ class Dumps:
                 )
                 break
             await asyncio.sleep(PROGRESS_INTERVAL)
-            self.find()
         self._is_open = True
         self._replication.set_awaiting_dumps(awaits=False)
         if self._folder is not None:
             self._replication.scope.spawn(self._look(), name="dumps")
+
+    def _misses_member(self, answers: Sequence[Progress]) -> bool:
+        """Return whether nobody serves, and a process that has not answered may hold entries."""
+        if any(one.is_open for one in answers):
+            return False
+        is_silent = len(self._others()) >= len(answers)
+        return is_silent or (all(one.whole is None for one in answers) and self.others_load())
+
+    def _others(self) -> list[Member]:
+        local = self._membership.local().id
+        return [one for one in self._membership.members() if one.id != local and one.holds_data]
 
     async def _bring(self) -> None:
         """Bring the entries of the dumps that were found to their owners, as far as these answer."""
@@ -465,9 +479,15 @@ class Dumps:
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
         mine = self._progress()
         memory = self._memory_of_dumps() if self._memory == Memory() else self._memory
+        # A leaver hands over to a newcomer that it knows of. Otherwise its entries may go to a dump.
+        is_leaving = self._membership.local().leaving
+        is_known = peer.member is not None and self._membership.member(peer.member) is not None
+        may_dump = self._is_dumping or (is_leaving and not is_known)
         return StartProgress(
-            is_open=mine.is_open,
-            is_loading=mine.is_loading,
+            is_open=mine.is_open and not may_dump,
+            is_loading=mine.is_loading or may_dump,
+            is_dumping=self._is_dumping,
+            is_leaving=is_leaving,
             whole=None if mine.is_open or mine.whole is None else sorted(mine.whole),
             lived=self._clock.monotonic() - self._memory.began_at,
             before=memory.before,
@@ -480,15 +500,12 @@ class Dumps:
 
         `is_late` says that absent hosts are not awaited any more.
         """
-        local = self._membership.local().id
-        others = [
-            member.address
-            for member in self._membership.members()
-            if member.id != local and member.holds_data
-        ]
+        others = [member.address for member in self._others()]
         answers = await asyncio.gather(*map(self._ask, others))
         told = [answer for answer in answers if isinstance(answer, StartProgress)]
-        progress = [_progress_of(answer) for answer in told]
+        if any(one.is_dumping for one in told):  # Its dump is awaited, whatever other leavers say.
+            self._saw_dumping, self._whole = True, self._whole or frozenset()
+        progress = [_progress_of(answer, trusts_leaver=not self._saw_dumping) for answer in told]
         if self._memory == Memory():
             now = self._clock.monotonic()
             if known := [answer for answer in told if answer.lived < math.inf]:
@@ -507,7 +524,7 @@ class Dumps:
         except CacheError as error:
             logger.debug("dumps.no_progress address=%s error=%s", address, error)
             return None
-        if isinstance(answer, StartProgress) and answer.is_open:
+        if isinstance(answer, StartProgress) and answer.is_open and not answer.is_leaving:
             self._replication.set_awaiting_dumps(awaits=False)  # This is an ordinary join.
         return answer
 
@@ -566,6 +583,7 @@ class Dumps:
         """
         if self._folder is None:
             return None
+        self._is_dumping = True
         self._replication.retire()
         until = self._clock.monotonic() + SETTLE_TIMEOUT
         while self._replication.unconfirmed and self._clock.monotonic() < until:  # noqa: ASYNC110
@@ -584,8 +602,7 @@ class Dumps:
         containers of a machine say the same. If several hosts leave together, an empty dump says that the
         partitions here were empty.
         """
-        local = self._membership.local().id
-        others = [one for one in self._membership.members() if one.id != local and one.holds_data]
+        others = self._others()
         staying = [member.address for member in others if not member.leaving]
         siblings = self._siblings
         has_sibling = self._is_only_host or (
@@ -648,9 +665,10 @@ def _blocks(partition: int, replica: PartitionReplica, now: float) -> Iterator[B
         done = []
 
 
-def _progress_of(answer: StartProgress) -> Progress:
+def _progress_of(answer: StartProgress, *, trusts_leaver: bool) -> Progress:
     whole = None if answer.whole is None else frozenset(answer.whole)
-    return Progress(answer.is_open, answer.is_loading, whole, answer.was_last)
+    is_open = answer.is_open and (trusts_leaver or not answer.is_leaving)
+    return Progress(is_open, answer.is_loading, whole, answer.was_last)
 
 
 def _names(block: Block) -> list[str]:

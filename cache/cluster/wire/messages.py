@@ -524,6 +524,9 @@ class StartProgress(_Message, frozen=True, tag=56):
     describe the member's own dumps."""
     was_last: bool = False
     """The writers of its dumps owned all partitions."""
+    is_dumping: bool = False
+    """It leaves, and has stopped serving to write its dump."""
+    is_leaving: bool = False
 
 
 # -- map operations ------------------------------------------------------------------------------
