@@ -43,6 +43,8 @@ from cache.metrics import Metrics
 
 logger = logging.getLogger(__name__)
 
+WERE_LEAVING: Final = ": their holders were leaving, so dumps may have the entries"
+
 CALL_TIMEOUT: Final = 1.0
 """Seconds for one table message; a peer that needs longer is asked again."""
 
@@ -281,7 +283,11 @@ class PartitionService:
             holders = dict.fromkeys(holder for p in lost for holder in old.rows[p].replicas)
             have_left = all(map(self._leaves, holders))
             level = logging.DEBUG if have_left else logging.WARNING
-            logger.log(level, "partitions.lost count=%d partitions=%s", len(lost), lost[:16])
+            known = filter(None, map(self._membership.member, holders))
+            hint = WERE_LEAVING if all(one.leaving for one in known) else ""
+            logger.log(
+                level, "partitions.lost count=%d partitions=%s%s", len(lost), lost[:16], hint
+            )
 
     def _leaves(self, member: MemberId) -> bool:
         """Return whether a member has left in order, or is about to: a table may come before its goodbye."""
