@@ -859,6 +859,12 @@ def test_rows_that_the_store_refuses_hold_back_no_others(
         await cluster.sleep(config.backoff_max + 1)
         assert {**good, "later": 1, **dict.fromkeys(bad, "short")} == rows
 
+        await users.set_many(dict.fromkeys(range(300), "too long"))  # This looks like an outage.
+        await cluster.sleep(2 * config.backoff_max)
+        await users.set("last", 1)
+        await cluster.sleep(config.backoff_max + 1)
+        assert "last" in rows
+
     run_cluster(scene, size=1, partition_count=16, stores={"users": config})
     assert bad_count == caplog.text.count("store.set_aside map=users key='bad-")
 

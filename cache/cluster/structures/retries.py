@@ -37,6 +37,8 @@ class Retries:
         self._config = config
         self._rng = rng
         self.aside: dict[Place, _Retry] = {}
+        self._suspects: dict[Place, None] = {}
+        """Keys that were in a failed batch. New keys go before them, in batches of their own."""
         self._batches: list[Sequence[Place]] = []
         """The rest of the round; the last one is next."""
         self._failures_left = FAILURES_MAX
@@ -44,12 +46,15 @@ class Retries:
     def round(self, waiting: Sequence[Place], now: float) -> Iterator[Sequence[Place]]:
         """Yield batches of the keys that wait, then the keys that are set aside and due."""
         aside = self.aside = {one: self.aside[one] for one in waiting if one in self.aside}
-        fresh = [one for one in waiting if one not in aside]
-        if not self._failures_left:  # A run of bad rows must not end every round.
-            self._rng.shuffle(fresh)
+        others = [one for one in waiting if one not in aside]
+        fresh = [one for one in others if one not in self._suspects]
+        suspects = [one for one in others if one in self._suspects]
+        self._suspects = dict.fromkeys(suspects)
+        self._rng.shuffle(suspects)  # A run of bad rows must not end every round.
         due = sorted((one for one in aside if aside[one].due_at <= now), key=aside.__getitem__)
         self._batches, self._failures_left = [], FAILURES_MAX
         self._push(due, 1)
+        self._push(suspects, self._config.batch_max)
         self._push(fresh, self._config.batch_max)
         while self._batches and self._failures_left:
             yield self._batches.pop()
@@ -58,10 +63,13 @@ class Retries:
         """Record that the store took a batch."""
         self._failures_left = FAILURES_AFTER_SUCCESS_MAX
         self.aside.pop(batch[0], None)
+        for place in batch:
+            self._suspects.pop(place, None)
 
     def fail(self, batch: Sequence[Place], now: float) -> bool:
         """Record that a call failed; return whether that sets a key aside."""
         if len(batch) > 1:
+            self._suspects.update(dict.fromkeys(batch))
             self._push(batch, math.ceil(len(batch) / SPLIT))
             return False
         config, before = self._config, self.aside.get(batch[0])
