@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Any
 
 import pytest
 
 from cache.cluster import ConsistentConfig, LimitsConfig, Node
 from cache.cluster.consistent.consistent import Consistent
+from cache.cluster.consistent.session import KEEP_ALIVES
 from cache.cluster.structures.lock import LockToken
 from cache.errors import (
     CacheError,
@@ -229,11 +231,16 @@ async def test_a_waiter_learns_that_its_session_was_lost(cluster: TestCluster) -
 async def test_many_watchers_leave_room_for_other_calls(cluster: TestCluster) -> None:
     """There are more of them than calls may be under way; each still sees the change."""
 
+    async def take_turn(node: Node) -> None:
+        async with node.consistent.lock("y", lease=0.5).held(wait=0.5):
+            pass
+
     async def watch(node: Node) -> None:
         register = node.consistent.register("r")
         async with node.consistent.lock("x").held():
             watching = asyncio.gather(*(anext(register.watch(0)) for _ in range(200)))
             await asyncio.wait([watching], timeout=5 * AT_START.session_ttl)
+            await asyncio.gather(*(take_turn(node) for _ in range(10)))
             await register.set(1)
             assert [1] * 200 == [one.value for one in await watching]
 
@@ -252,3 +259,23 @@ async def test_the_only_log_of_a_group_is_kept_when_it_is_damaged(cluster: TestC
     for _ in range(2):
         with pytest.raises(CorruptStorageError, match="the only log of group main"):
             await cluster.restart(0)
+
+
+@consensus_test("simulated", size=3)
+async def test_a_holder_that_is_cancelled_during_a_keep_alive_releases_its_lock(
+    cluster: TestCluster,
+) -> None:
+    """The release has to go out in the session that holds the lock."""
+    leader = await leader_of(cluster)
+    holder = (leader + 1) % 3
+    cluster.link(leader, holder, latency=0.05)
+
+    async def hold(node: Node) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as limit, node.consistent.lock("x").held():
+                due_in = AT_START.session_ttl / KEEP_ALIVES - 0.025
+                limit.reschedule(asyncio.get_running_loop().time() + due_in)
+                await asyncio.Event().wait()
+
+    await cluster.member(holder).run(hold)
+    await cluster.member(leader).run(lambda node: node.consistent.lock("x").acquire(wait=1.0))

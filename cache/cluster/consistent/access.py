@@ -112,8 +112,11 @@ class Reach:
         try:
             yield
         finally:
-            self._call_count -= 1
-            self._rest_if_idle()
+            self._end_call()
+
+    def _end_call(self) -> None:
+        self._call_count -= 1
+        self._rest_if_idle()
 
     def _rest_if_idle(self) -> None:
         if not self._call_count and not self._dependents:
@@ -127,9 +130,13 @@ class Reach:
         any case, and so does the end of the node.
         """
         try:
-            self.scope.spawn(self._settle(encode(command), self._lost), name="consistent.settle")
+            task = self.scope.spawn(
+                self._settle(encode(command), self._lost), name="consistent.settle"
+            )
         except RuntimeError:
             return  # The node is closed, and with it its session: the caller's own error counts.
+        self._call_count += 1
+        task.add_done_callback(lambda _: self._end_call())
 
     async def _settle(self, data: bytes, lost: int) -> None:
         pause = RETRY_MIN
@@ -248,7 +255,7 @@ class Access:
         Raises:
             RejectedError: the group cannot be asked.
         """
-        data = await self.reach.group.query(encode(query), wait=HOLD_MAX)
+        data = await self.reach.group.query(encode(query), wait=HOLD_MAX, is_watch=True)
         return None if data is None else self._checked(decode_answer(data), kind)
 
     def _checked(self, answer: AnyAnswer, kind: type[A]) -> A:

@@ -134,18 +134,20 @@ class GroupCaller:
         *,
         wait: float = 0.0,
         lease: bool = False,
+        is_watch: bool = False,
         deadline: float | None = None,
     ) -> bytes | None:
         """See `Group`."""
         trying = self._begin(deadline)
         ends_at = self._clock.monotonic() + wait
         trying.deadline += wait
+        held_max = self._config.limits.in_flight_max // (4 if is_watch else 2)
         while True:
             hold = min(max(0.0, ends_at - self._clock.monotonic()), self._hold_max)
-            if hold and self._host.held_count >= self._config.limits.in_flight_max // 2:
+            if hold and self._host.held_count >= held_max:
                 # Poll instead, so that keep-alives and other calls still reach the leader's member.
                 await asyncio.sleep(min(hold, self._hold_max * self._rng.random()))
-                if self._clock.monotonic() >= ends_at and wait > self._hold_max:
+                if is_watch and self._clock.monotonic() >= ends_at:
                     return None  # Queries that began together would all ask now.
                 hold = 0.0
 

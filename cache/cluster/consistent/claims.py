@@ -307,9 +307,9 @@ class Claims:
         if hold.depth > 1:
             hold.depth -= 1
             return
-        self._drop(hold)
         command = Release(self._access.name, self._kind, hold.owner, int(token))
         self._reach.settle(command)
+        self._drop(hold)  # Afterwards, so that the session does not rest in between.
 
     async def _release_quietly(self, token: LockToken) -> CacheError | None:
         """Give it back, unless the block did; return why it was lost, if it was."""

@@ -39,6 +39,7 @@ class Group(Protocol):
         *,
         wait: float = 0.0,
         lease: bool = False,
+        is_watch: bool = False,
         deadline: float | None = None,
     ) -> bytes | None:
         """Return what the state says, after a read barrier.
@@ -48,6 +49,7 @@ class Group(Protocol):
             wait: seconds for which it may be held until the machine gives an answer; then None.
             lease: let the leader answer by its lease: one message less, correct while no clock is off by
                 more than `RaftConfig.clock_drift_max`.
+            is_watch: the caller asks again after None, and yields to other queries when many are held.
             deadline: an instant of `clock.monotonic()` for everything but the holding; None is
                 `operation_timeout` from now.
         """

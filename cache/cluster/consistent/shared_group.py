@@ -131,6 +131,7 @@ class SharedGroup:
         *,
         wait: float = 0.0,
         lease: bool = False,
+        is_watch: bool = False,
         deadline: float | None = None,
     ) -> bytes | None:
         """See `Group`; `lease` makes no difference, because a read asks nobody."""

@@ -43,12 +43,15 @@ class Watch(AsyncIterator[T], Generic[Q, A, T]):
         self._advance = advance
         self._items: deque[T] = deque()
         self._outcome: A | CacheError | None = None
+        self._is_closed = False
         self._asking: asyncio.Task[None] | None = None
 
     async def __anext__(self) -> T:
         if isinstance(self._outcome, CacheError):
             self._outcome = None  # No reader waited for it, and its cause may be over.
         while not self._items:
+            if self._is_closed:
+                raise StopAsyncIteration
             outcome, self._outcome = self._outcome, None
             if isinstance(outcome, CacheError):
                 raise outcome
@@ -58,6 +61,13 @@ class Watch(AsyncIterator[T], Generic[Q, A, T]):
                 items, self._query = self._advance(self._query, outcome)
                 self._items.extend(items)
         return self._items.popleft()
+
+    async def aclose(self) -> None:
+        """End the iteration and its query. The query of an abandoned watch ends by itself."""
+        self._is_closed = True
+        self._items.clear()
+        if self._asking is not None:
+            self._asking.cancel()
 
     async def _wait(self) -> None:
         asking = self._asking

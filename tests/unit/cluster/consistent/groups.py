@@ -271,6 +271,7 @@ class RaftClient:
         *,
         wait: float = 0.0,
         lease: bool = False,
+        is_watch: bool = False,
         deadline: float | None = None,
     ) -> bytes | None:
         clock = self.replicas.clock

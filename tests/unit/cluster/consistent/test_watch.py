@@ -9,6 +9,7 @@ from typing import TypeVar
 
 import pytest
 
+from cache.cluster.consistent.watch import Watch
 from tests.unit.cluster.consistent.groups import Ground, consistent, play
 
 pytestmark = pytest.mark.usefixtures("ground")
@@ -39,6 +40,9 @@ def test_readers_go_on_after_timeouts() -> None:
                 assert [value] == [one.value for one in await read_impatiently(values)]
                 assert [value] == [one.value for one in await read_impatiently(records)]
                 assert [value] == [one.value for one in await read_impatiently(leaders) if one]
+        assert isinstance(values, Watch)
+        await values.aclose()
+        assert [] == [one async for one in values]
 
     play(scene)
 
