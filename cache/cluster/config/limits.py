@@ -32,8 +32,8 @@ class LimitsConfig:
     together count as one peer; above it, the client that is longest behind with reading is disconnected."""
 
     client_read_timeout: float = 30.0
-    """Seconds for which a client may read none of its replies before it is disconnected. Its calls have
-    usually timed out by then, and it reconnects by itself."""
+    """Seconds for which a client that is behind may fail to catch up before it is disconnected. Its calls
+    have usually timed out by then, and it reconnects by itself."""
 
     connections_max: int = 1024
     """Clients connected to this member at once; one more gets an `OverloadedError`. Members have places of

@@ -65,7 +65,7 @@ class RecentReads:
         return self._maps.setdefault(map_name, {})
 
     def keep(self, map_names: Collection[str]) -> None:
-        """Forget all other maps, once they are the majority."""
+        """Discard the maps that are not in `map_names`, when they outnumber the rest."""
         if len(self._maps) > 2 * len(map_names):
             self.clear()
             self._maps = {name: kept for name, kept in self._maps.items() if name in map_names}

@@ -339,7 +339,7 @@ class NearCopies:
         return copies
 
     def keep(self, map_names: Collection[str]) -> None:
-        """Forget all other maps, which have no handle, once they are the majority."""
+        """Discard the maps that are not in `map_names`, when they outnumber the rest."""
         if len(self.maps) > 2 * len(map_names):
             for copies in [self.maps.pop(one) for one in list(self.maps) if one not in map_names]:
                 for name in self._forgotten:

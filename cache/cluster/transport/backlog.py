@@ -64,10 +64,10 @@ class Backlog:
         timeout, unread = self._timeout, client.buffered_bytes()
 
         def check() -> None:
-            if client.buffered_bytes() != unread:
+            if client.buffered_bytes() < unread:
                 self._watch(client)
             else:
-                reason = f"it read nothing for {timeout:g} s (limits.client_read_timeout)"
+                reason = f"its unread bytes did not shrink for {timeout:g} s (limits.client_read_timeout)"
                 self._disconnect(client, reason)
 
         self._timers[client] = asyncio.get_running_loop().call_later(timeout, check)
