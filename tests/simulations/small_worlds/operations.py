@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
 from cache.cluster import Node
+from cache.cluster.structures.loader import LOAD_PATIENCE
 from cache.testing.history import Operation
 from cache.testing.linearizability import check
 from cache.testing.models import ANY, Model
@@ -169,8 +170,14 @@ def is_explained(history: Sequence[Operation]) -> bool:
     """Return whether some order of the operations explains all answers.
 
     A load is no write. Its value may get lost with the owner at any time, and a load that is repeated may
-    store its value first and return a later one.
+    store its value first and return a later one. A load whose owner was silent for `LOAD_PATIENCE` may return
+    its own value without storing it.
     """
+    for one in history:
+        is_own = one.name == "load" and one.result == one.argument
+        if is_own and one.ended_at - one.started_at >= LOAD_PATIENCE:
+            if is_explained([other for other in history if other is not one]):
+                return True
     loads = [operation for operation in history if operation.name == "load"]
     losses = [Operation("lose", started_at=load.started_at) for load in loads]
     first_tries = [replace(load, name="first try", result=None) for load in loads]

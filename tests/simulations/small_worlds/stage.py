@@ -93,7 +93,8 @@ class Stage:
             case "kill-copy":
                 await cluster.kill(copies[0])
             case "kill-coordinator":
-                await cluster.kill(self.coordinator)
+                if self.coordinator in (one.index for one in cluster.members):  # It may have left.
+                    await cluster.kill(self.coordinator)
             case "pause":
                 paused.append(owner)
                 await cluster.pause(owner)
