@@ -109,7 +109,7 @@ async def test_when_the_loaders_member_dies_one_other_takes_over(cluster: TestCl
 async def test_when_the_owner_dies_a_load_is_done_again_and_nobody_hangs(
     cluster: TestCluster,
 ) -> None:
-    """The first loader's value goes to its callers only: the new owner gave another lease."""
+    """The new owner gave another lease, so the first loader waits for that load."""
     _, owner, (first, second) = await _placed(cluster)
     old, new = Loads("old", released=False), Loads("new", released=False)
     one = _get(cluster, first, old)
@@ -119,10 +119,10 @@ async def test_when_the_owner_dies_a_load_is_done_again_and_nobody_hangs(
     await cluster.kill(owner)
     await _begun(cluster, new)
     old.released.set()
-    assert "old" == await one
+    await cluster.sleep(0.2)
     new.released.set()
 
-    assert "new" == await two
+    assert "new" == await one == await two
     assert ["new"] * 2 == [await m.map("users").get(KEY) for m in cluster.members]
     assert [1, 1] == [len(old.started), len(new.started)]
 
@@ -353,3 +353,25 @@ def test_concurrent_misses_of_real_processes_load_once() -> None:
 
     assert run.returncode == 0, run.stdout + run.stderr
     assert 3 == run.stdout.count("| key-")
+
+
+@cluster_test("simulated", size=4, partition_count=8)
+async def test_a_refresh_is_repeated_when_the_load_at_the_next_owner_is_cancelled(
+    cluster: TestCluster,
+) -> None:
+    """Another caller's lease is no write: the old value would stay."""
+    _, owner, (one, other, _) = await _placed(cluster)
+    await cluster.member(one).map("users").set(KEY, "old")
+    first, second = Loads("new", released=False), Loads("never", released=False)
+    refreshing = _get(cluster, one, first, min_ttl=math.inf)
+    await _begun(cluster, first)
+    await cluster.remove_member(owner)
+    await cluster.wait_for_convergence()
+    cancelled = _get(cluster, other, second, min_ttl=math.inf)
+    await _begun(cluster, second)
+
+    first.released.set()
+    await cluster.sleep(0.2)
+    cancelled.cancel()
+
+    assert "new" == await refreshing == await cluster.member(one).map("users").get(KEY)

@@ -56,15 +56,15 @@ CALL_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "loads: what another owner gave a lease for is dropped in silence",
         LOADS,
-        "            is_overtaken = message.epoch == ownership.epoch or self.leases.has(key, ownership)",
+        "            is_overtaken = message.epoch == ownership.epoch",
         "            is_overtaken = True",
         LOAD_TESTS,
     ),
     Mutation(
         "loads: what was written since is loaded again",
         LOADS,
-        "            is_overtaken = message.epoch == ownership.epoch or self.leases.has(key, ownership)",
-        "            is_overtaken = self.leases.has(key, ownership)",
+        "            is_overtaken = message.epoch == ownership.epoch",
+        "            is_overtaken = False",
         LOAD_TESTS,
     ),
     Mutation(

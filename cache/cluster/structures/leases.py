@@ -80,11 +80,6 @@ class Leases:
         lease = self._leases.get(key)
         return lease if lease and lease.token == token and lease.term is term else None
 
-    def has(self, key: LeaseKey, term: object) -> bool:
-        """Return whether anybody loads the key by a lease of this ownership."""
-        lease = self._leases.get(key)
-        return lease is not None and lease.term is term
-
     def finish(self, key: LeaseKey, turn: int = LOAD_BUSY, value: bytes = b"") -> None:
         """End a lease: those who wait get `turn` and `value`, by default they ask anew."""
         self._leases.pop(key).end(turn, value)

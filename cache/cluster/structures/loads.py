@@ -104,7 +104,7 @@ class LoadService:
         if lease is None:
             self._outdated.add()
             # Either the key was written here, or the lease was another owner's: then it is loaded again.
-            is_overtaken = message.epoch == ownership.epoch or self.leases.has(key, ownership)
+            is_overtaken = message.epoch == ownership.epoch
             return Done() if is_overtaken else LoadTurn(LOAD_BUSY, b"")
         match message.outcome:
             case n if n == LOADED_NOTHING:
