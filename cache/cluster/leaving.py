@@ -91,6 +91,7 @@ class Leaving:
         deadline = started_at + self._replication.config.leave_timeout
         # What waits for a store goes there first, for half of the time: the rest moves with its partition.
         await self._behind.flush(started_at + self._replication.config.leave_timeout / 2)
+        self._dumps.begin_leave()
         self._membership.announce_leaving()
         await self._until_taken(deadline)
         is_last = not self._has_successor()

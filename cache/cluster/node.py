@@ -110,6 +110,8 @@ class Node(Messaging):
         self._resp: RespServer | None = None
         self._resp_port: Takeover[Address] | None = None
         self._host_settings = host_member
+        self._is_beside_port = host_member is not None
+        """Such a node never begins a cluster, because every worker would begin one of its own."""
         self._host_member: Takeover[Node] | None = None
         self._host_seen_at = math.inf
 
@@ -182,6 +184,7 @@ class Node(Messaging):
             await self._finder.listening(self._address)
             await self._consensus.open()
             self._dumps.prepare()
+            self._membership.may_begin = not self._is_beside_port
             # Whoever loads dumps may stand still for a moment, and serves what is in them.
             patience = self.config.leave_timeout if self._dumps.others_load() else 0.0
             has_begun = await self._membership.join(self.config.join_timeout + patience)
@@ -255,6 +258,8 @@ class Node(Messaging):
         peers = (self._address,) if joined else await self._finder.find()
         node = Node(config.with_changes(peers=peers), environment=self._given_environment)
         await node.start()
+        if self._is_beside_port and self._draining is not None:
+            node._membership.announce_leaving()
         return node
 
     def _is_host_missing(self, config: ClusterConfig) -> bool:
@@ -434,6 +439,8 @@ class Node(Messaging):
         self._require_serving()
         self._home.check()
         draining = self._draining = asyncio.get_running_loop().create_future()
+        if self._is_beside_port and self._host_member and self._host_member.held:
+            self._host_member.held._membership.announce_leaving()  # It ends with this node.
         try:
             receipt = await self._leaving.hand_over()
             draining.set_result(receipt)

@@ -10,10 +10,12 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
+import math
 import os
 import threading
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, Generic, Protocol, Self, TypeVar, overload
 
@@ -28,7 +30,7 @@ from cache.cluster.scope import Scope
 from cache.cluster.structures.map import DistributedMap
 from cache.cluster.structures.near import NearCache
 from cache.durations import DEFAULT
-from cache.errors import ClosedError
+from cache.errors import ClosedError, UnavailableError
 from cache.flights import Factory
 from cache.forks import watch
 from cache.interface import Cache, CacheEntry, CacheStats
@@ -471,14 +473,24 @@ class ClusterCache(OpenedCache[V, Node]):
 
     async def _start(self) -> Node:
         config = self._config_here()
-        node = Node(config, environment=self._environment)
-        try:
-            await node.start()
-        except OSError as error:
-            if error.errno != errno.EADDRINUSE or error.filename != config.bind:
-                raise
-            return await self._start_beside(config, error)
-        return node
+        loop = asyncio.get_running_loop()
+        deadline = math.inf
+        while True:
+            node = Node(config, environment=self._environment)
+            try:
+                await node.start()
+                return node
+            except OSError as error:
+                if (
+                    error.errno != errno.EADDRINUSE
+                    or error.filename != config.bind
+                    or loop.time() >= deadline
+                ):
+                    raise
+                with suppress(UnavailableError):  # The process that has the port may be leaving.
+                    return await self._start_beside(config, error)
+            deadline = min(deadline, loop.time() + config.join_timeout)
+            await asyncio.sleep(MEET_INTERVAL)
 
     async def _start_beside(self, config: ClusterConfig, error: OSError) -> Node:
         """Start a node beside the process that has the configured port, and wait to take the port over.

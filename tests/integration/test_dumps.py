@@ -34,6 +34,8 @@ from cache.cluster.dumps import file, service
 from cache.cluster.dumps.rules import Memory
 from cache.cluster.environment import Environment
 from cache.cluster.ids import Address
+from cache.cluster.membership.service import MembershipService
+from cache.cluster.opened import ClusterCache
 from cache.cluster.partitions.table import Row
 from cache.cluster.system import system_environment
 from cache.cluster.wire.messages import OperationRecord, Reply
@@ -1025,3 +1027,63 @@ async def test_a_member_that_joins_one_that_is_dumping_waits_for_that_dump(
 def test_a_hand_over_leaves_time_for_a_dump() -> None:
     """Before blocking code gives up, and before gunicorn or Kubernetes kill the process."""
     assert ClusterConfig.lan().leave_timeout + 5 <= EXIT_TIMEOUT < 30
+
+
+async def test_a_worker_that_misses_the_holder_of_its_port_begins_no_cluster(
+    ports: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The holder ends between the attempts to bind and to join; the worker takes the port then."""
+    config, join = ClusterConfig.local(bind=f"127.0.0.1:{ports[0]}"), MembershipService.join
+    holder = socket.create_server(("127.0.0.1", ports[0]))
+
+    async def join_late(membership: MembershipService, patience: float) -> bool:
+        holder.close()
+        return await join(membership, patience)
+
+    monkeypatch.setattr(MembershipService, "join", join_late)
+    async with ClusterCache[int](config, "shop") as shop:
+        assert config.bind == shop.node.address
+
+
+async def test_a_host_that_waits_for_dumps_serves_only_after_a_merge(
+    folder: Path, ports: list[int]
+) -> None:
+    """The host with the dump began a cluster of its own, whose table may lose."""
+    for node in await filled([host(folder, ports, index) for index in range(2)]):
+        await node.drain()
+
+    async with AsyncExitStack() as stack:
+        first = host(folder, ports, 0)
+        starting = asyncio.ensure_future(stack.enter_async_context(first))
+
+        async def owns() -> bool:
+            return hasattr(first, "_replication") and bool(first._replication.owned)
+
+        await eventually(owns, within=20, what="the first table")
+        await stack.enter_async_context(host(folder, ports, 1, peers=(), name="z"))
+        await starting
+        assert KEYS == await first.map("shop").get_many(KEYS)
+
+
+@pytest.mark.parametrize("has_left", [False, True])
+async def test_a_worker_does_not_join_the_last_holder_of_its_port(
+    ports: list[int], has_left: bool
+) -> None:
+    """It would be alone a moment later, and the next worker would begin an empty cluster at the port."""
+    config = ClusterConfig.local(bind=f"127.0.0.1:{ports[0]}")
+    last, shop = Node(config), ClusterCache[int](config, "shop")
+    await last.start()
+    last._membership.announce_leaving()
+    if has_left:
+        last._membership._swim.leave(SystemClock.monotonic())
+    opening = asyncio.ensure_future(shop.open())
+
+    async def was_asked() -> bool:
+        return last.stats().readings["rpc.requests"] > 1
+
+    await eventually(was_asked, within=20, what="the worker's attempts to join")
+    await last.abort()
+    await opening
+
+    async with shop:
+        assert config.bind == shop.node.address

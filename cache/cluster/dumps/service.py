@@ -28,6 +28,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, Final
 
+import msgspec
+
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.finder import Finder
@@ -196,6 +198,10 @@ class Dumps:
         self._owned: set[int] = set()
         """Partitions that the writers of the dumps owned."""
         self._is_open = self._is_dumping = False
+        self._leaving_since: float = math.inf
+        """Version of the table at which this member began to leave."""
+        self._companions: set[Address] = set()
+        """Members that belonged to this one's cluster before it or they served."""
         self._saw_dumping = False
         """Whether another member was writing its dump during this start."""
         self._loaded = metrics.counter("dumps.entries_loaded")
@@ -388,6 +394,7 @@ class Dumps:
             self._is_open = True
             return
         config, started_at = self._config, self._clock.monotonic()
+        self._companions = {member.address for member in self._others()}
         while True:
             is_late = self._clock.monotonic() >= started_at + config.join_timeout
             others = await self._ask_others(is_late=is_late)
@@ -486,7 +493,8 @@ class Dumps:
         return StartProgress(
             is_open=mine.is_open and not may_dump,
             is_loading=mine.is_loading or may_dump,
-            is_dumping=self._is_dumping,
+            is_dumping=self._is_dumping or (is_leaving and self._lost_since_leaving()),
+            settled_version=self._settled_version(),
             is_leaving=is_leaving,
             whole=None if mine.is_open or mine.whole is None else sorted(mine.whole),
             lived=self._clock.monotonic() - self._memory.began_at,
@@ -494,6 +502,17 @@ class Dumps:
             downtime=memory.downtime,
             was_last=mine.was_last,
         )
+
+    def _lost_since_leaving(self) -> bool:
+        """Return whether members that left together with this one had the only copies of a partition."""
+        live = {member.id for member in self._membership.members()}
+        rows = self._replication.partitions.table.rows
+        return any(row.lost > self._leaving_since or live.isdisjoint(row.replicas) for row in rows)
+
+    def _settled_version(self) -> int:
+        table = self._replication.partitions.table
+        is_moving = any(row.joining for row in table.rows) or self._repair.orphans()
+        return -1 if is_moving else table.id.version
 
     async def _ask_others(self, *, is_late: bool) -> list[Progress]:
         """Ask all other members with data how far they are, and learn how far back the cluster remembers.
@@ -524,7 +543,15 @@ class Dumps:
         except CacheError as error:
             logger.debug("dumps.no_progress address=%s error=%s", address, error)
             return None
-        if isinstance(answer, StartProgress) and answer.is_open and not answer.is_leaving:
+        assert isinstance(answer, StartProgress)
+        version = self._replication.partitions.table.id.version
+        is_stranger = self._replication.awaits_dumps and address not in self._companions
+        if not answer.is_open:
+            self._companions.add(address)
+        elif is_stranger and answer.settled_version != version:
+            # It began a cluster of its own. The merge may make an empty copy here the owner's.
+            return msgspec.structs.replace(answer, is_open=False, is_loading=True)
+        elif not answer.is_leaving:
             self._replication.set_awaiting_dumps(awaits=False)  # This is an ordinary join.
         return answer
 
@@ -575,6 +602,10 @@ class Dumps:
         self._read.clear()
 
     # -- leave -------------------------------------------------------------------------------
+
+    def begin_leave(self) -> None:
+        """Record that this member begins to leave: from now on other leavers may write dumps."""
+        self._leaving_since = self._replication.partitions.table.id.version
 
     async def write(self) -> int | None:
         """Stop serving, and write all that is held here; return how many entries, None without a dump.

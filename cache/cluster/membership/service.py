@@ -123,6 +123,8 @@ class MembershipService:
         self._subscribers: list[Callable[[], None]] = []
         self.on_noted: Callable[[str, MemberId], None] | None = None
         """Called with what counters and logs are told, for example "member.suspect", and of whom."""
+        self.may_begin = True
+        """Whether `join` may begin a cluster, or join one whose members are all leaving."""
         self._joined = False
         self._exchanging: dict[Address, None] = {}
         self._refused: dict[Address, None] = {}
@@ -218,6 +220,13 @@ class MembershipService:
         """
         patience = self._config.join_timeout if patience is None else patience
         answers = await self._find_cluster(patience)
+        if not self.may_begin:
+            deadline = self._clock.monotonic() + self._config.leave_timeout
+            while _are_all_leaving(answers) and self._clock.monotonic() < deadline:
+                await asyncio.sleep(JOIN_RETRY_INTERVAL)
+                answers = await self._find_cluster(patience)
+            if not answers:
+                raise UnavailableError("no member answers, and this one may not begin a cluster")
         await self._refuse_to_clone(answers)
         records = [record for answer in answers for record in answer.records]
         now = self._clock.monotonic()
@@ -458,6 +467,16 @@ class MembershipService:
             return Looking(member=self.local().id)
         if not self._joined:
             raise UnavailableError("this member has not joined yet")
+        if message.join and self._swim.book.left:
+            raise UnavailableError("this member has left")
         if not message.join:
             self._driver.post(Exchanged(message.records))
         return PushPull(join=message.join, records=self._records())
+
+
+def _are_all_leaving(answers: Sequence[PushPull]) -> bool:
+    """Return whether all members with data are leaving, or all members if none holds data."""
+    known = (member_from_record(record) for answer in answers for record in answer.records)
+    live = [one for one in known if one is not None and one.live]
+    holders = [one for one in live if one.holds_data] or live
+    return bool(holders) and all(one.leaving for one in holders)

@@ -525,8 +525,10 @@ class StartProgress(_Message, frozen=True, tag=56):
     was_last: bool = False
     """The writers of its dumps owned all partitions."""
     is_dumping: bool = False
-    """It leaves, and has stopped serving to write its dump."""
+    """It leaves, and has stopped serving to write its dump, or other leavers took entries along."""
     is_leaving: bool = False
+    settled_version: int = -1
+    """Version of its table, if no copy is being made and it has no orphans."""
 
 
 # -- map operations ------------------------------------------------------------------------------
