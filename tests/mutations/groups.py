@@ -31,8 +31,7 @@ GROUP_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "cluster/raft/reads.py",
         "        return began_at is not None and now < began_at + self._lease_duration\n",
         "        return True\n",
-        CONSISTENT_LOAD,
-        first=320,
+        "tests/unit/cluster/raft",
     ),
     Mutation(
         "groups: what may be applied is said not to be",
@@ -72,8 +71,7 @@ GROUP_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "        hosted = next((one for one in self._all() if one.me == notice.target), None)\n",
         "        named = replica_member(notice.target) == self.people.my_name\n"
         "        hosted = next((one for one in self._all() if named), None)\n",
-        CONSISTENT_LOAD,
-        first=14,
+        GIVING_UP,
     ),
     Mutation(
         "groups: a holder hears late that its session is over",
@@ -95,8 +93,7 @@ GROUP_MUTATIONS: Final[tuple[Mutation, ...]] = (
         HOST,
         "            if replica in everyone(status.members):\n",
         "            if replica in everyone(status.members) and hosted.leads:\n",
-        CONSISTENT_LOAD,
-        first=8,
+        "tests/integration/test_groups_campaign.py::test_a_group_that_really_lost_its_majority_says_so",
     ),
     Mutation(
         "groups: a log begins anew with every start",
