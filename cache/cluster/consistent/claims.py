@@ -44,7 +44,7 @@ from cache.errors import (
 logger = logging.getLogger(__name__)
 
 WITHDRAW_TIMEOUT: Final = 0.25
-"""Seconds after a wait in vain in which the claim is withdrawn before its caller goes on."""
+"""Seconds that a caller whose wait timed out spends on withdrawing its claim."""
 
 
 class Hold:

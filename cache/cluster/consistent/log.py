@@ -108,7 +108,7 @@ class ConsistentLog(Generic[V]):
         """Yield the records from an offset on, and each new one when it is there.
 
         After `destroy` it yields the next log from its beginning, with a higher `LogRecord.generation`.
-        A reader that resumes passes the `generation` of its last record to get the same.
+        A reader that resumes passes the `generation` of its last record, so that it notices this, too.
 
         Raises:
             RejectedError: the group cannot be asked; the next read tries again.

@@ -417,9 +417,8 @@ class SharedReplica:
 
     def _prepare_folder(self) -> None:
         if self._is_prepared and self._folder.is_dir():
-            make_private_folder(
-                self._folder
-            )  # Another user may have replaced one that was removed.
+            # Another user may have replaced a folder that was removed.
+            make_private_folder(self._folder)
             return
         around = (self._folder.parent.parent, self._folder.parent)
         for folder in (*(one for one in around if not one.exists()), self._folder):

@@ -201,7 +201,7 @@ class Dumps:
         self._leaving_since: float = math.inf
         """Version of the table at which this member began to leave."""
         self._companions: set[Address] = set()
-        """Members that belonged to this one's cluster before it or they served."""
+        """Members known since the join, or seen before they served. Any other began its own cluster."""
         self._saw_dumping = False
         """Whether another member was writing its dump during this start."""
         self._loaded = metrics.counter("dumps.entries_loaded")
@@ -424,7 +424,7 @@ class Dumps:
         """Return whether nobody serves, and a process that has not answered may hold entries."""
         if any(one.is_open for one in answers):
             return False
-        is_silent = len(self._others()) >= len(answers)
+        is_silent = len(self._others()) >= len(answers)  # One answer is this member's own.
         return is_silent or (all(one.whole is None for one in answers) and self.others_load())
 
     def _others(self) -> list[Member]:

@@ -258,11 +258,8 @@ class MembershipService:
         local = self.local()
         if not local.resumed_store:
             return
-        records = {record.id: record for answer in answers for record in answer.records}
-        for other in map(member_from_record, records.values()):
-            if other is None or not other.is_clone_of(local):
-                continue
-            if not other.live or other.address == local.address:
+        for other in {one.id: one for one in _live_members(answers)}.values():
+            if not other.is_clone_of(local) or other.address == local.address:
                 continue
             try:
                 question = StreamPing(target=other.id)
@@ -474,9 +471,14 @@ class MembershipService:
         return PushPull(join=message.join, records=self._records())
 
 
+def _live_members(answers: Sequence[PushPull]) -> list[Member]:
+    """Return the members that some answer lists as live, once for each such answer."""
+    known = (member_from_record(record) for answer in answers for record in answer.records)
+    return [one for one in known if one is not None and one.live]
+
+
 def _are_all_leaving(answers: Sequence[PushPull]) -> bool:
     """Return whether all members with data are leaving, or all members if none holds data."""
-    known = (member_from_record(record) for answer in answers for record in answer.records)
-    live = [one for one in known if one is not None and one.live]
+    live = _live_members(answers)
     holders = [one for one in live if one.holds_data] or live
     return bool(holders) and all(one.leaving for one in holders)

@@ -73,6 +73,7 @@ STRAY_AFTER: Final = 2.0
 """Times `election_timeout_max` without a leader, until a replica asks whether it was removed."""
 
 NAMESAKES_MAX: Final = 256
+"""Namesakes whose stores a member remembers; the oldest are discarded."""
 
 M = TypeVar("M")
 

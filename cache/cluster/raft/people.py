@@ -39,7 +39,7 @@ class People:
         self._by_name: dict[str, list[Member]] | None = None
         """Live members, oldest first; None: to be looked up, because something changed."""
         self._disowned: dict[str, MemberId] = {}
-        """By replica: the member of its name that said that it is another one's."""
+        """By replica: the namesake of its member that refused to answer for it."""
         membership.subscribe(self._members_changed)
 
     @property

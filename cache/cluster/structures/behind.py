@@ -128,7 +128,7 @@ class Behind:
         """Bring the writes that are due by `due_at` to the store; return whether it took any.
 
         Raises:
-            CacheError: the store took nothing, not even keys that had not failed before.
+            CacheError: the store took nothing, and failed for keys that were not set aside.
         """
         replication, retries = self._replication, self._retries[store.map]
         clock, is_any = replication.clock, False
