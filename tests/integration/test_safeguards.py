@@ -268,6 +268,21 @@ async def test_a_resumed_owner_reads_nothing_old(cluster: TestCluster) -> None:
     assert clock.monotonic() - before < 5
 
 
+@cluster_test("simulated", size=3, partition_count=8, operation_timeout=20.0)
+async def test_a_resumed_owner_waits_for_a_slow_answer(cluster: TestCluster) -> None:
+    _, owner, holder = await _placed(cluster)
+    await cluster.pause(owner)
+    await cluster.member(holder).map("users").set(KEY, 2)
+    for other in (holder, 3 - owner - holder):
+        cluster.link(owner, other, latency=1.2)
+
+    await cluster.resume(owner)
+
+    assert 2 == await cluster.member(owner).map("users").get(KEY)
+    for other in (holder, 3 - owner - holder):
+        cluster.mend(owner, other)
+
+
 @cluster_test("simulated", size=2, partition_count=8, anti_entropy_interval=3600.0, member_quorum=2)
 async def test_copies_that_a_failed_write_left_unequal_are_compared_at_once(
     cluster: TestCluster,

@@ -340,9 +340,9 @@ class PartitionService:
             return False
         return self.table.id.coordinator == member.id and self.table.id.version >= answer.id.version
 
-    async def _fetch(self, member: Member) -> Table | None:
+    async def _fetch(self, member: Member, timeout: float = CALL_TIMEOUT) -> Table | None:
         try:
-            answer = await self._rpc.call(member.address, FetchTable(), timeout=CALL_TIMEOUT)
+            answer = await self._rpc.call(member.address, FetchTable(), timeout=timeout)
             assert isinstance(answer, TableAnswer)
             if answer.table is None:
                 return None
@@ -352,12 +352,22 @@ class PartitionService:
             return None
 
     async def revalidate(self) -> None:
-        """Ask every member whether there is a newer table; used after this member was stalled."""
-        others = [member for member in self._membership.members() if member.id != self._me]
-        self._take_in(await self._fetch_all(others), mine=0)
+        """Ask every member for a newer table, after this member was stalled.
 
-    async def _fetch_all(self, members: Iterable[Member]) -> list[Table]:
-        fetched = await asyncio.gather(*(self._fetch(member) for member in members))
+        Returns when one member has answered or all count as dead, because silence proves nothing.
+        """
+        timeout = CALL_TIMEOUT
+        while others := [one for one in self._membership.members() if one.id != self._me]:
+            if tables := await self._fetch_all(others, timeout):
+                self._take_in(tables, mine=0)
+                return
+            timeout = self._config.operation_timeout
+            await asyncio.sleep(RETRY_INTERVAL)
+
+    async def _fetch_all(
+        self, members: Iterable[Member], timeout: float = CALL_TIMEOUT
+    ) -> list[Table]:
+        fetched = await asyncio.gather(*(self._fetch(member, timeout) for member in members))
         return [table for table in fetched if table is not None]
 
     def _take_in(self, tables: Sequence[Table], *, mine: int) -> None:
