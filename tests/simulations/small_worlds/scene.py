@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -60,6 +61,7 @@ class Scene:
         self._stores = stores
         self._cluster = stage.cluster
         self._keys = {pair: stage.key_in_partition(map_of(pair)) for pair in setting.pairs}
+        self._map = functools.cache(self._open_map)
 
     async def fill(self) -> None:
         """Give every key its first value."""
@@ -127,7 +129,7 @@ class Scene:
             reads.append(Operation("stored", "", None, now, now, Outcome.OK, row, client="store"))
         return reads
 
-    def _map(self, user: Node | ClusterClient, pair: Pair) -> Any:  # Any: maps of both kinds
+    def _open_map(self, user: Node | ClusterClient, pair: Pair) -> Any:  # Any: maps of both kinds
         if self._setting.is_consistent:
             assert isinstance(user, Node), "clients have no consistent structures"
             return user.consistent.map(map_of(pair))

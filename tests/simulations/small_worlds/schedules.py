@@ -107,19 +107,25 @@ class Schedule(NamedTuple):
         return f"{self.setting}/{self.fault}/{self.fault_at_ms}/{self.second_at_ms}/{start}"
 
 
-def parse(text: str) -> tuple[Schedule, Pair]:
-    """Read a schedule with a pair of operations: `maps/kill/1.2/0.3/present/set+incr`.
+def parse(text: str) -> tuple[Schedule, Pair | None]:
+    """Read a schedule, with or without a pair of operations: `maps/kill/1.2/0.3/present/set+incr`.
 
     Raises:
         ValueError: the text is no schedule, or its setting has no such pair.
     """
     parts = text.split("/")
-    if len(parts) != 6 or parts[0] not in SETTINGS or parts[4] not in ("present", "absent"):
+    if (
+        len(parts) not in (5, 6)
+        or parts[0] not in SETTINGS
+        or parts[4] not in ("present", "absent")
+    ):
         raise ValueError(f"{text!r} is no schedule: one is maps/kill/1.2/0.3/present/set+incr")
+    schedule = Schedule(parts[0], parts[1], float(parts[2]), float(parts[3]), parts[4] == "present")
+    if len(parts) == 5:
+        return schedule, None
     first, _, second = parts[5].partition("+")
     if (first, second) not in SETTINGS[parts[0]].pairs:
         raise ValueError(f"{text!r}: {parts[0]} has no pair {parts[5]!r}")
-    schedule = Schedule(parts[0], parts[1], float(parts[2]), float(parts[3]), parts[4] == "present")
     return schedule, (first, second)
 
 
@@ -130,6 +136,7 @@ def every() -> list[Schedule]:
         for setting, is_present, fault, fault_at, second_at in itertools.product(
             SETTINGS, (False, True), FAULTS, FAULT_AT_MS, SECOND_AT_MS
         )
+        if not (second_at and SETTINGS[setting].is_pipelined)  # A pipeline has no second caller.
     ]
 
 
