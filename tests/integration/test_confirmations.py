@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
+from itertools import product
 from typing import Any
 
+from cache.cluster import DistributedMap
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.entries import Entry
@@ -199,3 +202,67 @@ async def test_a_stray_copy_stays_until_the_coordinator_has_said_that_nobody_nee
     assert 2 == await cluster.member(owner).map("users").get(KEY)
     assert partition in node._replication.copies
     assert cluster.heal() > 0
+
+
+# -- reads -----------------------------------------------------------------------------------------
+
+
+async def _get_in_pipeline(users: DistributedMap[Any]) -> object:
+    async with users.pipeline() as batch:
+        value = batch.get(KEY)
+    return value.result()
+
+
+LOOKS: dict[str, Callable[[DistributedMap[Any]], Awaitable[object]]] = {
+    "get": lambda users: users.get(KEY),
+    "get_many": lambda users: users.get_many([KEY, "other"]),
+    "get_entry": lambda users: users.get_entry(KEY),
+    "exists": lambda users: users.exists(KEY),
+    "ttl": lambda users: users.ttl(KEY),
+    "get_or_set": lambda users: users.get_or_set(KEY, lambda: 0),
+    "add": lambda users: users.add(KEY, 0),
+    "compare_and_set": lambda users: users.compare_and_set(KEY, -1, 0),
+    "invalidate_tags": lambda users: users.invalidate_tags("t"),
+    "pipeline": _get_in_pipeline,
+}
+"""Calls that show the state of the key without changing it."""
+
+WRITES: dict[str, Callable[[DistributedMap[Any], int], Awaitable[object]]] = {
+    "set": lambda users, value: users.set(KEY, value),
+    "set_many": lambda users, value: users.set_many({KEY: value}),
+    "replace": lambda users, value: users.replace(KEY, value),
+}
+
+
+@cluster_test("simulated", size=3, partition_count=8)
+async def test_no_call_sees_a_write_before_the_backups_have_it(cluster: TestCluster) -> None:
+    partition, owner, (holder,) = await placed(cluster)
+    copy = node_of(cluster, holder)._replication.copies[partition]
+    cluster.link(owner, holder, latency=0.05)
+
+    async def backup_after(caller: int, write: str, look: str, value: int) -> bytes | None:
+        users = node_of(cluster, caller).map("users")
+        writing = asyncio.ensure_future(WRITES[write](users, value))
+        await cluster.sleep(0.01)
+        await LOOKS[look](users)
+        held = copy.get("users", encode_key(KEY), 0.0)
+        await writing
+        return held
+
+    cases = product((owner, 3 - owner - holder), WRITES, LOOKS)
+    for value, (caller, write, look) in enumerate(cases, 2):
+        held = await run_on(cluster, caller, partial(backup_after, caller, write, look, value))
+        assert encode_value(value) == held, (caller, write, look)
+
+
+@cluster_test("simulated", size=3, partition_count=1)
+async def test_an_unconfirmed_write_delays_no_read_of_another_key(cluster: TestCluster) -> None:
+    _, owner, (holder,) = await placed(cluster)
+    users = cluster.member(owner).map("users")
+    cluster.link(owner, holder, latency=0.2)
+    writing = asyncio.ensure_future(users.set("other", 2))
+    await cluster.sleep(0.01)
+
+    assert 1 == await users.get(KEY)
+    assert not writing.done()
+    await writing

@@ -145,6 +145,14 @@ class PendingWrite:
         for ended in self._watchers or ():
             ended(error)
 
+    def changes_key(self, map_name: str, key: bytes) -> bool:
+        """Return whether a caller's write changes `key`. Merges and loads do not count."""
+        for name, changed, entry in self.changes:
+            if changed == key and name == map_name:
+                is_load = entry.value is not None and not self.operation and not self.operations
+                return not self.merging and not is_load
+        return False
+
     def may_repeat(self) -> bool:
         """Whether a copy that confirmed slowly is to be sent the remaining times to live once more."""
         self.repeats += 1
@@ -211,10 +219,11 @@ class PendingBatch:
         "_ended",
         "_left",
         "_split",
-        "_watcher",
+        "_watchers",
         "before",
         "deadline",
         "entries",
+        "error",
         "expires_at",
         "first",
         "is_over",
@@ -260,7 +269,9 @@ class PendingBatch:
         self._left = 0
         self._ended = ended
         self._split = split
-        self._watcher: Callable[[], None] | None = None
+        self._watchers: list[Ended] = []
+        self.error: CacheError | None = None
+        """The error of the first write that failed."""
 
     @property
     def is_full(self) -> bool:
@@ -285,12 +296,16 @@ class PendingBatch:
         self.size_bytes += len(entry.value or b"")
         ownership.pending[self] = None
 
-    def watch(self, ended: Callable[[], None]) -> None:
-        """Call `ended` when it is known what came of all of them: at once, if it is. Nobody else is told."""
-        assert self._watcher is None, "one request waits for it"
-        self._watcher = ended
+    def watch(self, ended: Ended) -> None:
+        """Call `ended` when the outcome of every write is known: at once, if it is."""
         if self.is_over:
-            ended()
+            ended(self.error)
+        else:
+            self._watchers.append(ended)
+
+    def changes_key(self, map_name: str, key: bytes) -> bool:
+        """Return whether one of the writes changes `key`."""
+        return map_name == self.map and key in self.keys
 
     def confirm(self, holder: MemberId) -> None:
         """`holder` has all of them."""
@@ -332,15 +347,16 @@ class PendingBatch:
         part.watch(self._part_ended)
         return part
 
-    def _part_ended(self, _: CacheError | None) -> None:
+    def _part_ended(self, error: CacheError | None) -> None:
+        self.error = self.error or error
         self._left -= 1
         if not self._left:
             self._end()
 
     def _end(self) -> None:
         self.is_over = True
-        if self._watcher is not None:
-            self._watcher()
+        for ended in self._watchers:
+            ended(self.error)
 
 
 class Ownership:
@@ -379,6 +395,7 @@ class Ownership:
         """Joining members reported complete: as binding as replicas."""
         self.pending: dict[Pending, None] = {}
         """In the order in which they were applied."""
+        replica.pending = self.pending
         self.running: dict[bytes, asyncio.Future[None]] = {}
         """Operation ids in flight, so that a retry waits for the first attempt."""
 
@@ -430,9 +447,17 @@ class Ownership:
 
     def replace(self, batch: PendingBatch, parts: dict[Pending, None]) -> None:
         """Let `parts` stand in the place of a batch."""
-        before, self.pending = self.pending, {}
+        before = list(self.pending)
+        self.pending.clear()
         for pending in before:
             self.pending.update(parts if pending is batch else {pending: None})
+
+    def last_write(self, map_name: str, key: bytes) -> Pending | None:
+        """Return the last write of `key` if it is not confirmed yet."""
+        for write in reversed(self.pending):
+            if write.changes_key(map_name, key):
+                return None if write.is_over else write
+        return None
 
     def unconfirmed(self, map_name: str) -> dict[bytes, asyncio.Future[None]]:
         """Return the latest write of each key of a map that may yet be taken back, see `abandon`."""

@@ -7,7 +7,7 @@ expires becomes a tombstone of the *same* version: an older copy somewhere else 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence, Sized
 from itertools import islice
 from typing import Final
 
@@ -57,6 +57,7 @@ class PartitionReplica(Contents):
         "kept",
         "listener",
         "operations",
+        "pending",
         "readable",
         "recent",
         "size_bytes",
@@ -91,6 +92,8 @@ class PartitionReplica(Contents):
         """Bytes of keys and values."""
         self.recent: RecentReads | None = None
         """What remembers values of entries here; it forgets one before its entry is replaced."""
+        self.pending: Sized = ()
+        """The owner's unconfirmed writes. While there are any, reads take the path that can wait."""
         self.listener: Listener | None = None
         """Told of each change that a reader can see, in the same turn."""
 

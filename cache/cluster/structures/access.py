@@ -169,7 +169,7 @@ class MapAccess:
             check_key(encoded, self._key_limit)
         partition = xxh3_64_intdigest(encoded, self._seed) % self.partition_count
         replica = self._serving[partition]
-        if replica is not None and self._reads_here:
+        if replica is not None and self._reads_here and not replica.pending:
             now = self.now()
             if now <= self.validity.until:
                 entries = replica.readable.get(self.name)
@@ -219,7 +219,7 @@ class MapAccess:
             return raw
         if max_staleness is not None and not max_staleness >= 0:
             raise ValueError(f"max_staleness={max_staleness!r}: must be 0 seconds or more")
-        if self.near is not None:
+        if self.near is not None and self._serving[partition] is None:
             copy = self.near.get(encoded, self.now(), max_staleness)
             return copy if copy is not None else await self.near.fetch(partition, encoded, deadline)
         if max_staleness is None:
@@ -234,7 +234,9 @@ class MapAccess:
         replica, now = self._serving[partition], self.now()
         is_current = now <= self.validity.until
         is_enough = self.router.config.read_quorum == 1 and is_current
-        return None if replica is None or not is_enough else replica.get(self.name, encoded, now)
+        if replica is None or replica.pending or not is_enough:
+            return None
+        return replica.get(self.name, encoded, now)
 
     async def read_each(self, keys: Collection[K], deadline: float) -> dict[K, bytes | None]:
         """Return the encoded values of keys that no batch answered: patiently.
@@ -283,7 +285,8 @@ class MapAccess:
             return None if near is None else near.peek(encoded, now)
         if not self._reads_here or now > self.validity.until:
             return None
-        return self._used(replica, encoded, now)
+        entry = self._used(replica, encoded, now)
+        return None if replica.pending else entry
 
     async def modify(
         self, name: int, key: Key, value: bytes = b"", ttl: Ttl = DEFAULT, *, number: int = 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Sequence
 
-from cache.cluster.replication.ownership import PendingWrite
+from cache.cluster.replication.ownership import Pending, PendingWrite
 from cache.cluster.replication.service import Written
 from cache.cluster.transport.failures import exception_to_failure
 from cache.cluster.wire.messages import Failure, Outcomes, Reply, Value
@@ -17,18 +17,27 @@ Answer = Reply | Awaitable[Reply]
 
 def after(pending: PendingWrite, reply: Reply) -> asyncio.Future[Reply]:
     """Return a future that gives `reply` once a write is confirmed."""
+    return after_all((pending,), reply)
+
+
+def after_all(writes: Sequence[Pending], reply: Reply) -> asyncio.Future[Reply]:
+    """Return a future that gives `reply` once all `writes` are confirmed, and fails if one of them fails."""
     answer: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+    left = len(writes)
 
     def finish(error: CacheError | None) -> None:
+        nonlocal left
+        left -= 1
         if answer.done():
             return
-        if error is None:
-            answer.set_result(reply)
-        else:
+        if error is not None:
             answer.set_exception(error)
             answer.exception()  # Retrieved: the caller may have left.
+        elif not left:
+            answer.set_result(reply)
 
-    pending.watch(finish)
+    for write in writes:
+        write.watch(finish)
     return answer
 
 
@@ -42,7 +51,7 @@ def after_each(written: Written) -> Reply | asyncio.Future[Reply]:
         return Outcomes(_codes(written))
     answer: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
 
-    def finish(_: CacheError | None = None) -> None:
+    def finish(_: CacheError | None) -> None:
         nonlocal left
         left -= 1
         if not left and not answer.done():

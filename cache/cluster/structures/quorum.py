@@ -7,6 +7,8 @@ from typing import Final
 
 from cache.cluster.partitions.table import Row
 from cache.cluster.replication.service import ReplicationService
+from cache.cluster.structures.answers import confirmed
+from cache.cluster.structures.committed import once_committed
 from cache.cluster.wire.messages import Entries, FetchEntries, Get, Reply, Value
 from cache.errors import CacheError, NoQuorumError
 
@@ -36,7 +38,8 @@ async def read_quorum(replication: ReplicationService, message: Get) -> Reply:
     if newer:
         replication.apply_records(ownership.replica, newer)
     now = replication.clock.monotonic()
-    return Value(value=ownership.replica.get(message.map, message.key, now))
+    reply = Value(value=ownership.replica.get(message.map, message.key, now))
+    return await confirmed(once_committed(replication, message, reply), None)
 
 
 async def _ask_copies(replication: ReplicationService, row: Row, message: Get) -> list[Entries]:

@@ -27,6 +27,7 @@ from cache.cluster.structures.answers import (
 )
 from cache.cluster.structures.behind import Behind
 from cache.cluster.structures.changes import Changes
+from cache.cluster.structures.committed import once_committed, read_committed
 from cache.cluster.structures.event_owner import EventOwner
 from cache.cluster.structures.forwarding import serve_forwarding
 from cache.cluster.structures.loading import Loading
@@ -146,6 +147,8 @@ class StructureService:
             **self.events.handlers,
         }
         Loading(replication, self._stores).wrap(self._handlers)
+        self._uncommitted = self._handlers
+        self._handlers = read_committed(replication, self._uncommitted)
         for message_type, handler in self._handlers.items():
             replication.rpc.register(message_type, handler)
         serve_forwarding(
@@ -411,7 +414,7 @@ class StructureService:
             if place in broken:  # It would overtake the one before, which is sent again.
                 answers.append(UnavailableError("an earlier operation on the key was refused"))
                 continue
-            answer = self._try(self._handlers[type(request)], request)
+            answer = self._try(self._uncommitted[type(request)], request)
             if asyncio.iscoroutine(answer):
                 answer = await outcome(answer, None)
             if isinstance(answer, RejectedError):
@@ -420,6 +423,8 @@ class StructureService:
                 request, Get | GetEntry | Set
             ):
                 self._remember_unchanged(request, answer)
+            if not isinstance(answer, Awaitable | CacheError) and not isinstance(request, Set):
+                answer = once_committed(self._replication, request, answer)
             answers.append(answer)
         return PipelineReplies([encode_message(reply) for reply in await outcomes(answers)])
 

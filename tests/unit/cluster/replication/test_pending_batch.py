@@ -33,7 +33,7 @@ class Asked:
         assert isinstance(parts, list)
         self.unconfirmed += parts
 
-    def answered(self) -> None:
+    def answered(self, _: object) -> None:
         self.answers += 1
 
 
