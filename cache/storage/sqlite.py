@@ -61,6 +61,10 @@ MARK: Final = "mark"
 APPLICATION_ID: Final = 0x70656572
 """Says to `file` and to us that a database is one of these: "peer"."""
 
+REMEDY: Final = (
+    "give this member an empty data_dir, and the other voters, if any, send it their logs"
+)
+
 SCHEMA: Final = (
     "CREATE TABLE records (position BLOB PRIMARY KEY, sealed BLOB NOT NULL) WITHOUT ROWID, STRICT"
 )
@@ -317,7 +321,9 @@ class SqliteStorage(RecordedStorage):
         )
         connection.execute("BEGIN IMMEDIATE")
         query = "UPDATE records SET sealed = x'' WHERE position >= ? AND position < ?"
-        connection.execute(query, records.GROUPS)
+        if not connection.execute(query, records.GROUPS).rowcount:  # No record is left to mark.
+            text = f"{self.directory}: damage to the disk has removed every log"
+            raise CorruptStorageError(f"{text}; {REMEDY}", DATABASE)
         self._end_transaction(connection, marked)
 
     def _connect(self) -> sqlite3.Connection:
@@ -373,14 +379,14 @@ class _SqliteReader:
 
     def find(self, position: bytes) -> bytes | None:
         """Return what is stored there."""
-        query = "SELECT sealed FROM records WHERE position = ?"
+        query = "SELECT CAST(sealed AS BLOB) FROM records WHERE position = ?"
         row = self._connection.execute(query, (position,)).fetchone()
         return None if row is None else row[0]
 
     def find_from(self, first: bytes, end: bytes, limit: int) -> Found:
         """Return the records of a range."""
         query = (
-            "SELECT position, sealed FROM records WHERE position >= ? AND position < ? "
+            "SELECT position, CAST(sealed AS BLOB) FROM records WHERE position >= ? AND position < ? "
             "ORDER BY position LIMIT ?"
         )
         return self._connection.execute(query, (first, end, limit)).fetchall()
@@ -407,7 +413,7 @@ def _translated(error: Exception, directory: Path) -> Exception:
                 f"{text}; free some room, then open it again"
             )
         case sqlite3.SQLITE_CORRUPT | sqlite3.SQLITE_NOTADB:
-            translated = CorruptStorageError(text, DATABASE)
+            translated = CorruptStorageError(f"{text}; {REMEDY}", DATABASE)
         case sqlite3.SQLITE_BUSY | sqlite3.SQLITE_LOCKED:
             translated = StorageInUseError(text)
         case _:

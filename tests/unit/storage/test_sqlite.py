@@ -329,6 +329,14 @@ async def test_damage_to_the_write_ahead_log_is_found(
     await storage.close()
 
 
+async def test_a_store_that_lost_every_log_does_not_open_as_a_new_one(tmp_path: Path) -> None:
+    storage = await _crashed(tmp_path, Path.unlink)
+
+    for _ in range(2):
+        with pytest.raises(CorruptStorageError, match=r"removed every log.*empty data_dir"):
+            await storage.open()
+
+
 @pytest.mark.parametrize("damage", [None, _tear])
 async def test_a_crash_alone_is_no_damage(
     tmp_path: Path, damage: Callable[[Path], None] | None
