@@ -279,3 +279,16 @@ async def test_a_holder_that_is_cancelled_during_a_keep_alive_releases_its_lock(
 
     await cluster.member(holder).run(hold)
     await cluster.member(leader).run(lambda node: node.consistent.lock("x").acquire(wait=1.0))
+
+
+@consensus_test("simulated", size=3, limits=LimitsConfig(in_flight_max=64))
+async def test_cancelled_waiters_leave_room_for_other_calls(cluster: TestCluster) -> None:
+    async def wait_and_cancel(node: Node) -> None:
+        latch = node.consistent.latch("never", count=1)
+        for count in range(1, 20):
+            waits = [asyncio.wait_for(latch.wait("60s"), 0.1) for _ in range(20)]
+            ends = await asyncio.gather(*waits, return_exceptions=True)
+            assert {TimeoutError} == set(map(type, ends))
+            assert count == await node.consistent.counter("c").add(1)
+
+    await cluster.member((await cluster.wait_for_leader() + 1) % 3).run(wait_and_cancel)

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from random import Random
 from typing import Final
@@ -154,15 +154,32 @@ class GroupCaller:
             def ask(uuid: bytes, remaining: float, hold: float = hold) -> QueryGroup:
                 return QueryGroup(self.name, uuid, data, hold, lease, remaining)
 
-            self._host.held_count += hold > 0
-            try:
+            with self._holding(hold):
                 answer = await self._call(ask, trying, hold=hold)
-            finally:
-                self._host.held_count -= hold > 0
             if answer.outcome == Outcome.DONE:
                 return answer.data
             if self._clock.monotonic() >= ends_at:
                 return None
+
+    @contextmanager
+    def _holding(self, seconds: float) -> Iterator[None]:
+        """Count a query that the leader holds for `seconds`. It does so even if the caller is cancelled."""
+
+        def release() -> None:
+            self._host.held_count -= seconds > 0
+
+        self._host.held_count += seconds > 0
+        is_abandoned = False
+        try:
+            yield
+        except asyncio.CancelledError:
+            is_abandoned = seconds > 0
+            raise
+        finally:
+            if is_abandoned:
+                asyncio.get_running_loop().call_later(seconds, release)
+            else:
+                release()
 
     async def session(self) -> int:
         """See `Group`."""
