@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from cache.cluster import MapStore
+from cache.cluster import MapStore, Node
 from cache.cluster.config import LimitsConfig, MapPolicy, StoreConfig
 from cache.cluster.structures.near import NearCache
 from cache.errors import CacheError, IndeterminateError, RejectedError, StoreError
@@ -887,3 +887,61 @@ def test_a_slow_store_does_not_hold_up_a_drain() -> None:
 
     stores = {"users": StoreConfig(store=Slow(), write="behind", batch_max=1)}
     run_cluster(scene, size=2, partition_count=16, stores=stores, leave_timeout=10.0)
+
+
+class Picky(RecordingStore):
+    """Fails for two values: with an error, and with the cancellation of something that it awaited."""
+
+    async def store_many(self, items: Mapping[Key, Any], versions: Mapping[Key, int]) -> None:
+        if "refused" in items.values():
+            raise ValueError("refused")
+        if "cancelled" in items.values():
+            raise asyncio.CancelledError
+        await super().store_many(items, versions)
+
+
+class Utf8:
+    def encode(self, value: object, context: str = "") -> bytes:
+        return str(value).encode()
+
+    def decode(self, data: bytes, context: str = "") -> object:
+        return data.decode()
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("bad", ["refused", "cancelled", b"\xff"])
+def test_no_row_ends_the_flushing_and_a_full_queue_takes_its_remedy(bad: str | bytes) -> None:
+    rows = Picky()
+
+    async def write(node: Node) -> None:
+        users = node.map("users", serializer=Utf8())
+        await (users if isinstance(bad, str) else node.map("users")).set("ada", bad)
+
+    async def scene(cluster: TestCluster) -> None:
+        await cluster.member(0).run(write)
+        await cluster.sleep(3)
+        assert 1 == (await cluster.member(0).inspect("stats"))["stores.set_aside"]
+        await cluster.member(0).run(
+            lambda node: node.map("users", serializer=Utf8()).set("ada", "good")
+        )
+        await _flushed(cluster)
+        assert {"ada": "good"} == rows.rows
+
+    config = StoreConfig(store=rows, write="behind", serializer=Utf8(), batch_max=1, queue_max=1)
+    run_cluster(scene, size=1, partition_count=8, stores={"users": config})
+
+
+@pytest.mark.sim
+def test_a_refused_row_does_not_keep_a_drain_from_flushing_other_maps() -> None:
+    stores = {"first": Picky(), "second": Picky()}
+
+    async def scene(cluster: TestCluster) -> None:
+        await cluster.member(0).map("first").set("ada", "refused")
+        await cluster.member(0).map("second").set("ada", "good")
+        await cluster.remove_member(0)
+        assert {"ada": "good"} == stores["second"].rows
+
+    configs = {
+        name: StoreConfig(store=one, write="behind", delay=60) for name, one in stores.items()
+    }
+    run_cluster(scene, size=1, partition_count=8, stores=configs)

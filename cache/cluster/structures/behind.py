@@ -113,16 +113,20 @@ class Behind:
 
     async def flush(self, deadline: float) -> None:
         """Bring everything that waits here to the stores, trying until `deadline`."""
+        await asyncio.gather(
+            *(self._empty(store, deadline) for store in self._stores.behind.values())
+        )
+
+    async def _empty(self, store: Store, deadline: float) -> None:
         clock = self._replication.clock
-        for store in self._stores.behind.values():
-            while any(self._queues(store.map)) and clock.monotonic() < deadline:
-                try:
-                    async with asyncio.timeout(deadline - clock.monotonic()):
-                        is_idle = not await self._flush(store, math.inf)
-                except (CacheError, TimeoutError):
-                    is_idle = True
-                if is_idle:
-                    await asyncio.sleep(min(store.config.delay, LOOK_INTERVAL))
+        while any(self._queues(store.map)) and clock.monotonic() < deadline:
+            try:
+                async with asyncio.timeout(deadline - clock.monotonic()):
+                    is_idle = not await self._flush(store, math.inf)
+            except (CacheError, TimeoutError):
+                is_idle = True
+            if is_idle:
+                await asyncio.sleep(min(store.config.delay, LOOK_INTERVAL))
 
     async def _flush(self, store: Store, due_at: float) -> bool:
         """Bring the writes that are due by `due_at` to the store; return whether it took any.

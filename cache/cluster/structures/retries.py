@@ -26,8 +26,10 @@ FAILURES_AFTER_SUCCESS_MAX: Final = 32
 
 
 class _Retry(NamedTuple):
-    due_at: float
+    """Sorts keys that have failed less often first: they may only have met an outage."""
+
     backoff: float
+    due_at: float
 
 
 class Retries:
@@ -74,7 +76,7 @@ class Retries:
             return False
         config, before = self._config, self.aside.get(batch[0])
         backoff = min(config.backoff_max, config.delay if before is None else 2 * before.backoff)
-        self.aside[batch[0]] = _Retry(now + backoff, backoff)
+        self.aside[batch[0]] = _Retry(backoff, now + backoff)
         self._failures_left -= 1
         return before is None
 

@@ -261,7 +261,7 @@ class StructureService:
         name = message.map
         if name in self._stores.through:
             return self.through.write(message, self._decide_set, self._repeated)
-        ownership = self._stores.admit(name, message.partition)
+        ownership = self._stores.admit(name, message.partition, message.key)
         operation = message.operation
         if peer is not None or message.over:
             if (answer := self._repeated(message, ownership)) is not None:
@@ -323,7 +323,7 @@ class StructureService:
         if message.map in self._stores.through:
             decision = partial(self._decide, decide, outdates)
             return self.through.write(message, decision, self._repeated)
-        ownership = self._stores.admit(message.map, message.partition)
+        ownership = self._stores.admit(message.map, message.partition, message.key)
         if (answer := self._repeated(message, ownership)) is not None:
             return answer
         return self._apply(message, ownership, self._decide(decide, outdates, message, ownership))

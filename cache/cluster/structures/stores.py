@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
@@ -82,17 +82,16 @@ class Store:
                 gone[key] = version
             else:
                 stored[key], versions[key] = self._decode(value), version
-        store = self.config.store
         if len(stored) == 1:
             ((key, item),) = stored.items()
-            await self._call(store.store(key, item, versions[key]), "store")
+            await self._call("store", key, item, versions[key])
         elif stored:
-            await self._call(store.store_many(stored, versions), "store_many")
+            await self._call("store_many", stored, versions)
         if len(gone) == 1:
             ((key, version),) = gone.items()
-            await self._call(store.delete(key, version), "delete")
+            await self._call("delete", key, version)
         elif gone:
-            await self._call(store.delete_many(gone), "delete_many")
+            await self._call("delete_many", gone)
 
     async def load(self, keys: Sequence[bytes]) -> dict[bytes, tuple[bytes, float]]:
         """Return encoded value and seconds to live of the keys that the store has.
@@ -101,13 +100,12 @@ class Store:
             StoreError: the store failed or did not answer in time.
         """
         decoded = {decode_key(key): key for key in keys}
-        store = self.config.store
         try:
             if len(decoded) == 1:
                 (key,) = decoded
-                found: Mapping[Key, Any] = {key: await self._call(store.load(key), "load")}
+                found: Mapping[Key, Any] = {key: await self._call("load", key)}
             else:
-                found = await self._call(store.load_many(list(decoded)), "load_many")
+                found = await self._call("load_many", list(decoded))
         except OperationTimeoutError as error:
             raise StoreError(str(error)) from error
         return {
@@ -116,9 +114,16 @@ class Store:
 
     def _decode(self, encoded: bytes) -> object:
         serializer = self.config.serializer
-        if serializer is None:
-            return decode_value(encoded)
-        return serializer.decode(untagged(encoded), self.map)
+        try:
+            if serializer is None:
+                return decode_value(encoded)
+            return serializer.decode(untagged(encoded), self.map)
+        except Exception as error:  # The application's serializer may raise anything.
+            self._failures.add()
+            raise StoreError(
+                f"a value of {self.map!r} cannot be decoded for its store ({error!r}); give the map and"
+                " its StoreConfig the same serializer"
+            ) from error
 
     def _encode(self, value: object) -> tuple[bytes, float]:
         loaded = value if isinstance(value, Loaded) else Loaded(value)
@@ -130,13 +135,18 @@ class Store:
         )
         return with_tags(raw, check_tags(loaded.tags)), wire_ttl(loaded.ttl, NEVER)
 
-    async def _call(self, call: Awaitable[Any], what: str) -> Any:  # Any: as the store's method
+    async def _call(self, what: str, *arguments: object) -> Any:  # Any: as the store's method
         self._calls.add()
         name = f"{what} of the store of {self.map!r}"
         try:
             async with asyncio.timeout(self.config.timeout) as limit:
-                return await call
-        except Exception as error:  # The application's code may raise anything.
+                return await getattr(self.config.store, what)(*arguments)
+        except (
+            Exception,
+            asyncio.CancelledError,
+        ) as error:  # The application's code may raise anything.
+            if (task := asyncio.current_task()) is not None and task.cancelling():
+                raise
             self._failures.add()
             logger.warning(
                 "store.failed map=%s call=%s error=%s", self.map, what, type(error).__name__
@@ -169,15 +179,18 @@ class Stores:
 
     # -- writes ------------------------------------------------------------------------------
 
-    def admit(self, map_name: str, partition: int) -> Ownership:
+    def admit(self, map_name: str, partition: int, key: bytes) -> Ownership:
         """Return the ownership of a partition in which a map may be written to now, as `Writes.admit`.
 
         Raises:
             OverloadedError: too many writes of the map wait for its store; and as `Writes.admit`.
         """
+        ownership = self._writes.admit(partition)
         if map_name in self.behind:
-            self._check_room(map_name, self.behind[map_name])
-        return self._writes.admit(partition)
+            waiting = ownership.replica.entry(queue_of(map_name), key)
+            if waiting is None or waiting.value is None:  # Otherwise the key has its place already.
+                self._check_room(map_name, self.behind[map_name])
+        return ownership
 
     def _check_room(self, map_name: str, store: Store) -> None:
         waiting = self._replication.room.usage.of(queue_of(map_name)).pending
