@@ -144,16 +144,17 @@ async def test_half_a_command_is_waited_for_and_large_ones_arrive(cluster: TestC
 
 
 @cluster_test("sockets", size=1, resp_bind="127.0.0.1:0")
-async def test_who_does_not_read_replies_is_not_read_from(cluster: TestCluster) -> None:
-    """Commands wait in the client's own socket; once it reads, all are answered, in order."""
+async def test_commands_wait_while_their_client_does_not_read(cluster: TestCluster) -> None:
+    """It can send its whole pipeline first, as redis-py does; then all are answered, in order."""
     node = cluster.member(0).node
     assert node.resp_address is not None
     host, port = parse_address(node.resp_address)
     reader, writer = await asyncio.open_connection(host, port, limit=1024)
     writer.write(encode(b"SET", b"k", bytes(MIB)))
     assert await reader.readexactly(5) == b"+OK\r\n"
-    commands = 2000
-    writer.write((encode(b"GET", b"k") + encode(b"ECHO", b"x" * 5000)) * commands)
+    commands = 1000
+    writer.write((encode(b"GET", b"k") + encode(b"ECHO", b"x" * 50_000)) * commands)
+    await writer.drain()
 
     executed = -1.0
 
@@ -166,7 +167,7 @@ async def test_who_does_not_read_replies_is_not_read_from(cluster: TestCluster) 
     assert executed < 100
     for _ in range(commands):
         assert await reader.readexactly(10 + MIB + 2) == b"$1048576\r\n" + bytes(MIB) + b"\r\n"
-        assert await reader.readexactly(7 + 5000 + 2) == b"$5000\r\n" + b"x" * 5000 + b"\r\n"
+        assert await reader.readexactly(8 + 50_000 + 2) == b"$50000\r\n" + b"x" * 50_000 + b"\r\n"
     assert reading(node, "resp.commands") == 1 + 2 * commands
     writer.transport.abort()
 

@@ -1098,7 +1098,7 @@ MUTATIONS: Final = (
     Mutation(
         "on the RESP port, keep slow subscribers",
         RESP_CONNECTION,
-        "if self.buffered_bytes() + len(data) > self._limits.resp_output_bytes_max:",
+        "if self._unsent_bytes() + len(data) > self._limits.resp_output_bytes_max:",
         "if False:",
         "tests/unit/cluster/resp/test_connection.py",
     ),

@@ -1,8 +1,9 @@
 """One client's stream: bytes in, commands in their order, the replies of one read out in one write.
 
 Commands that need nobody else are carried out inside `data_received`. One that has to wait gets a task, which
-goes on with what came after it; an idle connection has none. A client that does not read its replies is
-not read from either; one that listens to channels cannot be held up like that, and is disconnected.
+goes on with what came after it; an idle connection has none. While a client does not read its replies,
+its commands are received but not executed, because redis-py sends a whole pipeline before it reads. `Backlog`
+bounds those bytes. A subscriber that falls too far behind is disconnected.
 """
 
 from __future__ import annotations
@@ -99,6 +100,7 @@ class Connection(asyncio.Protocol):
             return
         self.client.active_at = self._shared.clock.monotonic()
         self._parser.feed(data)
+        self._count_unread()
         self._advance()
 
     def eof_received(self) -> bool:
@@ -117,7 +119,10 @@ class Connection(asyncio.Protocol):
             self._shared.backlog.add(self)
 
     def buffered_bytes(self) -> int:
-        """Return how many bytes wait to be written."""
+        """Return the bytes of unsent replies, and of the commands that wait behind them."""
+        return sum(self._waiting_bytes())
+
+    def _unsent_bytes(self) -> int:
         return self.stream.get_write_buffer_size() + self._replies_bytes
 
     def drop(self, reason: str) -> None:
@@ -148,7 +153,7 @@ class Connection(asyncio.Protocol):
         self.stream.abort()
 
     def _waiting_bytes(self) -> tuple[int, int]:
-        return self._parser.waiting_bytes, self.buffered_bytes()
+        return self._parser.waiting_bytes, self._unsent_bytes()
 
     # -- commands ----------------------------------------------------------------------------
 
@@ -233,7 +238,7 @@ class Connection(asyncio.Protocol):
 
     def _regulate(self) -> None:
         """Read on unless enough is there that cannot be carried out yet."""
-        busy = self._task is not None or not self._writable
+        busy = self._task is not None if self._writable else not self.client.authenticated
         wanted = not (busy and self._parser.waiting_bytes > UNREAD_BYTES_MAX)
         if wanted != self._reading and not self._ended and not self.stream.is_closing():
             self._reading = wanted
@@ -246,7 +251,7 @@ class Connection(asyncio.Protocol):
         if self._ended:
             return
         data = encode(reply, self.client.protocol)
-        if self.buffered_bytes() + len(data) > self._limits.resp_output_bytes_max:
+        if self._unsent_bytes() + len(data) > self._limits.resp_output_bytes_max:
             self.drop("it left too many messages unread (limits.resp_output_bytes_max)")
             return
         self._gather(data)
