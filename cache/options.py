@@ -209,7 +209,7 @@ def _value(scheme: str, name: str, value: object, table: Mapping[str, Option]) -
     try:
         return option.read(value)
     except (ValueError, OverflowError):
-        shown = "…" if option.is_secret else repr(value)
+        shown = "…" if option.is_secret or "=" in value else repr(value)
         raise ConfigError(f"{scheme}://: {name}={shown}: must be {option.form}") from None
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import logging
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -69,9 +70,9 @@ class EtcdPeers(Discovery):
         require(is_list and len(given) > 0, "EtcdPeers endpoints", given, "must be a list of URLs")
         object.__setattr__(self, "endpoints", tuple(url.rstrip("/") for url in given))
         for url in self.endpoints:
-            parts = urlsplit(url)
+            parts, shown = urlsplit(url), re.sub(r"[^/]*@", "…@", url)
             is_url = parts.scheme in ("http", "https") and parts.hostname and not parts.username
-            require(bool(is_url), "EtcdPeers endpoints", url, "must be http(s)://HOST:PORT")
+            require(bool(is_url), "EtcdPeers endpoints", shown, "must be http(s)://HOST:PORT")
         is_prefix = isinstance(self.prefix, str) and bool(self.prefix.strip("/"))
         require(is_prefix, "EtcdPeers prefix", self.prefix, "must be text, such as /peercache")
         number = isinstance(self.lease, (int, float)) and not isinstance(self.lease, bool)
