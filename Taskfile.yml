@@ -102,6 +102,10 @@ tasks:
     desc: Every small schedule of two operations and a fault, some hours (SHARE=250 - every 250th only, as in CI); arguments after --
     cmds: ['{{.PYTHON}} -m tests.simulations.small_worlds --jobs {{.JOBS}} --share {{.SHARE | default "1"}} {{.CLI_ARGS}}']
 
+  reloads:
+    desc: Random reloads of real workers on one to three hosts (ten minutes); arguments after --
+    cmds: ["{{.PYTHON}} -m tests.simulations.reloads {{.CLI_ARGS}}"]
+
   mutants:
     desc: Take one safeguard out at a time; a test must notice each (SHARE=20 - every 20th only, as in CI)
     cmds: ['{{.PYTHON}} -m tests.mutations.run --jobs {{.JOBS}} --share {{.SHARE | default "1"}} {{.CLI_ARGS}}']

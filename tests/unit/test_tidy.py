@@ -251,8 +251,10 @@ TASK_MAKERS: Final[Mapping[str, str]] = {
 
 FUNCTION_LINES_MAX: Final = 60
 
-VIRTUAL_TIME_TESTS: Final = ("tests.unit.testing",)
-"""Tests of the simulator itself: a sleep there is virtual, and the subject."""
+SLEEPING_TESTS: Final[Mapping[str, str]] = {
+    "tests.unit.testing": "a sleep in the simulator is virtual, and the subject",
+    "tests.simulations.reloads": "random pauses are the input of the fuzzer; it waits for conditions",
+}
 
 HEAVY_LIBRARIES: Final = ("aiohttp", "click", "dns", "hiredis", "redis", "rich", "uvloop")
 """Not loaded by `import cache.cluster`: an application pays for them when it uses them."""
@@ -458,7 +460,7 @@ def _is_mutable(node: ast.expr) -> bool:
 
 
 def no_test_sleeps(source: Source) -> Iterator[str]:
-    if any(_is_in(source.name, entry) for entry in VIRTUAL_TIME_TESTS):
+    if any(_is_in(source.name, entry) for entry in SLEEPING_TESTS):
         return
     for node, module, name in _imports(source):
         if module in {"time", "asyncio"} and name == "sleep":
