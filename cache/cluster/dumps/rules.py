@@ -14,6 +14,9 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from typing import Final
+
+UNSETTLED: Final = -1
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,12 +64,26 @@ class Progress:
     """Partitions of which its dumps have complete copies; None if it found no dump."""
     was_last: bool = False
     """The writers of its dumps owned all partitions."""
+    settled_version: int = 0
+    """`epoch_of` its table; `UNSETTLED` while entries are on the way to their owners."""
 
 
 def knows_last_run(members: Sequence[Progress]) -> bool:
     """Return whether these members may judge dumps without waiting for another host."""
     found = [one for one in members if one.is_loading or one.whole is not None]
     return len(found) != 1 or found[0].was_last
+
+
+def is_merging(members: Sequence[Progress]) -> bool:
+    """Return whether nobody serves yet, and loaded entries may not be with their owners.
+
+    Hosts that start together can form several clusters and load their dumps there. The merge of these
+    clusters may make an empty replica the owner's, until the replicas have been compared.
+    """
+    if any(one.is_open for one in members) or all(one.whole is None for one in members):
+        return False
+    versions = {one.settled_version for one in members}
+    return len(versions) > 1 or UNSETTLED in versions
 
 
 def may_open(members: Sequence[Progress], partition_count: int) -> bool:

@@ -49,11 +49,20 @@ from cache.cluster.dumps.file import (
     is_dump,
     records,
 )
-from cache.cluster.dumps.rules import Memory, Progress, knows_last_run, may_open, reach_at_start
+from cache.cluster.dumps.rules import (
+    UNSETTLED,
+    Memory,
+    Progress,
+    is_merging,
+    knows_last_run,
+    may_open,
+    reach_at_start,
+)
 from cache.cluster.environment import Environment
 from cache.cluster.ids import GENERATION_SEPARATOR, Address
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
+from cache.cluster.partitions.table import epoch_of
 from cache.cluster.replication.chunks import Cutter
 from cache.cluster.replication.entries import entries_of, for_each
 from cache.cluster.replication.repair import Repair
@@ -201,7 +210,7 @@ class Dumps:
         self._leaving_since: float = math.inf
         """Version of the table at which this member began to leave."""
         self._companions: set[Address] = set()
-        """Members known since the join, or seen before they served. Any other began its own cluster."""
+        """Members that served when this one joined, and siblings. Others may have formed another cluster."""
         self._saw_dumping = False
         """Whether another member was writing its dump during this start."""
         self._loaded = metrics.counter("dumps.entries_loaded")
@@ -401,10 +410,14 @@ class Dumps:
             self.find()  # After the question: members that are gone by now have written theirs.
             await self._bring()
             members = [self._progress(), *others]
-            if may_open(members, config.partition_count) and not self._misses_member(members):
+            is_moving = not self._is_only_host and is_merging(members)
+            is_complete = may_open(members, config.partition_count) and not self._misses_member(
+                members
+            )
+            if is_complete and not is_moving:
                 break
             # Absent hosts may never come. Who loads will soon have done it, like one who leaves.
-            is_loading = any(one.is_loading for one in members)
+            is_loading = is_complete or any(one.is_loading for one in members)
             patience = config.join_timeout + is_loading * config.leave_timeout
             if self._clock.monotonic() >= started_at + patience:
                 logger.warning(
@@ -481,7 +494,9 @@ class Dumps:
 
     def _progress(self) -> Progress:
         was_last = len(self._owned) >= self._config.partition_count
-        return Progress(self._is_open, bool(self._found), self._whole, was_last)
+        return Progress(
+            self._is_open, bool(self._found), self._whole, was_last, self._settled_version()
+        )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
         mine = self._progress()
@@ -494,7 +509,7 @@ class Dumps:
             is_open=mine.is_open and not may_dump,
             is_loading=mine.is_loading or may_dump,
             is_dumping=self._is_dumping or (is_leaving and self._lost_since_leaving()),
-            settled_version=self._settled_version(),
+            settled_version=mine.settled_version,
             is_leaving=is_leaving,
             whole=None if mine.is_open or mine.whole is None else sorted(mine.whole),
             lived=self._clock.monotonic() - self._memory.began_at,
@@ -512,7 +527,8 @@ class Dumps:
     def _settled_version(self) -> int:
         table = self._replication.partitions.table
         is_moving = any(row.joining for row in table.rows) or self._repair.orphans()
-        return -1 if is_moving else table.id.version
+        is_behind = any(one.id not in table.addresses for one in self._others())
+        return UNSETTLED if is_moving or is_behind else epoch_of(table.id)
 
     async def _ask_others(self, *, is_late: bool) -> list[Progress]:
         """Ask all other members with data how far they are, and learn how far back the cluster remembers.
@@ -544,10 +560,10 @@ class Dumps:
             logger.debug("dumps.no_progress address=%s error=%s", address, error)
             return None
         assert isinstance(answer, StartProgress)
-        version = self._replication.partitions.table.id.version
+        version = epoch_of(self._replication.partitions.table.id)
         is_stranger = self._replication.awaits_dumps and address not in self._companions
         if not answer.is_open:
-            self._companions.add(address)
+            (self._companions.add if self._is_only_host else self._companions.discard)(address)
         elif is_stranger and answer.settled_version != version:
             # It began a cluster of its own. The merge may make an empty copy here the owner's.
             return msgspec.structs.replace(answer, is_open=False, is_loading=True)
@@ -699,7 +715,7 @@ def _blocks(partition: int, replica: PartitionReplica, now: float) -> Iterator[B
 def _progress_of(answer: StartProgress, *, trusts_leaver: bool) -> Progress:
     whole = None if answer.whole is None else frozenset(answer.whole)
     is_open = answer.is_open and (trusts_leaver or not answer.is_leaving)
-    return Progress(is_open, answer.is_loading, whole, answer.was_last)
+    return Progress(is_open, answer.is_loading, whole, answer.was_last, answer.settled_version)
 
 
 def _names(block: Block) -> list[str]:

@@ -7,7 +7,14 @@ from dataclasses import replace
 
 import pytest
 
-from cache.cluster.dumps.rules import Memory, Progress, may_open, reach_at_start
+from cache.cluster.dumps.rules import (
+    UNSETTLED,
+    Memory,
+    Progress,
+    is_merging,
+    may_open,
+    reach_at_start,
+)
 
 HOUR = 3600.0
 LIFETIME = 600.0
@@ -76,3 +83,13 @@ def test_what_a_short_run_leaves_behind_does_not_outdate_what_it_loaded() -> Non
 def test_members_wait_for_what_others_load(members: list[Progress], may: bool) -> None:
     """And for hosts that have the rest, unless somebody serves already."""
     assert may == may_open(members, partition_count=4)
+
+
+def test_nobody_serves_first_while_clusters_that_loaded_dumps_merge() -> None:
+    unsettled = replace(loaded(0), settled_version=UNSETTLED)
+
+    assert is_merging([unsettled, unsettled])
+    assert is_merging([loaded(0), replace(IDLE, settled_version=7)])
+    assert not is_merging([loaded(0), IDLE])
+    assert not is_merging([unsettled, OPEN])
+    assert not is_merging([replace(IDLE, settled_version=UNSETTLED)])
