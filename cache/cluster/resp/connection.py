@@ -63,6 +63,8 @@ class Connection(asyncio.Protocol):
         self._connections = connections
         self._task: asyncio.Task[None] | None = None
         self._late: asyncio.TimerHandle | None = None
+        self._unparsed = bytearray()
+        """Commands that came while the client did not read. The parser would copy them at each read."""
         self._replies: list[bytes] = []
         self._replies_bytes = 0
         self._flush_is_due = False
@@ -99,7 +101,12 @@ class Connection(asyncio.Protocol):
         if self._ended:
             return
         self.client.active_at = self._shared.clock.monotonic()
-        self._parser.feed(data)
+        if self._unparsed or not self._writable:
+            self._unparsed += data
+        else:
+            self._parser.feed(data)
+        if not self._writable:
+            self._shared.backlog.renew(self)
         self._count_unread()
         self._advance()
 
@@ -153,7 +160,7 @@ class Connection(asyncio.Protocol):
         self.stream.abort()
 
     def _waiting_bytes(self) -> tuple[int, int]:
-        return self._parser.waiting_bytes, self._unsent_bytes()
+        return self._parser.waiting_bytes + len(self._unparsed), self._unsent_bytes()
 
     # -- commands ----------------------------------------------------------------------------
 
@@ -195,6 +202,10 @@ class Connection(asyncio.Protocol):
                 client.closing = True
                 self._add(Failed(f"ERR {error}"))
                 return None
+            if words is None and self._unparsed:
+                self._parser.feed(bytes(self._unparsed[:UNREAD_BYTES_MAX]))
+                del self._unparsed[:UNREAD_BYTES_MAX]
+                continue
             if words is None:
                 return None
             if words[0].lower() in BROWSER_WORDS:
@@ -239,7 +250,7 @@ class Connection(asyncio.Protocol):
     def _regulate(self) -> None:
         """Read on unless enough is there that cannot be carried out yet."""
         busy = self._task is not None if self._writable else not self.client.authenticated
-        wanted = not (busy and self._parser.waiting_bytes > UNREAD_BYTES_MAX)
+        wanted = not (busy and self._waiting_bytes()[0] > UNREAD_BYTES_MAX)
         if wanted != self._reading and not self._ended and not self.stream.is_closing():
             self._reading = wanted
             (self.stream.resume_reading if wanted else self.stream.pause_reading)()

@@ -55,6 +55,12 @@ class Backlog:
             reason = f"clients left over {self._bytes_max} bytes unread"
             self._disconnect(oldest, f"{reason} (limits.send_buffer_bytes_max)")
 
+    def renew(self, client: Reader) -> None:
+        """Restart the time of a client that is still sending: it will read afterwards."""
+        if client in self._timers:
+            self._timers[client].cancel()
+            self._watch(client)
+
     def discard(self, client: Reader) -> None:
         """Forget a client that caught up or is gone."""
         if (timer := self._timers.pop(client, None)) is not None:
