@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import gc
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from typing import Final, TypeVar
@@ -42,8 +43,14 @@ def run_each(run: Callable[[S], R], work: Sequence[S], jobs: int) -> Iterator[R]
     if jobs == 1:
         yield from map(run, work)
         return
-    with ProcessPoolExecutor(jobs) as pool:
+    with ProcessPoolExecutor(jobs, initializer=_collect_rarely) as pool:
         yield from pool.map(run, work, chunksize=CHUNK)
+
+
+def _collect_rarely() -> None:
+    """Save a fifth of a worker's time, which the garbage collector would take."""
+    gc.freeze()
+    gc.set_threshold(50_000)
 
 
 def figures(counts: Mapping[str, int]) -> str:

@@ -90,6 +90,7 @@ class Kernel:
         self.step_count = 0
         self._timers: list[tuple[float, int, Lane, Runnable]] = []
         self._sequence = 0
+        self._entered: Lane | None = None
         self._order = self.random("schedule")
         self._trace = xxh3_64()
 
@@ -109,6 +110,7 @@ class Kernel:
             SimulationDeadlock: nothing more can happen.
             SimulationTimeout: `limit` seconds of virtual time passed.
         """
+        self._entered = None
         while not finished():
             if self.lanes:
                 self._step()
@@ -142,7 +144,9 @@ class Kernel:
             return
         self.step_count += 1
         self._trace.update(f"{self.now:.9f} {lane.name} {_label(work)}".encode())
-        lane.on_enter()
+        if lane is not self._entered:
+            self._entered = lane
+            lane.on_enter()
         work._run()
         # Tracebacks of tasks keep this frame, which would keep the task: its exception would go unreported.
         del work
