@@ -84,7 +84,7 @@ class HybridClock:
         """Return a stamp later than all before; `wall` is the wall clock in seconds."""
         physical = int(wall * 1000) << COUNTER_BITS
         # A sum or a shift has room for a carry, kept for as long as the entry is: `|` makes a number without.
-        self._last = max(self._last + 1, physical) | 0
+        self._last = (physical if physical > self._last else self._last + 1) | 0
         return self._last
 
     def stamps(self, wall: float, count: int) -> range:
@@ -95,8 +95,9 @@ class HybridClock:
 
     def observe(self, hlc: int, wall: float) -> bool:
         """Take note of a stamp from elsewhere; return False (and ignore it) when it is absurd."""
-        limit = int((wall + DRIFT_MAX) * 1000) << COUNTER_BITS
-        if not 0 <= hlc <= max(limit, self._last):
+        if hlc <= self._last:
+            return hlc >= 0
+        if hlc >> COUNTER_BITS > (wall + DRIFT_MAX) * 1000:
             return False
-        self._last = max(self._last, hlc)
+        self._last = hlc
         return True

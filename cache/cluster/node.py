@@ -395,6 +395,7 @@ class Node(Messaging):
             self._consensus.stop()
             self._maps.stop()
             self._messaging.close()
+            self._replication.retire()
             self._replication.set_quorum(reached=False)
             await self._maps.close()
         await self._finder.withdraw()

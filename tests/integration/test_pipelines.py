@@ -171,7 +171,7 @@ def key_of(cluster: TestCluster, owner: int) -> str:
 def refuse(cluster: TestCluster, owner: int, error: CacheError, *, times: int) -> list[int]:
     """Let a member refuse so many writes; return their partitions."""
     structures: Any = cluster.member(owner).node._structures  # Any: looked into
-    admit = structures._writes.admit
+    admit = structures._replication.admit
     refused: list[int] = []
 
     def sometimes(partition: int) -> Any:  # Any: passed on
@@ -180,7 +180,7 @@ def refuse(cluster: TestCluster, owner: int, error: CacheError, *, times: int) -
             raise error
         return admit(partition)
 
-    structures._writes.admit = sometimes
+    structures._replication.admit = sometimes
     return refused
 
 

@@ -1105,7 +1105,7 @@ MUTATIONS: Final = (
     Mutation(
         "on the RESP port, read ahead without a bound",
         RESP_CONNECTION,
-        "wanted = not (busy and self._parser.waiting_bytes > UNREAD_BYTES_MAX)",
+        "wanted = not (busy and self._waiting_bytes()[0] > UNREAD_BYTES_MAX)",
         "wanted = not busy or True",
         "tests/unit/cluster/resp/test_connection.py",
     ),
@@ -1189,8 +1189,8 @@ MUTATIONS: Final = (
     Mutation(
         "apply what the store refused",
         STORES,
-        '            raise StoreError(f"{name} raised',
-        '            return None\n            raise StoreError(f"{name} raised',
+        '        raise StoreError(f"{name} raised',
+        '        return None\n        raise StoreError(f"{name} raised',
         STORES_TEST,
     ),
     Mutation(

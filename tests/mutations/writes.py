@@ -35,7 +35,7 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "acknowledge a retry before the copies have the first attempt",
         STRUCTURES,
         "        pending = self._replication.repeat(ownership, done, *keys)\n"
-        "        return reply if pending is None else after(pending, reply)\n",
+        "        return reply if pending is None else after(reply, pending)\n",
         "        self._replication.repeat(ownership, done, *keys)\n        return reply\n",
         CONFIRMATIONS,
     ),
@@ -155,8 +155,8 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "batches of writes: slow ones are confirmed as they are",
         SENDING,
-        "        if special or self._clock.monotonic() - sent_at > TRANSIT_MAX:\n",
-        "        if special:\n",
+        "        if reply.refused or reply.newer or self._clock.monotonic() - sent_at > TRANSIT_MAX:\n",
+        "        if reply.refused or reply.newer:\n",
         SENT,
     ),
     Mutation(

@@ -15,7 +15,7 @@ One thing ends an entry without another version: its owner's word that it was id
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from functools import reduce
+from functools import lru_cache, reduce
 from itertools import repeat
 from operator import xor
 from struct import Struct
@@ -32,6 +32,7 @@ _BUCKET_SHIFT: Final = 58
 """What is left of a hash is one of `BUCKET_COUNT`."""
 
 _pack: Final = Struct("<QQ").pack
+_seed_of: Final = lru_cache(maxsize=256)(map_seed)
 
 
 def key_hash(map_name: str, key: bytes) -> int:
@@ -75,7 +76,7 @@ class Digest:
 
     def replace(self, map_name: str, key: bytes, old: Entry, new: Entry) -> None:
         """Take out one version of an entry and add another: `toggle` twice, without the calls."""
-        hashed = xxh3_64_intdigest(key, xxh3_64_intdigest(map_name.encode()))
+        hashed = xxh3_64_intdigest(key, _seed_of(map_name))
         before, after = _pack(old.hlc, old.origin), _pack(new.hlc, new.origin)
         self.total ^= xxh3_64_intdigest(before, hashed) ^ xxh3_64_intdigest(after, hashed)
 

@@ -7,6 +7,7 @@ accepted: that is what makes a deposed owner harmless.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from cache.cluster.replication.entries import entries_of, for_each
@@ -48,6 +49,8 @@ if TYPE_CHECKING:
 GROWN_OLD: Final = "{} was stalled: times to live may have grown old"
 DAMAGED: Final = "a version is a century ahead: no clock gave it"
 
+_hlc_of: Final = attrgetter("hlc")
+
 
 class Holder:
     """Serves the copies of a `ReplicationService` to owners."""
@@ -72,7 +75,7 @@ class Holder:
             raise OverloadedError(GROWN_OLD.format(self._replication.member))
         self._check_epoch(message.partition, message.epoch, peer)
         self._raise_fence(message.partition, message.epoch)
-        latest = max((record.hlc for record in message.entries), default=0)
+        latest = max(map(_hlc_of, message.entries)) if message.entries else 0
         if not self._replication.hlc.observe(latest, self._replication.clock.wall()):
             raise RemoteProtocolError(DAMAGED)
         replica = self._replication.copy_of(message.partition)
@@ -85,7 +88,7 @@ class Holder:
             replica.operations.recent[message.plain] = message.entries[0].key
         if message.operations:
             self._replication.remember(replica, message.operations)
-        return Replicated(newer=newer, operations=replica.operations.about(newer))
+        return Replicated(newer, replica.operations.about(newer) if newer else [])
 
     def _on_replicate_each(self, message: ReplicateEach, peer: Peer) -> Reply:
         replication, name = self._replication, message.map
@@ -93,7 +96,7 @@ class Holder:
         refused: dict[int, Failure] = {}
         newer: list[tuple[int, Replicated]] = []
         # A stamp that is absurd is one write's affair, and so is a time to live that has grown old.
-        if replication.stalled or not replication.hlc.observe(max(message.hlcs, default=0), wall):
+        if replication.stalled or not replication.hlc.observe(max(message.hlcs or (0,)), wall):
             refused = self._unfit(message, wall)
         entries = entries_of(
             message.values,
@@ -130,7 +133,7 @@ class Holder:
                 held = replica.records_for([(name, key)], now)
                 newer.append((place, Replicated(held, replica.operations.about(held))))
         replication.unsorted.add(_without(message, refused), message.partitions, message.keys)
-        return ReplicatedEach([(place, refused[place]) for place in sorted(refused)], newer)
+        return ReplicatedEach(sorted(refused.items()) if refused else [], newer)
 
     def _unfit(self, message: ReplicateEach, wall: float) -> dict[int, Failure]:
         """Return why some writes are not taken whoever sends them, by their places."""

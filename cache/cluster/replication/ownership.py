@@ -226,6 +226,7 @@ class PendingBatch:
         "error",
         "expires_at",
         "first",
+        "is_full",
         "is_over",
         "keys",
         "map",
@@ -262,6 +263,8 @@ class PendingBatch:
         """What the owner held for each key, to be put back if the write may not stand."""
         self.size_bytes = 0
         """Bytes of the values."""
+        self.is_full = False
+        """Whether the next write needs another batch."""
         self.is_over = False
         """Whether it is known what came of all of them."""
         self.parts: Sequence[PendingWrite] | None = None
@@ -272,11 +275,6 @@ class PendingBatch:
         self._watchers: list[Ended] = []
         self.error: CacheError | None = None
         """The error of the first write that failed."""
-
-    @property
-    def is_full(self) -> bool:
-        """Whether the next write should go with others."""
-        return len(self.keys) >= BATCH_MAX or self.size_bytes >= BATCH_BYTES_MAX
 
     def add(
         self,
@@ -294,6 +292,7 @@ class PendingBatch:
         self.entries.append(entry)
         self.before.append(before)
         self.size_bytes += len(entry.value or b"")
+        self.is_full = len(self.keys) >= BATCH_MAX or self.size_bytes >= BATCH_BYTES_MAX
         ownership.pending[self] = None
 
     def watch(self, ended: Ended) -> None:

@@ -165,8 +165,8 @@ class PartitionReplica(Contents):
                 self._digest.replace(map_name, key, held, entry)
             if value is None or held.value is None:
                 self._tombstones[map_name] += (value is None) - (held.value is None)
-            growth = len(value or b"") - len(held.value or b"")
-            if growth:
+                self._count(len(value or b"") - len(held.value or b""))
+            elif growth := len(value) - len(held.value):
                 self._count(growth)
             if self._usage.limit is not None or self.kept:
                 del entries[key]  # To the end: the order is that of the last writes.

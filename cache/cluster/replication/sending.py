@@ -77,7 +77,7 @@ class _Batch:
 class _Columns:
     """Writes of one message, in parallel."""
 
-    __slots__ = ("epochs", "hlcs", "keys", "operations", "partitions", "ttls", "values")
+    __slots__ = ("_next", "epochs", "hlcs", "keys", "operations", "partitions", "ttls", "values")
 
     def __init__(self) -> None:
         self.partitions: list[int] = []
@@ -87,6 +87,8 @@ class _Columns:
         self.hlcs: list[int] = []
         self.operations: list[tuple[int, list[int]]] = []
         self.ttls: list[float] = []
+        self._next: int | None = None
+        """The number that would continue the last run of single writes."""
 
     def add(self, pending: Pending, now: float) -> None:
         """Add a write, or those of a batch."""
@@ -97,6 +99,7 @@ class _Columns:
             self.values += [entry.value for entry in pending.entries]
             self.hlcs += [entry.hlc for entry in pending.entries]
             self.operations.append((pending.first, pending.places))
+            self._next = None
             self.ttls += [remaining(pending.expires_at, now)] * len(pending.keys)
             return
         _, key, entry = pending.changes[0]
@@ -105,7 +108,12 @@ class _Columns:
         self.keys.append(key)
         self.values.append(entry.value)
         self.hlcs.append(entry.hlc)
-        self.operations.append((pending.operation, [0]))
+        if pending.operation == self._next:
+            run = self.operations[-1][1]
+            run.append(len(run))
+        else:
+            self.operations.append((pending.operation, [0]))
+        self._next = pending.operation + 1 if pending.operation else None
         self.ttls.append(remaining(entry.expires_at, now))
 
 
@@ -260,11 +268,11 @@ class Sender:
             return
         reply = call.result()
         assert isinstance(reply, ReplicatedEach)
-        special: dict[int, Replicated | BaseException] = {
-            place: failure_to_exception(failure) for place, failure in reply.refused
-        }
-        special.update(reply.newer)
-        if special or self._clock.monotonic() - sent_at > TRANSIT_MAX:
+        if reply.refused or reply.newer or self._clock.monotonic() - sent_at > TRANSIT_MAX:
+            special: dict[int, Replicated | BaseException] = {
+                place: failure_to_exception(failure) for place, failure in reply.refused
+            }
+            special.update(reply.newer)
             ordinary = Replicated([], [])
             for place, write in enumerate(_apart(sent)):
                 outcome = special.get(place, ordinary)

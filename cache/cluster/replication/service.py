@@ -222,6 +222,8 @@ class ReplicationService:
         """
         self.home.check()
         if not self._has_quorum:
+            if self._has_retired or self.config.member_quorum == 1:
+                raise NotOwnerError(f"{self.member} has left the cluster")
             raise NoQuorumError(
                 f"fewer live members in view than member_quorum={self.config.member_quorum}"
             )
@@ -259,6 +261,20 @@ class ReplicationService:
             raise NotOwnerError(
                 f"{self.member} is starting, and waits for the dumps of the last run"
             )
+        return ownership
+
+    def admit(self, partition: int) -> Ownership:
+        """Return the ownership of a partition that may be written to now.
+
+        Raises:
+            NotOwnerError: this member does not serve the partition.
+            NoQuorumError: too few members or replicas are left.
+            OverloadedError: too much memory is held, or too many writes are unconfirmed.
+        """
+        ownership = self.serve(partition)
+        if self._needed is not None:
+            self.check_write_quorum(ownership)
+        self.check_room()
         return ownership
 
     def check_room(self) -> None:
@@ -341,18 +357,6 @@ class ReplicationService:
         self, ownership: Ownership, map_name: str, key: bytes, entry: Entry, operation: int
     ) -> PendingWrite | None:
         """Commit one entry of this moment, as `commit`; `operation` is the number of the write."""
-        deadline = self.clock.monotonic() + self.config.operation_timeout
-        return self._put(ownership, map_name, key, entry, operation, deadline)
-
-    def _put(
-        self,
-        ownership: Ownership,
-        map_name: str,
-        key: bytes,
-        entry: Entry,
-        operation: int,
-        deadline: float,
-    ) -> PendingWrite | None:
         replica = ownership.replica
         if replica.kept or self.room.usage.limit is not None or replica.operations.untold:
             return self.commit(ownership, [(map_name, key, entry)], plain=operation)
@@ -369,7 +373,7 @@ class ReplicationService:
             (change,),
             (before,),
             self._needed,
-            deadline,
+            self.clock.monotonic() + self.config.operation_timeout,
             self._confirmed,
             operation=operation,
         )
@@ -423,12 +427,11 @@ class ReplicationService:
                     or len(value) >= BATCH_BYTES_MAX
                 ):
                     self._send_batches(batches)
-                    write = (ownership, map_name, key, entry, first + place, deadline)
+                    write = (ownership, map_name, key, entry, first + place)
                     written.alone[place] = self._try_put(*write)
                     continue
                 before = replica.entry(map_name, key)
                 replica.apply(map_name, key, entry)
-                self._writes.value += 1
                 held_by = ownership.held_by
                 if not held_by:
                     done.recent[first + place] = key
@@ -442,6 +445,7 @@ class ReplicationService:
                 batch.add(place, ownership, key, entry, before)
         finally:  # What was applied is sent, whatever became of the rest.
             self._send_batches(batches)
+        self._writes.value += len(keys) - len(written.alone)
         return written
 
     def _try_put(
@@ -451,7 +455,6 @@ class ReplicationService:
         key: bytes,
         entry: Entry,
         operation: int,
-        deadline: float,
     ) -> PendingWrite | CacheError | None:
         try:
             self.check_write_quorum(ownership)
@@ -460,7 +463,7 @@ class ReplicationService:
             return error
         if done is not None:
             return self.repeat(ownership, done, (map_name, key))
-        return self._put(ownership, map_name, key, entry, operation, deadline)
+        return self.put(ownership, map_name, key, entry, operation)
 
     def find(self, ownership: Ownership, operation: int, over: int = 0) -> OperationRecord | None:
         """Return an operation if it was done already; `over` is what its caller said with it.

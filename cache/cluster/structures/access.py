@@ -9,7 +9,6 @@ from typing import Any, cast
 
 from xxhash import xxh3_64_intdigest
 
-from cache.cluster.config.maps import Policies
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import map_seed, partition_of
 from cache.cluster.replication.entries import Entry
@@ -71,7 +70,7 @@ class MapAccess:
         self._is_loaded = store is not None and store.read
         """Whether an absent key has to be asked of the owner's store; kept out of the path of other maps."""
         self._reads_here = router.config.read_quorum == 1 and not self._is_loaded
-        watches_reads = Policies(router.config.maps).of(name).watches_reads
+        watches_reads = router.policies.of(name).watches_reads
         keeps_some = router.config.limits.recent_bytes_max > OVERHEAD_BYTES
         # Only what every handle of the map decodes alike.
         remembers = self._reads_here and serializer is None and not watches_reads and keeps_some
@@ -130,14 +129,16 @@ class MapAccess:
         Raises:
             CodecError: it cannot be stored, or is over the limit.
         """
-        encoded = with_tags(self._encode_value(value), tags)
+        encoded = self._encode_value(value)
+        if tags:
+            encoded = with_tags(encoded, tags)
         if len(encoded) > self._value_limit:
             check_value(encoded, self._value_limit)
         return encoded
 
     def seconds(self, ttl: Ttl) -> float:
         """Return a time to live as the wire has it."""
-        return wire_ttl(ttl, self._ttl)
+        return self._ttl if ttl is DEFAULT else wire_ttl(ttl, self._ttl)
 
     # -- one key -----------------------------------------------------------------------------
 

@@ -15,12 +15,7 @@ Answer = Reply | Awaitable[Reply]
 """What a handler returns: the reply, or a future of it."""
 
 
-def after(pending: PendingWrite, reply: Reply) -> asyncio.Future[Reply]:
-    """Return a future that gives `reply` once a write is confirmed."""
-    return after_all((pending,), reply)
-
-
-def after_all(writes: Sequence[Pending], reply: Reply) -> asyncio.Future[Reply]:
+def after(reply: Reply, *writes: Pending) -> asyncio.Future[Reply]:
     """Return a future that gives `reply` once all `writes` are confirmed, and fails if one of them fails."""
     answer: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
     left = len(writes)

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from cache.cluster.replication.ownership import Pending
 from cache.cluster.replication.service import ReplicationService
-from cache.cluster.structures.answers import Answer, after_all
+from cache.cluster.structures.answers import Answer, after
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import (
     BeginLoad,
@@ -58,4 +58,4 @@ def once_committed(replication: ReplicationService, request: Reading, reply: Rep
         ownership = replication.owned.get(partition)
         if ownership and ownership.pending and (write := ownership.last_write(request.map, key)):
             writes.append(write)
-    return after_all(writes, reply) if writes else reply
+    return after(reply, *writes) if writes else reply

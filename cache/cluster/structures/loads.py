@@ -119,7 +119,7 @@ class LoadService:
 
     def _store(self, message: EndLoad, key: LeaseKey, lease: Lease) -> Answer:
         self._writes.check_size(message.key, message.value)
-        ownership = self._writes.admit(message.partition)
+        ownership = self._replication.admit(message.partition)
         held = ownership.replica.entry(message.map, message.key)
         is_overtaken = held is not None and held.version != lease.version
         if is_overtaken or any(tag in lease.invalidated for tag in tags_of(message.value)):
@@ -136,7 +136,7 @@ class LoadService:
             ownership, [(message.map, message.key, entry)], merging=has_store
         )
         self.leases.finish(key, LOAD_PRESENT, message.value)
-        return Done() if pending is None else after(pending, Done())
+        return Done() if pending is None else after(Done(), pending)
 
 
 def _wait(lease: Lease) -> Awaitable[Reply]:

@@ -104,7 +104,7 @@ class LockService:
 
     def _on_acquire(self, message: AcquireLock, peer: Peer | None) -> Answer:
         self._writes.check_size(message.key, b"")
-        ownership = self._writes.admit(message.partition)
+        ownership = self._replication.admit(message.partition)
         lock, now = _lock_of(message), self._clock.monotonic()
         if ownership.replica.operations.get(_number(message.attempt)) is not None:
             return LOST  # Given back already: this request was long on the way.
@@ -134,7 +134,7 @@ class LockService:
         return asking.answer
 
     def _on_renew(self, message: RenewLock, peer: Peer | None) -> Answer:
-        ownership = self._writes.admit(message.partition)
+        ownership = self._replication.admit(message.partition)
         lock, now = _lock_of(message), self._clock.monotonic()
         held = self._held(ownership, lock)
         if held is None or held.value != message.attempt:
@@ -149,7 +149,7 @@ class LockService:
         return self._commit(ownership, (lock[1], lock[2], entry), [], verdict)
 
     def _on_release(self, message: ReleaseLock, peer: Peer | None) -> Answer:
-        ownership = self._writes.admit(message.partition)
+        ownership = self._replication.admit(message.partition)
         lock = _lock_of(message)
         held = self._held(ownership, lock)
         if held is None or held.value != message.attempt:
@@ -189,7 +189,7 @@ class LockService:
             # A copy had a later version, by which nobody holds the lock.
             if ownership.replica.operations.get(_number(attempt)) is not None:
                 return LOST  # The caller has left meanwhile.
-            current = self._writes.admit(ownership.partition)
+            current = self._replication.admit(ownership.partition)
             return self._give(current, lock, attempt, lease, arrived_at)
 
         return self._commit(ownership, (lock[1], lock[2], given), [], verdict)
@@ -216,7 +216,7 @@ class LockService:
         if lock not in self._queues:
             return
         try:
-            ownership = self._writes.admit(lock[0])
+            ownership = self._replication.admit(lock[0])
         except CacheError:
             return  # Those who wait will ask again, and be told.
         now = self._clock.monotonic()

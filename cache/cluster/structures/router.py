@@ -15,6 +15,7 @@ import msgspec
 
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
+from cache.cluster.config.maps import Policies
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.partitions.table import Table
 from cache.cluster.structures.answers import Answer, confirmed, outcome
@@ -74,6 +75,7 @@ class Router:
         metrics: Metrics,
     ) -> None:
         self.config = config
+        self.policies = Policies(config.maps)
         self.clock = clock
         self._now = clock.monotonic
         self.site = site
@@ -186,10 +188,10 @@ class Router:
         operations = self.operations
         operations.last = operation = operations.last + 1
         over = 0 if operation % SAYING_INTERVAL else operations.lowest()
-        answer = self._dispatch(Set(map_name, partition, key, value, ttl, operation, over))
+        request = Set(map_name, partition, key, value, ttl, operation, over)
+        answer = self._dispatch(request)
         if type(answer) is Done:
             return None
-        request = Set(map_name, partition, key, value, ttl, operation)
         return self._set_here(request, self._now(), cast("Awaitable[Reply]", answer))
 
     async def _set_here(self, request: Set, began_at: float, answer: Awaitable[Reply]) -> None:

@@ -270,12 +270,12 @@ class StructureService:
             operation = 0  # Its caller is here and has the answer at once.
         if name in self._stores.behind:
             return self._apply(message, ownership, self._decide_set(message, ownership))
-        stamper = self._writes.stamper(name)
-        entry = stamper.live(message.value, stamper.expires_at(message.ttl))
-        pending = self._replication.put(ownership, name, message.key, entry, operation)
+        replication, expires_at = self._replication, self._writes.expires_at(name, message.ttl)
+        entry = Entry(message.value, replication.stamp(), replication.origin, expires_at)
+        pending = replication.put(ownership, name, message.key, entry, operation)
         if self._leases:
             self._leases.outdate((message.partition, name, message.key))
-        return Done() if pending is None else after(pending, Done())
+        return Done() if pending is None else after(Done(), pending)
 
     def _decide_set(self, message: Set, _: Ownership) -> Decision:
         stamper = self._writes.stamper(message.map)
@@ -293,7 +293,7 @@ class StructureService:
         pending = self._replication.commit(ownership, changes, records)
         if self._leases:
             self._leases.outdate((message.partition, message.map, message.key))
-        return reply if pending is None else after(pending, reply)
+        return reply if pending is None else after(reply, pending)
 
     def _on_modify(self, message: Modify, peer: Peer | None) -> Answer:
         self._writes.check_size(message.key, message.value)
@@ -341,7 +341,7 @@ class StructureService:
             raise failure_to_exception(reply)
         keys = self._stores.keys(message.map, message.key)
         pending = self._replication.repeat(ownership, done, *keys)
-        return reply if pending is None else after(pending, reply)
+        return reply if pending is None else after(reply, pending)
 
     def _decide(
         self,
@@ -368,7 +368,7 @@ class StructureService:
         self._writes.check_size(
             max(message.keys, key=len, default=b""), max(message.values, key=len, default=b"")
         )
-        expires_at = self._writes.stamper(name).expires_at(message.ttl)
+        expires_at = self._writes.expires_at(name, message.ttl)
         written = self._replication.put_each(
             name,
             message.partitions,

@@ -115,7 +115,7 @@ class Through:
     ) -> Decided | Answer | CacheError:
         # Any: a request about one key.
         try:
-            ownership = self._writes.admit(message.partition)
+            ownership = self._replication.admit(message.partition)
             answer = repeated(message, ownership)
             if answer is not None:
                 return answer
@@ -208,7 +208,7 @@ class Through:
         changes = [(map_name, key, entry), self._finished(map_name, key)]
         pending = self._replication.commit(ownership, changes, operations)
         self._leases.outdate((ownership.partition, map_name, key))
-        return reply if pending is None else after(pending, reply)
+        return reply if pending is None else after(reply, pending)
 
     def _finished(self, map_name: str, key: bytes) -> Change:
         stamp, origin = self._replication.stamp(), self._replication.origin

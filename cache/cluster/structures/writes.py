@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from cache.cluster.replication.ownership import Ownership
+import math
+
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.structures.operations import Stamper
+from cache.cluster.wire.messages import NEVER
 from cache.errors import RemoteProtocolError
 
 
@@ -24,18 +26,11 @@ class Writes:
                 f"key of {len(key)} bytes or value of {len(value)} bytes is over the limits"
             )
 
-    def admit(self, partition: int) -> Ownership:
-        """Return the ownership of a partition that may be written to now.
-
-        Raises:
-            NotOwnerError: it is not served here.
-            NoQuorumError: too few members or copies.
-            OverloadedError: too much memory is held, or too many writes are unconfirmed.
-        """
-        ownership = self._replication.serve(partition)
-        self._replication.check_write_quorum(ownership)
-        self._replication.check_room()
-        return ownership
+    def expires_at(self, map_name: str, ttl: float) -> float:
+        """Return the instant at which an entry expires that is written now; `ttl` is in wire form."""
+        replication = self._replication
+        seconds = replication.policies.of(map_name).ttl if ttl == NEVER else ttl
+        return math.inf if seconds == math.inf else replication.clock.monotonic() + seconds
 
     def stamper(self, map_name: str) -> Stamper:
         """Return what makes the entries of one operation on a map."""

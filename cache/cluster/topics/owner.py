@@ -177,7 +177,7 @@ class TopicOwner:
 
     def _on_append(self, message: Append, peer: Peer | None) -> Answer:
         self._writes.check_size(message.topic.encode(), message.value)
-        ownership = self._writes.admit(message.partition)
+        ownership = self._replication.admit(message.partition)
         opened = self._opened(message.topic, message.partition, ownership)
         done = self._replication.find(ownership, message.operation, message.over)
         if done is not None:
@@ -205,13 +205,13 @@ class TopicOwner:
             self._show(opened, place)
             return reply
         pending.watch(partial(self._confirmed, opened, place))
-        return after(pending, reply)
+        return after(reply, pending)
 
     def _repeat(self, ownership: Ownership, done: OperationRecord) -> Answer:
         """Answer a retry: the message stands, but the copies must have it before it is confirmed."""
         reply = Appended(unpack_place(done.result or b""))
         pending = self._replication.repeat(ownership, done, (done.map, done.key))
-        return reply if pending is None else after(pending, reply)
+        return reply if pending is None else after(reply, pending)
 
     def _confirmed(self, opened: _Open, place: Place, error: CacheError | None) -> None:
         if error is None:

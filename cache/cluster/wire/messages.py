@@ -57,8 +57,10 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
 
 def _require_equal_lengths(*columns: list[Any]) -> None:  # Any: only their lengths matter
     """Refuse columns that do not belong together; while decoding, this makes the message malformed."""
-    if len(set(map(len, columns))) > 1:
-        raise ValueError(f"columns of {[len(column) for column in columns]} entries")
+    count = len(columns[0])
+    for other in columns:
+        if len(other) != count:
+            raise ValueError(f"columns of {[len(column) for column in columns]} entries")
 
 
 # -- handshake -----------------------------------------------------------------------------------
@@ -371,7 +373,10 @@ class ReplicateEach(_Message, frozen=True, tag=192):
 
     def __post_init__(self) -> None:
         _require_equal_lengths(self.partitions, self.epochs, self.keys, self.values, self.hlcs)
-        if sum([len(places) for _, places in self.operations]) != len(self.keys):
+        numbered = 0
+        for _, places in self.operations:
+            numbered += len(places)
+        if numbered != len(self.keys):
             raise ValueError(f"{self.operations} do not number {len(self.keys)} writes")
         if len(self.ttls) not in (1, len(self.keys)):
             raise ValueError(f"{len(self.ttls)} ttls of {len(self.keys)}")
