@@ -890,11 +890,14 @@ def test_a_slow_store_does_not_hold_up_a_drain() -> None:
 
 
 class Picky(RecordingStore):
-    """Fails for two values: with an error, and with the cancellation of something that it awaited."""
+    """Fails for three values, each in its own way."""
 
     async def store_many(self, items: Mapping[Key, Any], versions: Mapping[Key, int]) -> None:
         if "refused" in items.values():
             raise ValueError("refused")
+        if "in a group" in items.values():
+            async with asyncio.TaskGroup() as group:  # Python 3.11 leaves this task as cancelling.
+                group.create_task(self.store_many({"": "refused"}, {}))
         if "cancelled" in items.values():
             raise asyncio.CancelledError
         await super().store_many(items, versions)
@@ -909,7 +912,7 @@ class Utf8:
 
 
 @pytest.mark.sim
-@pytest.mark.parametrize("bad", ["refused", "cancelled", b"\xff"])
+@pytest.mark.parametrize("bad", ["refused", "in a group", "cancelled", b"\xff"])
 def test_no_row_ends_the_flushing_and_a_full_queue_takes_its_remedy(bad: str | bytes) -> None:
     rows = Picky()
 

@@ -135,12 +135,15 @@ class Behind:
             CacheError: the store took nothing, and failed for keys that were not set aside.
         """
         replication, retries = self._replication, self._retries[store.map]
-        clock, is_any = replication.clock, False
+        clock, is_any, has_retried = replication.clock, False, False
         outage: CacheError | None = None
         async with self._flushing[store.map]:
             patient_until = clock.monotonic() + CONFIRM_TIMEOUT
             for places in retries.round(list(self._places(store.map)), due_at):
                 found, is_retry = self._find(store.map, places), places[0] in retries.aside
+                if is_retry and has_retried and clock.monotonic() > due_at + store.config.delay:
+                    break  # Rows on which the store hangs must not delay new writes.
+                has_retried = is_retry
                 batch = await self._confirmed(found, store.map, patient_until - clock.monotonic())
                 if replication.stalled or replication.awaits_dumps:
                     break

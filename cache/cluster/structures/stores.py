@@ -138,24 +138,26 @@ class Store:
     async def _call(self, what: str, *arguments: object) -> Any:  # Any: as the store's method
         self._calls.add()
         name = f"{what} of the store of {self.map!r}"
+
+        async def call() -> Any:
+            return await getattr(self.config.store, what)(*arguments)
+
+        # `gather` gives the store a task of its own, so that its cancellation differs from this task's.
         try:
             async with asyncio.timeout(self.config.timeout) as limit:
-                return await getattr(self.config.store, what)(*arguments)
-        except (
-            Exception,
-            asyncio.CancelledError,
-        ) as error:  # The application's code may raise anything.
-            if (task := asyncio.current_task()) is not None and task.cancelling():
-                raise
-            self._failures.add()
-            logger.warning(
-                "store.failed map=%s call=%s error=%s", self.map, what, type(error).__name__
-            )
-            if limit.expired():
-                raise OperationTimeoutError(
-                    f"{name} did not answer within {self.config.timeout:g} s: it may have the write"
-                ) from error
-            raise StoreError(f"{name} raised {type(error).__name__}: {error}") from error
+                (result,) = await asyncio.gather(call(), return_exceptions=True)
+        except TimeoutError as error:
+            result = error
+        if not isinstance(result, BaseException):
+            return result
+        self._failures.add()
+        kind = type(result).__name__
+        logger.warning("store.failed map=%s call=%s error=%s", self.map, what, kind)
+        if limit.expired():
+            raise OperationTimeoutError(
+                f"{name} did not answer within {self.config.timeout:g} s: it may have the write"
+            ) from result
+        raise StoreError(f"{name} raised {kind}: {result}") from result
 
 
 class Stores:
@@ -180,12 +182,12 @@ class Stores:
     # -- writes ------------------------------------------------------------------------------
 
     def admit(self, map_name: str, partition: int, key: bytes) -> Ownership:
-        """Return the ownership of a partition in which a map may be written to now, as `Writes.admit`.
+        """Return the ownership of a partition in which a map may be written to now.
 
         Raises:
-            OverloadedError: too many writes of the map wait for its store; and as `Writes.admit`.
+            OverloadedError: too many writes of the map wait for its store; and as `ReplicationService.admit`.
         """
-        ownership = self._writes.admit(partition)
+        ownership = self._replication.admit(partition)
         if map_name in self.behind:
             waiting = ownership.replica.entry(queue_of(map_name), key)
             if waiting is None or waiting.value is None:  # Otherwise the key has its place already.
