@@ -54,6 +54,7 @@ from cache.errors import (
     NoQuorumError,
     NotOwnerError,
     OverloadedError,
+    UnavailableError,
 )
 from cache.metrics import Metrics
 
@@ -294,6 +295,10 @@ class ReplicationService:
         """Raise `NoQuorumError` when the table lists fewer copies than the write quorum."""
         quorum = self.config.write_quorum
         if quorum is not None and len(ownership.row.replicas) < quorum:
+            if len(ownership.row.holders) >= quorum:  # The caller retries.
+                raise UnavailableError(
+                    f"partition {ownership.partition} is still being copied to reach write_quorum={quorum}"
+                )
             raise NoQuorumError(
                 f"partition {ownership.partition} has {len(ownership.row.replicas)} of "
                 f"write_quorum={quorum} copies; add members or lower write_quorum"

@@ -25,6 +25,7 @@ from cache.cluster.wire.messages import (
     Reply,
     TimeToLive,
 )
+from cache.errors import UnavailableError, WrongTypeError
 
 Handler = Callable[[Any, Peer | None], Answer]  # Any: the request that it is registered for
 
@@ -39,7 +40,12 @@ def read_committed(
     """Return `handlers`, with those that read keys wrapped so that they wait for unconfirmed writes."""
 
     def handle(handler: Handler, request: Reading, peer: Peer | None) -> Answer:
-        answer = handler(request, peer)
+        try:
+            answer = handler(request, peer)
+        except WrongTypeError as error:
+            if _unconfirmed(replication, request):
+                raise UnavailableError("the last write of the key is not confirmed yet") from error
+            raise
         if not replication.unconfirmed or isinstance(answer, Awaitable):
             return answer
         return once_committed(replication, request, answer)
@@ -49,6 +55,11 @@ def read_committed(
 
 def once_committed(replication: ReplicationService, request: Reading, reply: Reply) -> Answer:
     """Return `reply`, or a future of it if a key of `request` has an unconfirmed write."""
+    writes = _unconfirmed(replication, request)
+    return after(reply, *writes) if writes else reply
+
+
+def _unconfirmed(replication: ReplicationService, request: Reading) -> list[Pending]:
     if isinstance(request, GetMany):
         places = list(zip(request.partitions, request.keys, strict=True))
     else:
@@ -58,4 +69,4 @@ def once_committed(replication: ReplicationService, request: Reading, reply: Rep
         ownership = replication.owned.get(partition)
         if ownership and ownership.pending and (write := ownership.last_write(request.map, key)):
             writes.append(write)
-    return after(reply, *writes) if writes else reply
+    return writes
