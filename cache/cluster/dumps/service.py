@@ -359,7 +359,7 @@ class Dumps:
     def _left(self, block: Block, written_at: float) -> Sequence[float]:
         """Return the seconds that entries have left.
 
-        Deletes are remembered for the full `tombstone_lifetime` again, because other hosts may start later.
+        Deletes are remembered for the full `tombstone_lifetime` again if other hosts may start later.
         Entries expire if the dump is older than the `max_idle` of their map.
         """
         age, policies = self._clock.monotonic() - written_at, self._replication.policies
@@ -369,7 +369,7 @@ class Dumps:
 
         def left(name: str, value: bytes | None, ttl: float) -> float:
             if value is None:
-                return self._config.tombstone_lifetime
+                return ttl if self._is_only_host else self._config.tombstone_lifetime
             if name in idle:
                 return 0.0
             return ttl if ttl == NEVER else max(0.0, ttl - age)
