@@ -20,6 +20,7 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.config.checks import port_choices
 from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.discovery.finder import Finder
+from cache.cluster.discovery.standbys import Standbys
 from cache.cluster.environment import Environment, member_name, store_of
 from cache.cluster.home import Home
 from cache.cluster.ids import Address, MemberId, format_address, new_member_id, parse_address
@@ -46,6 +47,7 @@ from cache.cluster.takeover import Takeover, require_free
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.durations import DEFAULT
 from cache.errors import ClosedError, ConfigError
+from cache.file_locks import HAS_FILE_LOCKS
 from cache.forks import watch
 from cache.keys import Ttl
 from cache.metrics import Metrics
@@ -81,7 +83,10 @@ class Node(Messaging):
     ) -> None:
         self.config = config if config is not None else ClusterConfig.local()
         self._metrics = Metrics()
-        self._finder = Finder(self.config, self._metrics)
+        port = (host_member or self.config).bind
+        is_shared = environment is None and HAS_FILE_LOCKS and parse_address(port)[1] != 0
+        self._standbys = Standbys(port) if is_shared else None
+        self._finder = Finder(self.config, self._metrics, self._standbys)
         value_limit = self.config.limits.value_bytes_max
         self._processors = Processors({**BUILTIN, **PROCESSORS}, value_limit=value_limit)
         self._given_environment = environment
@@ -190,6 +195,8 @@ class Node(Messaging):
             has_begun = await self._membership.join(self.config.join_timeout + patience)
             self._consensus.start()
             await self._finder.announce()
+            if self._is_beside_port and self._standbys is not None:
+                self._standbys.add(self._address)
             await self._timekeeping.start()
             if has_begun and await self._dumps.load():
                 self._partitions.found()

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import pytest
 
+import cache
 from cache.cluster import Node, Siblings, siblings_config
 from cache.member_client import MemberClient
 from cache.testing.worlds.lan import Lan, why_unavailable
@@ -390,3 +391,18 @@ async def test_one_line_serves_on_three_hosts(lan: Lan, folder: Path) -> None:
         tokens += await hosts.locks()
         assert sorted(set(tokens)) == tokens
         assert [19] * WORKERS == await all_do(away.workers, "get", key="k19")
+
+
+async def test_the_successor_of_a_ports_holder_joins_the_other_workers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(
+        "cache.cluster.takeover.INTERVAL", 3600.0
+    )  # The successor gets the port first.
+    url = f"cluster://127.0.0.1:{free_port('127.0.0.1')}/shop?preset=local"
+    async with cache.open(url) as holder, cache.open(url) as other:
+        await other.incr("visits", 100)
+        await holder.close()
+
+        async with cache.open(url) as successor:
+            assert 101 == await successor.incr("visits")

@@ -11,6 +11,7 @@ from typing import Final
 
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.base import Discovery, Presence
+from cache.cluster.discovery.standbys import Standbys
 from cache.cluster.ids import Address
 from cache.cluster.transport.base import StreamPaths
 from cache.errors import CacheError
@@ -47,9 +48,12 @@ class StaticPeers(Discovery, Presence):
 
 
 class Finder:
-    """The peers of one node: `config.peers`, then what `config.discovery` finds."""
+    """The peers of one node: `config.peers`, what `config.discovery` finds, and `standbys`."""
 
-    def __init__(self, config: ClusterConfig, metrics: Metrics) -> None:
+    def __init__(
+        self, config: ClusterConfig, metrics: Metrics, standbys: Standbys | None = None
+    ) -> None:
+        self._standbys = standbys
         self._peers = config.peers
         self._presence = (config.discovery or StaticPeers()).presence()
         self._failures = metrics.counter("discovery.failures")
@@ -59,7 +63,7 @@ class Finder:
     @property
     def is_constant(self) -> bool:
         """Whether the answer never changes."""
-        return self._presence.is_constant
+        return self._presence.is_constant and self._standbys is None
 
     @property
     def stream_paths(self) -> StreamPaths | None:
@@ -95,11 +99,12 @@ class Finder:
 
     async def find(self) -> list[Address]:
         """Return the peers known now, without repeats; never raises."""
-        if self.is_constant:
+        if self._presence.is_constant:
             self._found = tuple(await self._presence.find())
         else:
             await self._ask()
-        return list(dict.fromkeys((*self._peers, *self._found)))
+        standbys = () if self._standbys is None else self._standbys.find()
+        return list(dict.fromkeys((*self._peers, *self._found, *standbys)))
 
     async def _ask(self) -> None:
         try:
@@ -126,6 +131,8 @@ class Finder:
 
     async def withdraw(self) -> None:
         """As of `Presence`; what it raises is logged, because a node that ends has to end."""
+        if self._standbys is not None:
+            self._standbys.withdraw()
         try:
             await self._presence.withdraw()
         except Exception:  # as above

@@ -134,3 +134,11 @@ def read_private(path: Path) -> str:
         return content.decode()
     except UnicodeDecodeError as error:
         raise ConfigError(f"siblings file {str(path)!r} holds no text; remove it") from error
+
+
+def network_namespace() -> str:
+    """Return a mark of what loopback is here: containers may share a folder, but not a network."""
+    try:
+        return f".{Path('/proc/self/ns/net').stat().st_ino}"
+    except OSError:
+        return ""

@@ -24,7 +24,7 @@ from cache.clock import SystemClock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.discovery.hosts import place_of, settings_of_host, settings_of_process
-from cache.cluster.discovery.private import runtime_folder
+from cache.cluster.discovery.private import network_namespace, runtime_folder
 from cache.cluster.discovery.register import Entry, Register, is_socket
 from cache.cluster.dumps.file import TOO_OLD, age_of, claim, dumps_in, is_dump, records
 from cache.cluster.ids import Address
@@ -95,7 +95,7 @@ class Siblings(Discovery):
         not meet: an upgrade that restarts workers one by one begins a new cluster beside the old one.
         """
         root = runtime_folder() if self.directory is None else Path(self.directory)
-        return root / f"{self.app}.v{PROTOCOL_VERSION}{_network_namespace()}"
+        return root / f"{self.app}.v{PROTOCOL_VERSION}{network_namespace()}"
 
     def remove_old_dumps(self, lifetime: float) -> None:
         """Remove dumps that are older than so many seconds.
@@ -341,11 +341,3 @@ def host_label() -> str:
     except (OSError, ValueError):
         boot = socket.gethostname()
     return f"host-{hashlib.blake2b(boot.encode(), digest_size=6).hexdigest()}"
-
-
-def _network_namespace() -> str:
-    """Return a mark of what loopback is here: containers may share a folder, but not a network."""
-    try:
-        return f".{Path('/proc/self/ns/net').stat().st_ino}"
-    except OSError:
-        return ""

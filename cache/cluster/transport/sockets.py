@@ -129,7 +129,8 @@ class SocketTransport:
                     raise
                 clash = error
         if port:
-            text = f"{self._binding} port in use; several workers on one host need siblings_config(APP)"
+            text = f"{self._binding} port in use; end the process that has it if that one hangs,"
+            text += " choose another port, or use siblings_config(APP)"
         elif self._ports:
             first, last = self._ports[0], self._ports[-1]
             text = f"all ports of port_range={first}-{last} are in use; allow more"

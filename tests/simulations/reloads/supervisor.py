@@ -73,6 +73,9 @@ class Supervisor:
                 self._serve()
                 if self._failures or worker.violations(self._journal):
                     break
+                if self._rng.random() < 0.25:
+                    self._recycle(self._rng.choice(self._urls))
+                    continue
                 for _ in range(self._rng.choice((1, 1, 2))):  # A second reload overtakes the first.
                     self._reload(overlaps=self._rng.random() < 0.75)
             self._serve()
@@ -84,6 +87,15 @@ class Supervisor:
     def _serve(self) -> None:
         self._wait()
         time.sleep(self._rng.choice((0.2, 0.5, 1.5)))
+
+    def _recycle(self, url: str) -> None:
+        """Replace the oldest worker of a host, which usually has its port."""
+        oldest = next(iter(self._running[url]))
+        del self._running[url][oldest]
+        oldest.terminate()
+        self._stopping.append(oldest)
+        self._wait()
+        self._start(url)
 
     def _reload(self, *, overlaps: bool) -> None:
         self._stop_all()
