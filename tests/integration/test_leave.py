@@ -124,3 +124,12 @@ async def test_a_rolling_restart_under_load_loses_nothing(cluster: TestCluster) 
     for member in cluster.members:
         assert await member.map("users").get_many(list(KEYS)) == KEYS
         assert acknowledged == await member.map("users").get_many(list(acknowledged))
+
+
+@cluster_test("simulated", size=3, partition_count=1024)
+async def test_a_leave_over_slow_links_is_complete_in_time(cluster: TestCluster) -> None:
+    await cluster.member(0).map("users").set_many(dict.fromkeys(range(2000), 1))
+    for other in (0, 1):
+        cluster.link(2, other, latency=0.05)
+
+    assert (await cluster.remove_member(2))["complete"]

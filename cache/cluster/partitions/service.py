@@ -57,6 +57,9 @@ BATCH_INTERVAL: Final = 0.005
 COMPARE_INTERVAL: Final = 1.0
 """Seconds between two comparisons of a member's table with the coordinator's."""
 
+RELEASE_PATIENCE: Final = 0.5
+"""Seconds for which the next table waits for releases, unless a member has joined or died."""
+
 RELEASE_BATCH: Final = 64
 """Partitions handed over at once by one owner; bounds how many are briefly unserved."""
 
@@ -405,7 +408,7 @@ class PartitionService:
         while True:
             await self._wake.wait()
             if len(self._membership.members()) > 1:  # Else there is nobody to wait for.
-                await asyncio.sleep(BATCH_INTERVAL)
+                await self._gather_reports()
             self._wake.clear()
             if self.coordinator_id() == self._me:
                 await self._round()
@@ -415,6 +418,14 @@ class PartitionService:
                 if self.table.id.coordinator != self.coordinator_id():
                     # It took over, or came back and does not know what others made meanwhile.
                     self._scope.spawn(self._compare(), name="compare_tables_now")
+
+    async def _gather_reports(self) -> None:
+        """Wait for further reports, and for releases under way, because a new table would cancel them."""
+        for _ in range(round(RELEASE_PATIENCE / BATCH_INTERVAL)):
+            await asyncio.sleep(BATCH_INTERVAL)
+            live = {member.id for member in self._membership.members()}
+            if not self._releasing or live != self.table.addresses.keys():
+                return
 
     async def _round(self) -> None:
         members = self._membership.members()

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from random import Random
 from typing import Final, NamedTuple
 
@@ -63,6 +63,9 @@ REPORT_INTERVAL: Final = 0.3
 
 OFFER_INTERVAL: Final = 1.0
 """Seconds between two looks for data held by mistake, if nothing else asks for one."""
+
+OFFERS_AT_ONCE: Final = 16
+"""Partitions that are offered concurrently. Each takes two round trips, and a leaving member has hundreds."""
 
 DOUBT_INTERVAL: Final = 1.0
 """Seconds until copies are compared again while a write is known to be on some of them only."""
@@ -450,14 +453,19 @@ class Repair:
             # copy arrives after it, so look from time to time as well.
             await _event_or_timeout(self._offers_due, OFFER_INTERVAL)
             self._offers_due.clear()
-            for partition in self.orphans():
-                try:
-                    await self._offer(partition)
-                except CacheError as error:
-                    logger.debug("repair.offer_failed partition=%d error=%s", partition, error)
+            if orphans := self.orphans():
+                queue = iter(orphans)
+                await asyncio.gather(*(self._offer_each(queue) for _ in orphans[:OFFERS_AT_ONCE]))
             if self.orphans():
                 await asyncio.sleep(RETRY_INTERVAL)
                 self._offers_due.set()
+
+    async def _offer_each(self, partitions: Iterator[int]) -> None:
+        for partition in partitions:
+            try:
+                await self._offer(partition)
+            except CacheError as error:
+                logger.debug("repair.offer_failed partition=%d error=%s", partition, error)
 
     async def _offer(self, partition: int) -> None:
         table = self._replication.partitions.table
