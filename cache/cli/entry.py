@@ -10,6 +10,7 @@ def main() -> NoReturn:
     """Run the command line and exit with its code."""
     try:
         import click  # noqa: F401  (only whether it is there)
+        import rich  # noqa: F401
     except ModuleNotFoundError:
         print(
             "cache: the command line needs two more libraries: pip install 'peercache[cli]'",

@@ -11,6 +11,7 @@ import click
 
 from cache.cli.options import Target, json_option, target_options
 from cache.cli.outcome import NOT_FOUND, run
+from cache.errors import ClosedError, UnavailableError
 
 READY_INTERVAL: Final = 0.2
 """Seconds between two looks of `cache ready --wait`."""
@@ -96,10 +97,15 @@ async def _ready(target: Target, wait: float) -> str:
     """Return what is unfinished, or nothing."""
     deadline = time.monotonic() + wait
     while True:
-        async with target.connect() as client:
-            status = await client.inspect("status")
-        if status["settled"] or time.monotonic() >= deadline:
-            break
+        try:
+            async with target.connect() as client:
+                status = await client.inspect("status")
+        except (ClosedError, UnavailableError):  # The member is starting.
+            if time.monotonic() >= deadline:
+                raise
+        else:
+            if status["settled"] or time.monotonic() >= deadline:
+                break
         await asyncio.sleep(READY_INTERVAL)
     if status["settled"]:
         return ""
