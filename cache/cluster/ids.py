@@ -19,6 +19,9 @@ Address = NewType("Address", str)
 PartitionId = NewType("PartitionId", int)
 """0 <= id < partition_count."""
 
+PROCESS_TAG: Final = "process"
+"""Member tag that names the process. A process that opens several caches runs several members."""
+
 GENERATION_SEPARATOR: Final = "#"
 
 STORE_DIGITS: Final = 8

@@ -12,7 +12,9 @@ import errno
 import logging
 import math
 import os
+import socket
 import threading
+import zlib
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import suppress
@@ -24,7 +26,7 @@ from cache.cluster.discovery.hosts import settings_of_door
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.environment import Environment
 from cache.cluster.home import Home
-from cache.cluster.ids import format_address, parse_address
+from cache.cluster.ids import PROCESS_TAG, format_address, parse_address
 from cache.cluster.node import Node
 from cache.cluster.scope import Scope
 from cache.cluster.structures.map import DistributedMap
@@ -516,7 +518,8 @@ class ClusterCache(OpenedCache[V, Node]):
 
     def _config_here(self) -> ClusterConfig:
         """Return the settings for this process."""
-        config = self.config
+        process = f"{os.getpid()}@{zlib.crc32(socket.gethostname().encode()):x}"
+        config = self.config.with_changes(tags={PROCESS_TAG: process, **self.config.tags})
         if not self._is_child:
             return config
         met = [life.link.address for life in self._parents if life.link is not None]

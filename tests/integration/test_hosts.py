@@ -20,7 +20,9 @@ import pytest
 
 import cache
 from cache.cluster import Node, Siblings, siblings_config
+from cache.cluster.ids import PROCESS_TAG
 from cache.member_client import MemberClient
+from cache.testing import TestCluster, cluster_test
 from cache.testing.worlds.lan import Lan, why_unavailable
 from tests.integration.test_siblings import Worker, all_do, workers
 from tests.integration.waiting import eventually, free_port
@@ -406,3 +408,16 @@ async def test_the_successor_of_a_ports_holder_joins_the_other_workers(
 
         async with cache.open(url) as successor:
             assert 101 == await successor.incr("visits")
+
+
+@cluster_test("simulated", size=1, partition_count=64, host="one", tags={PROCESS_TAG: "0"})
+async def test_members_of_one_process_do_not_back_each_other_up(cluster: TestCluster) -> None:
+    for process in "01122":
+        await cluster.add_member(tags={PROCESS_TAG: process})
+    await cluster.wait_for_convergence()
+
+    node = cluster.member(0).node
+    processes = {member.id: member.tags[PROCESS_TAG] for member in node.members()}
+    assert {2} == {
+        len({processes[one] for one in row.replicas}) for row in node.partition_table().rows
+    }

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
-from cache.cluster.ids import Address, MemberId
+from cache.cluster.ids import PROCESS_TAG, Address, MemberId
 from cache.cluster.membership.members import Member
 from cache.cluster.partitions.assignment import Candidate, assign
 from cache.cluster.partitions.table import (
@@ -161,10 +161,16 @@ class Coordinator:
         )
 
     def _retarget(self, members: Sequence[Member]) -> None:
+        takers = [member for member in members if not member.leaving and member.holds_data]
+        is_one_host = len({member.host for member in takers}) == 1
         candidates = tuple(
-            Candidate(id=member.id, weight=member.weight, host=member.host, zone=member.zone)
-            for member in members
-            if not member.leaving and member.holds_data
+            Candidate(
+                id=member.id,
+                weight=member.weight,
+                host=_fails_with(member, is_one_host=is_one_host),
+                zone=member.zone,
+            )
+            for member in takers
         )
         if candidates == self._candidates and self._targets:
             return
@@ -309,6 +315,11 @@ def elect(members: Sequence[Member]) -> Member | None:
     staying = [member for member in members if not member.leaving]
     holding = [member for member in staying if member.holds_data]
     return next(iter(holding or staying or members), None)
+
+
+def _fails_with(member: Member, *, is_one_host: bool) -> str | None:
+    """Return the failure domain of a member: its host, or its process if all members share one host."""
+    return member.tags.get(PROCESS_TAG, member.host) if is_one_host else member.host
 
 
 def _newest_per_coordinator(versions: Iterable[TableVersion]) -> tuple[TableVersion, ...]:
