@@ -16,6 +16,7 @@ run_simulation(42, scenario)        # same seed, same trace
 from __future__ import annotations
 
 import asyncio
+import inspect
 from asyncio import events
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
@@ -253,7 +254,18 @@ class World:
             for task in list(process.loop.tasks):
                 task._log_destroy_pending = False  # type: ignore[attr-defined]
                 with suppress(BaseException):
-                    task.get_coro().close()
+                    _close(task.get_coro())
+
+
+def _close(coroutine: Any) -> None:  # Any: what a task runs
+    """Close a coroutine. If it never began, close its arguments too, which nobody will await."""
+    if (
+        inspect.iscoroutine(coroutine)
+        and inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED
+    ):
+        for argument in filter(inspect.iscoroutine, inspect.getcoroutinelocals(coroutine).values()):
+            argument.close()
+    coroutine.close()
 
 
 def run_simulation(
