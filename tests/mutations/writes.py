@@ -134,7 +134,7 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "batches of writes: those of lost partitions are sent",
         SENDING,
-        "                wanted += [one for one in _apart([pending]) if self._is_wanted(holder, one)]\n",
+        "                wanted += [one for one in pending.parts if self._is_wanted(holder, one)]\n",
         "                wanted += [one for one in _apart([pending]) if holder]\n",
         SENT,
     ),

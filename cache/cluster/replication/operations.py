@@ -26,7 +26,7 @@ SPAN_BITS: Final = 20
 RECORD_BYTES: Final = 200
 """Memory of a result on top of its key and its bytes, about."""
 
-MESSAGES_MIN: Final = 32
+MESSAGES_MIN: Final = 16
 """Messages from which on it is worthwhile to look for those that are over."""
 
 Numbers = Sequence[tuple[int, Sequence[int]]]

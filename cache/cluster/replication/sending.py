@@ -136,6 +136,7 @@ class Sender:
         self._complained: dict[MemberId, float] = {}
         self._gathered: dict[MemberId, dict[str, _Batch]] = {}
         self._is_due = False
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._under_way = 0
         """Messages that are not answered yet."""
         self._was_alone = True
@@ -171,7 +172,8 @@ class Sender:
     def _add(self, pending: Pending, name: str, count: int, size: int) -> None:
         if not self._is_due:
             self._is_due = True
-            asyncio.get_running_loop().call_soon(self._flush_all)
+            self._loop = self._loop or asyncio.get_running_loop()
+            self._loop.call_soon(self._flush_all)
         for holder in pending.waiting:
             batches = self._gathered.get(holder)
             batch = None if batches is None else batches.get(name)
@@ -215,10 +217,13 @@ class Sender:
         """Return what `holder` is still to be sent. A partition that was lost has no whole batch left."""
         wanted: list[Pending] = []
         for pending in gathered:
-            if isinstance(pending, PendingBatch) and pending.parts is None:
+            if isinstance(pending, PendingWrite):
+                if self._is_wanted(holder, pending):
+                    wanted.append(pending)
+            elif pending.parts is None:
                 wanted.append(pending)
             else:
-                wanted += [one for one in _apart([pending]) if self._is_wanted(holder, one)]
+                wanted += [one for one in pending.parts if self._is_wanted(holder, one)]
         return wanted
 
     def _is_wanted(self, holder: MemberId, pending: PendingWrite) -> bool:

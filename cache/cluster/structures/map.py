@@ -128,7 +128,7 @@ class DistributedMap(KeyOperations[V], WideOperations[V], Cache[V]):
         columns = self._access.columns(items)
         bears = check_tags(tags)
         encoded = {key: self._access.encode(value, bears) for key, value in items.items()}
-        for key in columns.keys:
+        for key in columns.keys if self._flights.loading else ():
             self._flights.outdate(key)
         seconds = self._access.seconds(ttl)
         await self._batches.set(columns, encoded, seconds)

@@ -179,11 +179,11 @@ class Router:
             return self._set_alone(Set(map_name, partition, key, value, ttl, 0))
         if self._closed:
             raise ClosedError("the node is closed")
-        self.site.check_member_quorum()
         route = (self._routes or self._find_routes())[partition]
         if route is not None:
+            self.site.check_member_quorum()
             return self._sets.set(route, map_name, partition, key, value, ttl)
-        if self.owner(partition) != self.site.member:  # Unknown, or only others reach it.
+        if self.site.serving[partition] is None:  # The owner is unknown, or only others reach it.
             return self._set_alone(Set(map_name, partition, key, value, ttl, 0))
         operations = self.operations
         operations.last = operation = operations.last + 1
