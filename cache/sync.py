@@ -17,7 +17,7 @@ from cache.opening import open_cache
 
 if TYPE_CHECKING:
     from cache.cluster.consistent.lock import ConsistentLock
-    from cache.cluster.structures.lock import DistributedLock, LockToken
+    from cache.cluster.locks.caller import DistributedLock, LockToken
     from cache.decorator.cached import BlockingDecorator
     from cache.decorator.options import CachedOptions
 

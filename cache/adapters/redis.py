@@ -33,7 +33,7 @@ from cache.adapters.scripts import (
     TOUCH,
     Script,
 )
-from cache.cluster.structures.outcomes import raise_failed
+from cache.cluster.routing.outcomes import raise_failed
 from cache.codec import TAGGED
 from cache.durations import DEFAULT
 from cache.errors import CacheError, ConfigError, UnavailableError, WrongTypeError

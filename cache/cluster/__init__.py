@@ -36,19 +36,19 @@ from cache.cluster.discovery.etcd import EtcdPeers
 from cache.cluster.discovery.file import PeersFile
 from cache.cluster.discovery.finder import StaticPeers
 from cache.cluster.discovery.siblings import Siblings, siblings_config
+from cache.cluster.entry_events.caller import EntryEvent, EntryEvents
 from cache.cluster.inspection import NodeStats
 from cache.cluster.leaving import DrainReceipt
+from cache.cluster.locks.caller import DistributedLock, LockToken
+from cache.cluster.maps.map import DistributedMap
 from cache.cluster.membership.members import Member, MemberState
+from cache.cluster.near.settings import MapStats, NearCache
 from cache.cluster.node import Node
+from cache.cluster.owner.processors import MutableEntry
 from cache.cluster.partitions.table import Row, Table
+from cache.cluster.queries.conditions import AtLeast, AtMost, Between, LessThan, MoreThan
 from cache.cluster.raft.status import GroupInfo
 from cache.cluster.replication.merges import MergeReport
-from cache.cluster.structures.conditions import AtLeast, AtMost, Between, LessThan, MoreThan
-from cache.cluster.structures.events import EntryEvent, EntryEvents
-from cache.cluster.structures.lock import DistributedLock, LockToken
-from cache.cluster.structures.map import DistributedMap
-from cache.cluster.structures.near import MapStats, NearCache
-from cache.cluster.structures.processors import MutableEntry
 from cache.cluster.topics import (
     BEGINNING,
     ReliableMessage,

@@ -6,13 +6,13 @@ from typing import Literal, overload
 
 from cache.cluster.cluster_events import ClusterEvents, ClusterEventSource
 from cache.cluster.feed import COUNT_MAX
+from cache.cluster.maps.owner import StructureService
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.service import PartitionService
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService
+from cache.cluster.routing.router import Router
 from cache.cluster.scope import Scope
-from cache.cluster.structures.router import Router
-from cache.cluster.structures.service import StructureService
 from cache.cluster.topics.owner import TopicOwner
 from cache.cluster.topics.reliable import CAPACITY, CAPACITY_BYTES, ReliableTopic
 from cache.cluster.topics.service import TopicCounts, TopicService

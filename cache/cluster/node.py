@@ -26,8 +26,12 @@ from cache.cluster.home import Home
 from cache.cluster.ids import Address, MemberId, format_address, new_member_id, parse_address
 from cache.cluster.inspection import NodeStats
 from cache.cluster.leaving import DrainReceipt
+from cache.cluster.maps.map import DistributedMap
 from cache.cluster.membership.members import Member
 from cache.cluster.messaging import Messaging
+from cache.cluster.near.settings import NearCache
+from cache.cluster.owner.builtin import BUILTIN
+from cache.cluster.owner.processors import Processor, Processors
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.merges import MergeReport
 from cache.cluster.resp.client import Shared
@@ -38,10 +42,6 @@ from cache.cluster.resp.server import RespServer
 from cache.cluster.scope import Scope
 from cache.cluster.services import Surroundings, build_services
 from cache.cluster.setup import run_setup
-from cache.cluster.structures.builtin import BUILTIN
-from cache.cluster.structures.map import DistributedMap
-from cache.cluster.structures.near import NearCache
-from cache.cluster.structures.processors import Processor, Processors
 from cache.cluster.system import system_environment
 from cache.cluster.takeover import Takeover, require_free
 from cache.cluster.transport.rpc import RpcEndpoint

@@ -27,10 +27,10 @@ from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.environment import Environment
 from cache.cluster.home import Home
 from cache.cluster.ids import PROCESS_TAG, format_address, parse_address
+from cache.cluster.maps.map import DistributedMap
+from cache.cluster.near.settings import NearCache
 from cache.cluster.node import Node
 from cache.cluster.scope import Scope
-from cache.cluster.structures.map import DistributedMap
-from cache.cluster.structures.near import NearCache
 from cache.durations import DEFAULT
 from cache.errors import ClosedError, UnavailableError
 from cache.flights import Factory

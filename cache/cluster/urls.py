@@ -24,8 +24,8 @@ from cache.cluster.discovery.dns import DnsPeers
 from cache.cluster.discovery.etcd import EtcdPeers
 from cache.cluster.discovery.file import PeersFile
 from cache.cluster.discovery.siblings import Siblings
+from cache.cluster.near.settings import NearCache
 from cache.cluster.opened import ClusterCache
-from cache.cluster.structures.near import NearCache
 from cache.errors import ConfigError
 from cache.options import (
     FLAG,

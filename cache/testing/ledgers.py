@@ -15,7 +15,7 @@ from random import Random
 from typing import Any, Final
 
 from cache.cluster.node import Node
-from cache.cluster.structures.processors import MutableEntry
+from cache.cluster.owner.processors import MutableEntry
 from cache.testing.clients import place_of
 from cache.testing.cluster import TestCluster
 from cache.testing.history import History, Outcome

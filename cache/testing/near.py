@@ -26,8 +26,8 @@ from random import Random
 from typing import Any, Final
 
 from cache.cluster.config import ClusterConfig
-from cache.cluster.structures.map import DistributedMap
-from cache.cluster.structures.near import MapStats, NearCache
+from cache.cluster.maps.map import DistributedMap
+from cache.cluster.near.settings import MapStats, NearCache
 from cache.errors import CacheError, RejectedError
 from cache.testing.checkers import TTL_BOUND
 from cache.testing.cluster import TestCluster

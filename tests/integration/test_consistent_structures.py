@@ -11,7 +11,7 @@ import pytest
 from cache.cluster import ConsistentConfig, LimitsConfig, Node
 from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.consistent.session import KEEP_ALIVES
-from cache.cluster.structures.lock import LockToken
+from cache.cluster.locks.caller import LockToken
 from cache.errors import (
     CacheError,
     CorruptStorageError,

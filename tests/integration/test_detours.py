@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cache.cluster import DistributedMap
-from cache.cluster.structures.forwarding import CONNECT_INTERVAL
+from cache.cluster.routing.forwarding import CONNECT_INTERVAL
 from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.messages import CountEntries, Drain, Forward, Request
 from cache.errors import RemoteProtocolError, UnavailableError

@@ -11,8 +11,8 @@ import msgspec
 import pytest
 
 from cache.cluster import EntryEvent, EventsMissed, Node
-from cache.cluster.structures.event_log import COUNT_MAX
-from cache.cluster.structures.event_owner import IDLE_CHECK, IDLE_SECONDS
+from cache.cluster.entry_events.log import COUNT_MAX
+from cache.cluster.entry_events.owner import IDLE_CHECK, IDLE_SECONDS
 from cache.errors import CacheError, ClosedError, ConfigError
 from cache.testing import TestCluster, cluster_test
 from tests.integration.inside import node_of, run_on

@@ -5,8 +5,8 @@ from __future__ import annotations
 import gc
 
 from cache.cluster import MapPolicy, NearCache, Node
+from cache.cluster.maps.open_maps import RECENT_MAX
 from cache.cluster.replication.usage import MAPS_MAX
-from cache.cluster.structures.maps import RECENT_MAX
 from cache.testing import TestCluster, cluster_test
 
 

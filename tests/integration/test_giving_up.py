@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from cache.cluster.locks.caller import LockToken
 from cache.cluster.node import Node
-from cache.cluster.structures.lock import LockToken
 from cache.errors import NoQuorumError, RejectedError
 from cache.testing import TestCluster
 from tests.integration.counting import Counter, consensus_test, leader_of, uuids, voters_of

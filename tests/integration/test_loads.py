@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from cache.cluster import NearCache
+from cache.cluster.loads.caller import LOAD_PATIENCE
+from cache.cluster.loads.leases import LEASE_SECONDS
 from cache.cluster.replication.entries import Entry
-from cache.cluster.structures.leases import LEASE_SECONDS
-from cache.cluster.structures.loader import LOAD_PATIENCE
 from cache.codec import encode_key, encode_value
 from cache.errors import LoaderError
 from cache.flights import Loaded

@@ -11,8 +11,8 @@ import pytest
 
 from cache import SyncCache
 from cache.cluster import NearCache
-from cache.cluster.structures.map import DistributedMap
-from cache.cluster.structures.near_owner import IDLE_CHECK, IDLE_SECONDS
+from cache.cluster.maps.map import DistributedMap
+from cache.cluster.near.owner import IDLE_CHECK, IDLE_SECONDS
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import (
     NEAR_ALL,

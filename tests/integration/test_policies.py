@@ -6,7 +6,7 @@ import math
 from typing import Any
 
 from cache.cluster.config import MapPolicy
-from cache.cluster.structures.near import NearCache
+from cache.cluster.near.settings import NearCache
 from cache.testing import TestCluster, cluster_test
 from tests.integration.inside import node_of, run_on
 from tests.integration.waiting import equal_copies

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from cache.cluster import AtLeast, Between, DistributedMap, LessThan, LimitsConfig
-from cache.cluster.structures.locks import LOCKS
-from cache.cluster.structures.queries import SMALL
+from cache.cluster.locks.owner import LOCKS
+from cache.cluster.queries.owner import SMALL
 from cache.cluster.wire.messages import ScanKeys, Scanned
 from cache.codec import decode_key
 from cache.errors import ConfigError

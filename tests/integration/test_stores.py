@@ -12,7 +12,7 @@ import pytest
 
 from cache.cluster import MapStore, Node
 from cache.cluster.config import LimitsConfig, MapPolicy, StoreConfig
-from cache.cluster.structures.near import NearCache
+from cache.cluster.near.settings import NearCache
 from cache.errors import CacheError, IndeterminateError, RejectedError, StoreError
 from cache.flights import Loaded
 from cache.keys import Key

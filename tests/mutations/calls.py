@@ -8,8 +8,8 @@ from tests.mutations.catalogue import LOADS, Mutation
 
 RPC: Final = "cluster/transport/rpc.py"
 MEMBERS: Final = "cluster/membership/members.py"
-LOADER: Final = "cluster/structures/loader.py"
-FORWARDING: Final = "cluster/structures/forwarding.py"
+LOADER: Final = "cluster/loads/caller.py"
+FORWARDING: Final = "cluster/routing/forwarding.py"
 CLIENT: Final = "cluster/client/site.py"
 HOSTED: Final = "cluster/raft/hosted.py"
 

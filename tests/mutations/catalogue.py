@@ -41,29 +41,29 @@ REPAIR: Final = "cluster/replication/repair.py"
 OWNERSHIP: Final = "cluster/replication/ownership.py"
 COORDINATOR: Final = "cluster/partitions/coordinator.py"
 TABLE: Final = "cluster/partitions/table.py"
-READS: Final = "cluster/structures/reads.py"
-READS_TESTS: Final = "tests/unit/cluster/structures/test_reads.py"
-ROUTER: Final = "cluster/structures/router.py"
-STRUCTURES: Final = "cluster/structures/service.py"
-PIPELINE: Final = "cluster/structures/pipeline.py"
-LOADS: Final = "cluster/structures/loads.py"
-LEASES: Final = "cluster/structures/leases.py"
-COPIES: Final = "cluster/structures/copies.py"
-NEAR_OWNER: Final = "cluster/structures/near_owner.py"
-NEAR_READER: Final = "cluster/structures/near_reader.py"
+READS: Final = "cluster/routing/reads.py"
+READS_TESTS: Final = "tests/unit/cluster/routing/test_reads.py"
+ROUTER: Final = "cluster/routing/router.py"
+STRUCTURES: Final = "cluster/maps/owner.py"
+PIPELINE: Final = "cluster/maps/pipeline.py"
+LOADS: Final = "cluster/loads/owner.py"
+LEASES: Final = "cluster/loads/leases.py"
+COPIES: Final = "cluster/near/copies.py"
+NEAR_OWNER: Final = "cluster/near/owner.py"
+NEAR_READER: Final = "cluster/near/caller.py"
 REDIS_SCRIPTS: Final = "adapters/scripts.py"
 REDIS: Final = "tests/integration/test_redis.py"
 NEAR: Final = "tests/integration/test_near_cache.py"
-NEAR_COPIES: Final = "tests/unit/cluster/structures/test_copies.py"
-LOCKS: Final = "cluster/structures/locks.py"
+NEAR_COPIES: Final = "tests/unit/cluster/near/test_copies.py"
+LOCKS: Final = "cluster/locks/owner.py"
 LOCK_TESTS: Final = "tests/integration/test_locks.py"
-QUERIES: Final = "cluster/structures/queries.py"
+QUERIES: Final = "cluster/queries/owner.py"
 QUERY_TESTS: Final = "tests/integration/test_queries.py"
-INDEX: Final = "cluster/structures/index.py"
-INDEX_TESTS: Final = "tests/unit/cluster/structures/test_index.py"
+INDEX: Final = "cluster/queries/index.py"
+INDEX_TESTS: Final = "tests/unit/cluster/queries/test_index.py"
 RELIABLE: Final = "tests/integration/test_reliable_topics.py"
 ENTRY_EVENTS: Final = "tests/integration/test_entry_events.py"
-STORES: Final = "cluster/structures/stores.py"
+STORES: Final = "cluster/stores/stores.py"
 STORES_TEST: Final = "tests/integration/test_stores.py"
 REPEATED_TEST: Final = "tests/integration/test_repeated_writes.py"
 SEARCH: Final = "testing/search.py"
@@ -79,7 +79,7 @@ RECENT_READS: Final = "tests/integration/test_recent_reads.py"
 ACCELERATOR: Final = "accelerator.py"
 ACCELERATOR_TESTS: Final = "tests/unit/test_accelerator.py"
 OWNED_READS: Final = "cluster/replication/owned_reads.py"
-ACCESS: Final = "cluster/structures/access.py"
+ACCESS: Final = "cluster/routing/access.py"
 CLIENT: Final = "tests/integration/test_client.py"
 LINKS: Final = "testing/proxy/links.py"
 LINK_TESTS: Final = "tests/unit/testing/proxy/test_links.py"
@@ -143,7 +143,7 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "gathered writes: those with other copies travel along",
-        "cluster/structures/routes.py",
+        "cluster/routing/routes.py",
         "        if holders not in routes:\n            routes[holders] = Route(address, holders)\n"
         "        of_partition.append(routes[holders])\n",
         "        if holders[0] not in routes:\n            routes[holders[0]] = Route(address, holders)\n"
@@ -181,7 +181,7 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "gathered writes: one confirmation answers for all",
-        "cluster/structures/answers.py",
+        "cluster/owner/answers.py",
         "    left = len(alone) + len(written.batches)\n",
         "    left = min(1, len(alone) + len(written.batches))\n",
         GATHERED,
@@ -256,7 +256,7 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "forget deletes at once",
-        "cluster/structures/operations.py",
+        "cluster/owner/operations.py",
         "self.now + self._tombstone_lifetime)",
         "self.now)",
     ),
@@ -277,10 +277,10 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "keep an instant for each entry that never ends",
-        "cluster/structures/operations.py",
+        "cluster/owner/operations.py",
         "        return math.inf if seconds == math.inf else self.now + seconds\n",
         "        return self.now + seconds\n",
-        "tests/unit/cluster/structures/test_operations.py",
+        "tests/unit/cluster/owner/test_operations.py",
     ),
     Mutation(
         "keep a number for the origin of each entry",
@@ -415,18 +415,18 @@ MUTATIONS: Final = (
         ROUTER,
         "                    if unknown is None:\n                        raise\n",
         "                    raise\n",
-        "tests/unit/cluster/structures/test_router.py",
+        "tests/unit/cluster/routing/test_router.py",
     ),
     Mutation(
         "store although the key changed since it was read",
-        "cluster/structures/builtin.py",
+        "cluster/owner/builtin.py",
         "        return entry.version is not None and list(entry.version) == expected\n",
         "        return True\n",
         "tests/integration/test_processors.py",
     ),
     Mutation(
         "keep what a function changed before it raised",
-        "cluster/structures/processors.py",
+        "cluster/owner/processors.py",
         "            raise ExecutionError(pack_error(error)) from error\n",
         "            return entry.take(), encode_value(None)\n",
         "tests/integration/test_processors.py",
@@ -475,10 +475,10 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "do a key of a batch again by another id",
-        "cluster/structures/batches.py",
+        "cluster/routing/batches.py",
         "            numbers = itertools.count(sent.operation)\n",
         "            numbers = itertools.count(sent.operation + 1)\n",
-        "tests/unit/cluster/structures/test_batches.py",
+        "tests/unit/cluster/routing/test_batches.py",
     ),
     Mutation(
         "let a coordinator that stood still confirm its own table",
@@ -489,7 +489,7 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "believe the table after a stall",
-        "cluster/structures/access.py",
+        "cluster/routing/access.py",
         "            if now <= self.validity.until:\n",
         "            if True:\n",
         "tests/integration/test_safeguards.py",
@@ -636,7 +636,7 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "begin a half listed partition again",
-        "cluster/structures/whole.py",
+        "cluster/routing/whole.py",
         "                cursors[reply.halfway] = reply.after\n",
         "                pass\n",
         "tests/integration/test_loads.py",
@@ -750,10 +750,10 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "believe what became known after a near copy was found, from another thread",
-        "cluster/structures/copies.py",
+        "cluster/near/copies.py",
         "        if not is_fresh or entry is None or entry[0] is not copy:\n",
         "        if not is_fresh:\n",
-        "tests/unit/cluster/structures/test_copies.py",
+        "tests/unit/cluster/near/test_copies.py",
     ),
     Mutation(
         "compare copies without ending the owner before",
@@ -843,21 +843,21 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "hear a moved partition before its former owner was heard out",
-        "cluster/structures/events.py",
+        "cluster/entry_events/caller.py",
         "        if not self._in_round and (EVENT_BEGINS in reply.kinds or",
         "        if not self._in_round and (False or",
         f"{ENTRY_EVENTS}::test_nothing_is_missed_when_partitions_move",
     ),
     Mutation(
         "say nothing when an owner died with events",
-        "cluster/structures/events.py",
+        "cluster/entry_events/caller.py",
         "                if source.owned:\n",
         "                if False:\n",
         f"{ENTRY_EVENTS}::test_an_owner_that_dies_leaves_a_reported_gap",
     ),
     Mutation(
         "say nothing of events that were forgotten",
-        "cluster/structures/events.py",
+        "cluster/entry_events/caller.py",
         "        if reply.missed:\n",
         "        if False:\n",
         f"{ENTRY_EVENTS}::test_a_reader_that_is_slow_is_told_how_many_it_missed",
@@ -1041,7 +1041,7 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "count a lease from the arrival of the answer",
-        "cluster/structures/lock.py",
+        "cluster/locks/caller.py",
         "                ends_at = sent_at + reply.kept + self._lease\n",
         "                ends_at = now + self._lease\n",
         LOCK_TESTS,
@@ -1146,7 +1146,7 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "keep few postings as many are kept",
-        "cluster/structures/postings.py",
+        "cluster/queries/postings.py",
         "FEW: Final = 1_000\n",
         "FEW: Final = 0\n",
         f"{INDEX_TESTS}::test_the_index_of_a_small_partition_is_four_objects",
@@ -1160,21 +1160,21 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "take a write out of the queue before the store has it",
-        "cluster/structures/behind.py",
+        "cluster/stores/behind.py",
         "            await store.write(",
         "            self._take_out(store, batch)\n            await store.write(",
         STORES_TEST,
     ),
     Mutation(
         "bring to the store what may yet be taken back",
-        "cluster/structures/behind.py",
+        "cluster/stores/behind.py",
         "            if (write is None or _stands(write)) and",
         "            if",
         f"{STORES_TEST}::test_what_is_not_confirmed_is_not_brought_to_the_store",
     ),
     Mutation(
         "bring a key to the store only while nobody writes it",
-        "cluster/structures/behind.py",
+        "cluster/stores/behind.py",
         "            await asyncio.wait(waited, timeout=max(0.0, patience))\n",
         "            pass\n",
         f"{STORES_TEST}::test_a_key_that_is_always_being_written_reaches_the_store",
@@ -1224,49 +1224,49 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "forget that a store may have a write that nobody waits for",
-        "cluster/structures/through.py",
+        "cluster/stores/through.py",
         "            self._leave(map_name, writes)\n",
         "            pass\n",
         f"{STORES_TEST}::test_a_write_whose_caller_gave_up_is_finished",
     ),
     Mutation(
         "call a store before the copies know what for",
-        "cluster/structures/through.py",
+        "cluster/stores/through.py",
         "                for one in writes\n            )\n",
         "                for one in ()\n            )\n",
         f"{STORES_TEST}::test_a_write_takes_effect_once_when_its_owner_dies_after_the_store_has_it",
     ),
     Mutation(
         "leave to the next owner what a store refused",
-        "cluster/structures/through.py",
+        "cluster/stores/through.py",
         "        except Exception:\n            await self._bring(",
         "        except Exception:\n            list(",
         f"{STORES_TEST}::test_what_the_store_refused_does_not_appear_when_its_owner_dies",
     ),
     Mutation(
         "finish a write that a store may have only when somebody asks",
-        "cluster/structures/service.py",
+        "cluster/maps/owner.py",
         "        self.through.start()\n",
         "",
         f"{STORES_TEST}::test_memory_gets_what_the_store_has_when_owner_and_caller_die",
     ),
     Mutation(
         "count keys that others remove meanwhile",
-        "cluster/structures/removals.py",
+        "cluster/maps/removals.py",
         "                if replica.peek(name, key, now) is not None\n                and replica",
         "                if replica",
         f"{STORES_TEST}::test_two_that_clear_a_map_count_each_key_once",
     ),
     Mutation(
         "clear what was written while the clear waited",
-        "cluster/structures/removals.py",
+        "cluster/maps/removals.py",
         "self._begin(ownership, message, present, stamp)",
         "self._begin(ownership, message, present, self._replication.stamp())",
         f"{REPEATED_TEST}::test_a_clear_through_a_store_has_one_place_in_the_order",
     ),
     Mutation(
         "clear without the writes that are under way",
-        "cluster/structures/through.py",
+        "cluster/stores/through.py",
         "        names = (map_name, intents_of(map_name))\n",
         "        names = (map_name,)\n",
         f"{REPEATED_TEST}::test_a_clear_through_a_store_has_one_place_in_the_order",
@@ -1662,7 +1662,7 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "recent reads: let a closed handle read on",
-        "cluster/structures/map.py",
+        "cluster/maps/map.py",
         "        self._recent = {}\n",
         "",
         RECENT_READS,

@@ -12,8 +12,8 @@ TOPIC_LOAD: Final = "topics campaign"
 EVENT_LOAD: Final = "events campaign"
 BEHIND_LOAD: Final = "behind campaign"
 
-EVENTS: Final = "cluster/structures/events.py"
-BEHIND: Final = "cluster/structures/behind.py"
+EVENTS: Final = "cluster/entry_events/caller.py"
+BEHIND: Final = "cluster/stores/behind.py"
 TOPIC_OWNER: Final = "cluster/topics/owner.py"
 RING: Final = "cluster/topics/ring.py"
 RELIABLE: Final = "cluster/topics/reliable.py"
@@ -37,7 +37,7 @@ FEATURE_MUTATIONS: Final = (
     ),
     Mutation(
         "ask a lock's owner for longer than there is time",
-        "cluster/structures/router.py",
+        "cluster/routing/router.py",
         "lambda remaining: min(patience, remaining), deadline",
         "lambda remaining: patience, deadline",
         LOCK_LOAD,
@@ -100,7 +100,7 @@ FEATURE_MUTATIONS: Final = (
     ),
     Mutation(
         "note as events what a stalled owner hears of others",
-        "cluster/structures/event_owner.py",
+        "cluster/entry_events/owner.py",
         "        if map_name in self._maps and self._replication.stalled:\n",
         "        if False:\n",
         "tests/integration/test_entry_events.py::test_what_a_stalled_owner_hears_of_others_is_a_gap",

@@ -12,12 +12,12 @@ CONNECTION: Final = "cluster/transport/connection.py"
 IN_PLACE: Final = "cluster/transport/in_place.py"
 LINK: Final = "cluster/transport/link.py"
 INBOUND: Final = "cluster/transport/inbound.py"
-READS: Final = "cluster/structures/reads.py"
+READS: Final = "cluster/routing/reads.py"
 
 FRAME_TESTS: Final = "tests/unit/cluster/wire/test_frames.py"
 DETACHED_TESTS: Final = "tests/unit/cluster/wire/test_detached.py"
 TESTS: Final = "tests/unit/cluster/transport/test_large_values.py"
-READS_TESTS: Final = "tests/unit/cluster/structures/test_reads.py"
+READS_TESTS: Final = "tests/unit/cluster/routing/test_reads.py"
 
 LARGE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(

@@ -7,7 +7,7 @@ from typing import Final
 from tests.mutations.catalogue import OWNERSHIP, SENDING, SERVICE, Mutation
 
 REPAIR: Final = "cluster/replication/repair.py"
-STRUCTURES: Final = "cluster/structures/service.py"
+STRUCTURES: Final = "cluster/maps/owner.py"
 AGREED: Final = "cluster/agreed_time.py"
 TIMEKEEPING: Final = "cluster/timekeeping.py"
 

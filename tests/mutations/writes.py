@@ -14,7 +14,7 @@ from tests.mutations.catalogue import (
     Mutation,
 )
 
-REMOVALS: Final = "cluster/structures/removals.py"
+REMOVALS: Final = "cluster/maps/removals.py"
 BATCH: Final = "tests/unit/cluster/replication/test_pending_batch.py"
 SENT: Final = "tests/unit/cluster/replication/test_sending.py"
 SAFEGUARDS: Final = "tests/integration/test_safeguards.py"

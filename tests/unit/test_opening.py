@@ -15,8 +15,8 @@ import pytest
 import cache
 from cache.cluster import ClusterConfig, PeersFile, Siblings, TlsConfig, urls
 from cache.cluster.client.cache import ClientCache
+from cache.cluster.near.settings import NearCache
 from cache.cluster.opened import ClusterCache
-from cache.cluster.structures.near import NearCache
 from cache.errors import ConfigError
 from cache.opening import LOCAL_OPTIONS
 

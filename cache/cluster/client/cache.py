@@ -7,8 +7,8 @@ from typing import Any, TypeVar
 
 from cache.cluster.client.client import ClusterClient, client_config
 from cache.cluster.environment import Environment
+from cache.cluster.near.settings import NearCache
 from cache.cluster.opened import OpenedCache
-from cache.cluster.structures.near import NearCache
 from cache.durations import DEFAULT
 from cache.keys import Ttl
 from cache.serializers import Serializer

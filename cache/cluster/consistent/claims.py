@@ -31,7 +31,7 @@ from cache.cluster.consistent.state.commands import (
     decode_answer,
     encode,
 )
-from cache.cluster.structures.lock import LockToken
+from cache.cluster.locks.caller import LockToken
 from cache.errors import (
     CacheError,
     ConfigError,

@@ -11,7 +11,7 @@ from cache.cluster.consistent.access import Access, Wait
 from cache.cluster.consistent.claims import Claims
 from cache.cluster.consistent.state.commands import Kind, Look, Seats
 from cache.cluster.consistent.watch import Watch
-from cache.cluster.structures.lock import LockToken
+from cache.cluster.locks.caller import LockToken
 
 
 @dataclass(frozen=True, slots=True)

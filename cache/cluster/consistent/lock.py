@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager
 from cache.cluster.consistent.access import Access, Wait
 from cache.cluster.consistent.claims import Claims
 from cache.cluster.consistent.state.commands import Kind, Look, Seats
-from cache.cluster.structures.lock import LockToken
+from cache.cluster.locks.caller import LockToken
 
 
 class ConsistentLock:

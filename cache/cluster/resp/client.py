@@ -9,11 +9,11 @@ from typing import Any, Final
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.inspection import NodeStats
+from cache.cluster.maps.map import DistributedMap
 from cache.cluster.resp.channels import Channels, Listening, Topics
 from cache.cluster.resp.command import Command
 from cache.cluster.resp.parser import RequestLimits
 from cache.cluster.resp.replies import RESP2, Reply
-from cache.cluster.structures.map import DistributedMap
 from cache.cluster.transport.backlog import Backlog
 from cache.metrics import Metrics
 

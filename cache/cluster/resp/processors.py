@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from functools import wraps
 from typing import Final
 
+from cache.cluster.owner.processors import KEPT, MutableEntry
 from cache.cluster.resp.numbers import (
     FLOAT_BYTES_MAX,
     add_floats,
@@ -20,7 +21,6 @@ from cache.cluster.resp.numbers import (
 )
 from cache.cluster.resp.replies import CommandError
 from cache.cluster.resp.values import text_of
-from cache.cluster.structures.processors import KEPT, MutableEntry
 from cache.keys import INT64_MAX, INT64_MIN
 
 NOT_WHOLE: Final = "ERR value is not an integer or out of range"

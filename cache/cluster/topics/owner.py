@@ -12,13 +12,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
+from cache.cluster.owner.answers import Answer, after
+from cache.cluster.owner.changes import Changes
+from cache.cluster.owner.writes import Writes
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.ownership import Ownership, PendingWrite
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
-from cache.cluster.structures.answers import Answer, after
-from cache.cluster.structures.changes import Changes
-from cache.cluster.structures.writes import Writes
 from cache.cluster.topics.ring import HOLE_PATIENCE, Ring, Slice
 from cache.cluster.topics.stored import (
     TOPIC_PREFIX,

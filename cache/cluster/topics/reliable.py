@@ -12,7 +12,7 @@ from typing import Any, Final, Self
 
 import msgpack
 
-from cache.cluster.structures.router import Router
+from cache.cluster.routing.router import Router
 from cache.cluster.topics.owner import SLICE_COUNT
 from cache.cluster.topics.ring import Segment
 from cache.cluster.topics.stored import pack_place, partition_for

@@ -33,7 +33,7 @@ Stamp = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 OPERATION_MAX: Final = 2**63 - 1
 
 Operation = Annotated[int, msgspec.Meta(ge=0, le=OPERATION_MAX)]
-"""Number of an operation, which all its attempts have; see structures/state.py. 0: it has none, and may be
+"""Number of an operation, which all its attempts have; see routing/state.py. 0: it has none, and may be
 repeated without harm.
 
 With a request its caller may say `over`: it will ask for no operation below that number again. Members that
@@ -585,7 +585,7 @@ class Set(_Message, frozen=True, tag=64):
 
 
 class Modify(_Message, frozen=True, tag=65):
-    """Read-modify-write of one key on its owner; see structures/operations.py. Answered by `Value`."""
+    """Read-modify-write of one key on its owner; see owner/operations.py. Answered by `Value`."""
 
     map: str
     partition: int
@@ -740,7 +740,7 @@ class InvalidateTags(_Message, frozen=True, tag=78):
 
 
 class Execute(_Message, frozen=True, tag=94):
-    """Run a function on a key on its owner (structures/processors.py). Answered by `Value` or `Raised`."""
+    """Run a function on a key on its owner (owner/processors.py). Answered by `Value` or `Raised`."""
 
     map: str
     partition: int
@@ -759,7 +759,7 @@ class Raised(_Message, frozen=True, tag=95):
     """The function raised, and nothing was changed."""
 
     error: bytes
-    """As structures/raised.py packs it."""
+    """As owner/raised.py packs it."""
 
 
 class Pipelined(_Message, frozen=True, tag=96):
@@ -947,7 +947,7 @@ class EntriesPage(_Message, frozen=True, tag=136):
 
 
 class ConditionRecord(_Message, frozen=True):
-    """An interval in which the value of a field has to be; both ends of one type (structures/index.py)."""
+    """An interval in which the value of a field has to be; both ends of one type (queries/index.py)."""
 
     path: str
     """Names of nested maps, joined by dots."""
@@ -1147,7 +1147,7 @@ class EntryChanges(_Message, frozen=True, tag=108):
     """Partitions that the sender serves."""
     sequences: list[int]
     kinds: list[int]
-    """`EVENT_…` constants of structures/event_log.py."""
+    """`EVENT_…` constants of entry_events/log.py."""
     keys: list[bytes]
     values: list[bytes | None]
     stamps: list[int]

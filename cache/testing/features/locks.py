@@ -21,8 +21,8 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final
 
+from cache.cluster.locks.caller import DistributedLock, LockToken
 from cache.cluster.node import Node
-from cache.cluster.structures.lock import DistributedLock, LockToken
 from cache.errors import CacheError, RejectedError
 from cache.testing.clients import place_of
 from cache.testing.cluster import TestCluster

@@ -15,8 +15,8 @@ from itertools import pairwise
 from random import Random
 from typing import Final
 
+from cache.cluster.locks.caller import LockToken
 from cache.cluster.node import Node
-from cache.cluster.structures.lock import LockToken
 from cache.errors import CacheError, RejectedError
 from cache.testing.cluster import TestCluster
 from cache.testing.history import History, Outcome

@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 
 from cache.cluster.client.client import ClusterClient
 from cache.cluster.config import ClusterConfig
+from cache.cluster.maps.gateway import call_method
 from cache.cluster.node import Node
-from cache.cluster.structures.gateway import call_method
 from cache.storage.records import describe
 from cache.testing.members import LoopClient
 from cache.testing.sim.disk import DiskFaults, SimDisk

@@ -7,8 +7,8 @@ from dataclasses import asdict
 from typing import Any, TypeVar
 
 from cache.cluster.config import ClusterConfig
+from cache.cluster.maps.gateway import call_method
 from cache.cluster.node import Node
-from cache.cluster.structures.gateway import call_method
 from cache.testing.worlds.base import UnsupportedFaultError
 from cache.testing.worlds.machine import RealMachine
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
 from cache.cluster import Node
-from cache.cluster.structures.loader import LOAD_PATIENCE
+from cache.cluster.loads.caller import LOAD_PATIENCE
 from cache.testing.history import Operation
 from cache.testing.linearizability import check
 from cache.testing.models import ANY, Model

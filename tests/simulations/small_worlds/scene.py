@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from cache.cluster import ClusterClient, Node
-from cache.cluster.structures.pipeline import Pending
+from cache.cluster.maps.pipeline import Pending
 from cache.errors import CacheError
 from cache.testing import RecordingStore
 from cache.testing.history import Operation, Outcome

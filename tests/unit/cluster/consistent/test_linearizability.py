@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from cache.cluster.consistent.consistent import Consistent
-from cache.cluster.structures.lock import LockToken
+from cache.cluster.locks.caller import LockToken
 from cache.errors import CacheError, LockTimeoutError, RejectedError
 from cache.testing.history import Operation, Outcome, Recorder
 from cache.testing.linearizability import check

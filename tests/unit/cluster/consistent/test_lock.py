@@ -9,8 +9,8 @@ import pytest
 from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.consistent.election import Leader
 from cache.cluster.consistent.state.commands import Kind, Look, Seats, decode_answer, encode
+from cache.cluster.locks.caller import LockToken
 from cache.cluster.scope import Scope
-from cache.cluster.structures.lock import LockToken
 from cache.errors import (
     ConfigError,
     LockLostError,

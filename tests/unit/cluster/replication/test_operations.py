@@ -18,7 +18,7 @@ from cache.cluster.replication.operations import (
     Unsorted,
 )
 from cache.cluster.replication.usage import Usage
-from cache.cluster.structures.state import OperationIds
+from cache.cluster.routing.state import OperationIds
 from cache.cluster.wire.messages import NEVER, EntryRecord, OperationRecord
 
 

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from cache.cluster.owner.operations import Stamper
+from cache.cluster.owner.processors import MutableEntry
 from cache.cluster.replication.entries import Entry
 from cache.cluster.resp.processors import NOT_WHOLE, PROCESSORS, WOULD_OVERFLOW
 from cache.cluster.resp.values import WRONG_TYPE
-from cache.cluster.structures.operations import Stamper
-from cache.cluster.structures.processors import MutableEntry
 from cache.codec import encode_value, tags_of, with_tags
 
 NOW, DEFAULT_TTL, END = 100.0, 5.0, 130.0

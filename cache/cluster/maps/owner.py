@@ -1,0 +1,470 @@
+"""Map operations on the member that owns the key: one handler per request, local calls and remote alike.
+
+A handler answers at once, or returns a future that resolves when enough copies confirmed the write. It never
+awaits between reading and writing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from random import Random
+from typing import Any, Final
+
+from cache.cluster.entry_events.owner import EventOwner
+from cache.cluster.loads.owner import LoadService
+from cache.cluster.locks.owner import LockService
+from cache.cluster.maps.removals import Removals
+from cache.cluster.near.owner import NearOwner
+from cache.cluster.owner.answers import (
+    Answer,
+    after,
+    after_each,
+    outcome,
+    outcomes,
+    settle_each,
+)
+from cache.cluster.owner.changes import Changes
+from cache.cluster.owner.committed import once_committed, read_committed
+from cache.cluster.owner.operations import (
+    Outcome,
+    Stamper,
+    modify,
+    pack_reply,
+    unpack_reply,
+)
+from cache.cluster.owner.processors import ExecutionError, MutableEntry, Processors
+from cache.cluster.owner.quorum import read_quorum
+from cache.cluster.owner.writes import Writes
+from cache.cluster.queries.owner import QueryService
+from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.ownership import Ownership
+from cache.cluster.replication.replica import PartitionReplica
+from cache.cluster.replication.service import ReplicationService
+from cache.cluster.routing.forwarding import serve_forwarding
+from cache.cluster.stores.behind import Behind
+from cache.cluster.stores.loading import Loading
+from cache.cluster.stores.stores import Stores
+from cache.cluster.stores.through import Decision, Through
+from cache.cluster.transport.failures import exception_to_failure, failure_to_exception
+from cache.cluster.transport.rpc import Peer
+from cache.cluster.wire.encoding import decode_request, encode_message
+from cache.cluster.wire.messages import (
+    MODIFY_DELETE,
+    MODIFY_POP,
+    NEVER,
+    ClearEntries,
+    Counted,
+    CountEntries,
+    DeleteMany,
+    Done,
+    Execute,
+    Failure,
+    Found,
+    Get,
+    GetEntry,
+    GetMany,
+    InvalidateTags,
+    Many,
+    Modify,
+    OperationRecord,
+    Pipelined,
+    PipelineReplies,
+    Raised,
+    Remaining,
+    Reply,
+    Set,
+    SetMany,
+    TimeToLive,
+    Value,
+)
+from cache.errors import (
+    CacheError,
+    IndeterminateError,
+    NotOwnerError,
+    RejectedError,
+    RemoteProtocolError,
+    UnavailableError,
+)
+from cache.metrics import Metrics
+
+PIPELINED: Final = (Get, Set, Modify, Execute, TimeToLive, GetEntry)
+"""What may be part of a pipeline."""
+
+ABSENT: Final = Entry(None, 0, 0, -math.inf)
+
+
+class StructureService:
+    """Runs map operations on partitions this member owns."""
+
+    def __init__(
+        self,
+        *,
+        replication: ReplicationService,
+        processors: Processors,
+        metrics: Metrics,
+        rng: Random,
+    ) -> None:
+        self._replication = replication
+        self._processors = processors
+        self._writes = Writes(replication)
+        loads = LoadService(replication, self._writes, metrics)
+        self._leases = loads.leases
+        self.changes = Changes(replication)
+        self.near = NearOwner(replication, self.changes, metrics, rng)
+        self.events = EventOwner(replication, self.changes, metrics, rng)
+        self._stores = Stores(replication, self._writes, self._leases, metrics)
+        self.through = Through(replication, self._stores, self._writes, self._leases)
+        self.behind = Behind(replication, self._stores, rng, metrics)
+        removals = Removals(
+            replication, self._writes, self._stores, self._leases, self.events, self.through
+        )
+        self._config = replication.config
+        self._clock = replication.clock
+        self._now = replication.clock.monotonic
+        self._backups_read = not replication.has_lower_quorum
+        self._serving = replication.serving
+        self._handlers: dict[type, Callable[[Any, Peer | None], Answer]] = {  # Any: by its key
+            Get: self._on_get,
+            GetMany: self._on_get_many,
+            Set: self._on_set,
+            Modify: self._on_modify,
+            Execute: self._on_execute,
+            Pipelined: self._on_pipelined,
+            SetMany: self._on_set_many,
+            DeleteMany: self._on_delete_many,
+            TimeToLive: self._on_time_to_live,
+            CountEntries: self._on_count,
+            ClearEntries: removals.clear,
+            GetEntry: self._on_get_entry,
+            InvalidateTags: removals.invalidate,
+            **loads.handlers,
+            **QueryService(replication, metrics).handlers,
+            **LockService(replication, self._writes, metrics).handlers,
+            **self.near.handlers,
+            **self.events.handlers,
+        }
+        Loading(replication, self._stores).wrap(self._handlers)
+        self._uncommitted = self._handlers
+        self._handlers = read_committed(replication, self._uncommitted)
+        for message_type, handler in self._handlers.items():
+            replication.rpc.register(message_type, handler)
+        serve_forwarding(
+            replication.rpc,
+            replication.address_of,
+            self._handlers,
+            replication.check_current,
+        )
+
+    def start(self) -> None:
+        """Begin to bring to stores what waits for them."""
+        self.behind.start()
+        self.through.start()
+
+    def serve(self, handlers: Mapping[type, Callable[[Any, Peer | None], Answer]]) -> None:
+        """Answer further requests, made here or elsewhere."""
+        # Any: by its key
+        for message_type, handler in handlers.items():
+            self._handlers[message_type] = handler
+            self._replication.rpc.register(message_type, handler)
+
+    def dispatch(self, request: Any) -> Answer:  # Any: one of the requests registered above
+        """Run a request that was made on this member."""
+        return self._handlers[type(request)](request, None)
+
+    # -- reads -------------------------------------------------------------------------------
+
+    def _on_get(self, message: Get, peer: Peer | None) -> Answer:
+        if self._config.read_quorum > 1 and not message.backup:
+            return read_quorum(self._replication, message)
+        partition, now = message.partition, self._now()
+        if (  # The common case, as `_read` has it. Calls made here have to show that they are at home.
+            peer is not None
+            and 0 <= partition < len(self._serving)
+            and now <= self._replication.validity.until
+            and (replica := self._serving[partition]) is not None
+        ):
+            return Value(replica.get(message.map, message.key, now))
+        return Value(self._read(message.map, partition, message.key, message.backup))
+
+    def _read(self, map_name: str, partition: int, key: bytes, backup: bool) -> bytes | None:
+        replication = self._replication
+        is_backup = backup and partition not in replication.owned and self._complete(partition)
+        if is_backup and self._backups_read:  # Else an acknowledged write may be on others only.
+            return replication.copy_of(partition).get(map_name, key, self._clock.monotonic())
+        replica = replication.serve(partition).replica
+        return replica.get(map_name, key, self._clock.monotonic())
+
+    def _complete(self, partition: int) -> bool:
+        if self._replication.awaits_dumps:
+            return False
+        rows = self._replication.partitions.table.rows
+        return 0 <= partition < len(rows) and self._replication.member in rows[partition].replicas
+
+    def _on_get_many(self, message: GetMany, peer: Peer | None) -> Answer:
+        replication, now = self._replication, self._clock.monotonic()
+        name, serving = message.map, replication.serving
+        replication.check_member_quorum()
+        if not message.keys:
+            return Many([])
+        if min(message.partitions) < 0 or max(message.partitions) >= len(serving):
+            raise NotOwnerError("a partition is outside the table")
+        places = zip(message.partitions, message.keys, strict=True)
+        if now > replication.validity.until:
+            return Many([self._read(name, *place, message.backup) for place in places])
+        # What is not served `_read` refuses; it also keeps the books of maps that have some of their reads.
+        return Many(
+            [
+                (entry.value if now < (entry := entries.get(key, ABSENT)).expires_at else None)
+                if (replica := serving[partition]) is not None
+                and (entries := replica.readable.get(name)) is not None
+                else self._read(name, partition, key, message.backup)
+                for partition, key in places
+            ]
+        )
+
+    def _on_time_to_live(self, message: TimeToLive, peer: Peer | None) -> Answer:
+        ownership = self._replication.serve(message.partition)
+        if message.operation and (done := self._replication.find(ownership, message.operation)):
+            return unpack_reply(done.result)
+        replica, now = ownership.replica, self._clock.monotonic()
+        if replica.get(message.map, message.key, now) is None:
+            return Remaining(exists=False, ttl=NEVER)
+        remaining = replica.remaining(message.map, message.key, now)
+        return Remaining(exists=True, ttl=NEVER if remaining is None else remaining)
+
+    def _on_get_entry(self, message: GetEntry, peer: Peer | None) -> Answer:
+        replica = self._replication.serve(message.partition).replica
+        now = self._clock.monotonic()
+        value = replica.get(message.map, message.key, now)
+        remaining = replica.remaining(message.map, message.key, now)
+        hlc, origin = (0, 0) if value is None else replica.version(message.map, message.key)
+        return Found(value, NEVER if remaining is None else remaining, hlc, origin)
+
+    def _on_count(self, message: CountEntries, peer: Peer | None) -> Answer:
+        count, refused, now = 0, [], self._clock.monotonic()
+        for partition in message.partitions:
+            try:
+                replica = self._replication.serve(partition).replica
+            except NotOwnerError:
+                refused.append(partition)
+            else:
+                count += replica.live_count(message.map, now)
+        return Counted(count=count, refused=refused)
+
+    # -- writes ------------------------------------------------------------------------------
+
+    def _on_set(self, message: Set, peer: Peer | None) -> Answer:
+        self._writes.check_size(message.key, message.value)
+        name = message.map
+        if name in self._stores.through:
+            return self.through.write(message, self._decide_set, self._repeated)
+        ownership = self._stores.admit(name, message.partition, message.key)
+        operation = message.operation
+        if peer is not None or message.over:
+            if (answer := self._repeated(message, ownership)) is not None:
+                return answer
+        elif not ownership.holders:
+            operation = 0  # Its caller is here and has the answer at once.
+        if name in self._stores.behind:
+            return self._apply(message, ownership, self._decide_set(message, ownership))
+        replication, expires_at = self._replication, self._writes.expires_at(name, message.ttl)
+        entry = Entry(message.value, replication.stamp(), replication.origin, expires_at)
+        pending = replication.put(ownership, name, message.key, entry, operation)
+        if self._leases:
+            self._leases.outdate((message.partition, name, message.key))
+        return Done() if pending is None else after(Done(), pending)
+
+    def _decide_set(self, message: Set, _: Ownership) -> Decision:
+        stamper = self._writes.stamper(message.map)
+        entry = stamper.live(message.value, stamper.expires_at(message.ttl))
+        return entry, Done(), _records(message, None)
+
+    def _apply(
+        self, message: Set | Modify | Execute, ownership: Ownership, decision: Decision
+    ) -> Answer:
+        """Commit what was decided; answer when the copies have it."""
+        entry, reply, records = decision
+        if entry is None:
+            return reply
+        changes = self._stores.changes(message.map, message.key, entry)
+        pending = self._replication.commit(ownership, changes, records)
+        if self._leases:
+            self._leases.outdate((message.partition, message.map, message.key))
+        return reply if pending is None else after(reply, pending)
+
+    def _on_modify(self, message: Modify, peer: Peer | None) -> Answer:
+        self._writes.check_size(message.key, message.value)
+        removes = message.name in (MODIFY_DELETE, MODIFY_POP)
+        return self._once(message, partial(modify, message), outdates=removes)
+
+    def _on_execute(self, message: Execute, peer: Peer | None) -> Answer:
+        try:
+            answer = self._once(message, partial(self._execution, message))
+        except ExecutionError as error:
+            return Raised(error.packed)
+        return _executed(answer) if asyncio.iscoroutine(answer) else answer
+
+    def _execution(self, message: Execute, replica: PartitionReplica, stamper: Stamper) -> Outcome:
+        held = replica.use(message.map, message.key, stamper.now)
+        entry = MutableEntry(message.key, held, stamper, default_ttl=message.ttl)
+        return self._processors.run(message.function, entry, message.arguments)
+
+    def _once(
+        self,
+        message: Modify | Execute,
+        decide: Callable[[PartitionReplica, Stamper], Outcome],
+        *,
+        outdates: bool = False,
+    ) -> Answer:
+        """Do what is decided to a key, or answer as before if this operation was done already."""
+        if message.map in self._stores.through:
+            decision = partial(self._decide, decide, outdates)
+            return self.through.write(message, decision, self._repeated)
+        ownership = self._stores.admit(message.map, message.partition, message.key)
+        if (answer := self._repeated(message, ownership)) is not None:
+            return answer
+        return self._apply(message, ownership, self._decide(decide, outdates, message, ownership))
+
+    def _repeated(self, message: Set | Modify | Execute, ownership: Ownership) -> Answer | None:
+        """Answer a request whose operation was done already, None for one that was not.
+
+        The effect stands, but the copies must have it before it is confirmed.
+        """
+        done = self._replication.find(ownership, message.operation, message.over)
+        if done is None:
+            return None
+        reply = unpack_reply(done.result)
+        if isinstance(reply, Failure):
+            raise failure_to_exception(reply)
+        keys = self._stores.keys(message.map, message.key)
+        pending = self._replication.repeat(ownership, done, *keys)
+        return reply if pending is None else after(reply, pending)
+
+    def _decide(
+        self,
+        decide: Callable[[PartitionReplica, Stamper], Outcome],
+        outdates: bool,
+        message: Modify | Execute,
+        ownership: Ownership,
+    ) -> Decision:
+        stamper = self._writes.stamper(message.map)
+        entry, result = decide(ownership.replica, stamper)
+        if self._leases and outdates:
+            self._leases.outdate((message.partition, message.map, message.key))
+        if entry is None and outdates and message.map in self._stores.writing:
+            entry = stamper.tombstone()  # It is absent here; the store may have it.
+        reply = Value(result)
+        return entry, reply, () if entry is None else _records(message, pack_reply(reply))
+
+    def _on_set_many(self, message: SetMany, peer: Peer | None) -> Answer:
+        name = message.map
+        if name in self._stores.through:
+            return self._set_many_through(message)
+        if name in self._stores.behind:
+            return settle_each([self._try(self._on_set, each) for each in _sets_of(message)])
+        self._writes.check_size(
+            max(message.keys, key=len, default=b""), max(message.values, key=len, default=b"")
+        )
+        expires_at = self._writes.expires_at(name, message.ttl)
+        written = self._replication.put_each(
+            name,
+            message.partitions,
+            message.keys,
+            message.values,
+            expires_at,
+            message.operation,
+            message.over,
+        )
+        if self._leases:
+            for partition, key in zip(message.partitions, message.keys, strict=True):
+                self._leases.outdate((partition, name, key))
+        return after_each(written)
+
+    async def _on_delete_many(self, message: DeleteMany, peer: Peer | None) -> Reply:
+        answers: list[Answer | CacheError] = []
+        columns = zip(message.partitions, message.keys, strict=True)
+        for operation, (partition, key) in enumerate(columns, message.operation):
+            what = (MODIFY_DELETE, b"", NEVER, 0, message.over)
+            request = Modify(message.map, partition, key, operation, *what)
+            answers.append(self._try(self._handlers[Modify], request))
+        return await settle_each(answers)
+
+    def _try(self, handler: Callable[[Any, None], Answer], request: Any) -> Answer | CacheError:
+        # Any: the request type that belongs to the handler.
+        try:
+            return handler(request, None)
+        except CacheError as error:
+            return error
+
+    async def _set_many_through(self, message: SetMany) -> Reply:
+        requests = _sets_of(message)
+        for request in requests:
+            self._writes.check_size(request.key, request.value)
+        answers = await self.through.write_many(requests, self._decide_set, self._repeated)
+        return await settle_each(answers)
+
+    async def _on_pipelined(self, message: Pipelined, peer: Peer | None) -> Reply:
+        broken: dict[tuple[str, bytes], None] = {}
+        answers: list[Answer | CacheError] = []
+        for request in [_part_of_pipeline(body) for body in message.requests]:
+            place = (request.map, request.key)
+            if place in broken:  # It would overtake the one before, which is sent again.
+                answers.append(UnavailableError("an earlier operation on the key was refused"))
+                continue
+            answer = self._try(self._uncommitted[type(request)], request)
+            if asyncio.iscoroutine(answer):
+                answer = await outcome(answer, None)
+            if isinstance(answer, RejectedError):
+                broken[place] = None
+            elif not isinstance(answer, Awaitable | IndeterminateError) and not isinstance(
+                request, Get | GetEntry | Set
+            ):
+                self._remember_unchanged(request, answer)
+            if not isinstance(answer, Awaitable | CacheError) and not isinstance(request, Set):
+                answer = once_committed(self._replication, request, answer)
+            answers.append(answer)
+        return PipelineReplies([encode_message(reply) for reply in await outcomes(answers)])
+
+    def _remember_unchanged(
+        self, request: Modify | Execute | TimeToLive, answer: Reply | CacheError
+    ) -> None:
+        """Remember an operation that changed nothing: later ones of its pipeline may change the key."""
+        ownership = self._replication.owned.get(request.partition)
+        if ownership is not None and ownership.replica.operations.get(request.operation) is None:
+            reply = exception_to_failure(answer) if isinstance(answer, CacheError) else answer
+            for record in _records(request, pack_reply(reply)):
+                ownership.replica.operations.remember_unchanged(record)
+
+
+def _part_of_pipeline(body: bytes) -> Get | Set | Modify | Execute | TimeToLive | GetEntry:
+    request = decode_request(body)
+    if not isinstance(request, PIPELINED):
+        raise RemoteProtocolError(f"{type(request).__name__} cannot be in a pipeline")
+    return request
+
+
+async def _executed(answer: Awaitable[Reply]) -> Reply:
+    """Return the answer of a function that runs when its key has its turn."""
+    try:
+        return await answer
+    except ExecutionError as error:
+        return Raised(error.packed)
+
+
+def _records(
+    message: Set | Modify | Execute | TimeToLive, result: bytes | None
+) -> list[OperationRecord]:
+    """Return what is to be remembered of an operation."""
+    number = message.operation
+    return [OperationRecord(number, message.map, message.key, result)] if number else []
+
+
+def _sets_of(message: SetMany) -> list[Set]:
+    places = zip(message.partitions, message.keys, message.values, strict=True)
+    return [
+        Set(message.map, *place, message.ttl, operation, message.over)
+        for operation, place in enumerate(places, message.operation)
+    ]

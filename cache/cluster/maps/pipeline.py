@@ -1,0 +1,403 @@
+"""Operations of one map that leave together: one message per member, and an outcome for each operation.
+
+An operation is the very coroutine of `DistributedMap`, on an access whose router records what it is asked. It
+runs as far as its request; when the pipeline is left, the requests travel, and it runs on with its reply.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Generator, Sequence
+from types import TracebackType
+from typing import Any, Generic, Self, TypeVar, overload
+
+import msgspec
+
+from cache.cluster.ids import MemberId
+from cache.cluster.maps.keyed import KeyOperations
+from cache.cluster.routing.access import MapAccess
+from cache.cluster.routing.outcomes import BATCH_SHARE, each, raise_failed, uncertain
+from cache.cluster.routing.router import RETRIED, Router
+from cache.cluster.routing.state import MapState
+from cache.cluster.transport.failures import failure_to_exception
+from cache.cluster.wire.encoding import decode_reply, encode_message
+from cache.cluster.wire.messages import (
+    MODIFY_NOTHING,
+    NEVER,
+    Execute,
+    Failure,
+    Get,
+    Modify,
+    Pipelined,
+    PipelineReplies,
+    Reply,
+    Set,
+    TimeToLive,
+    Value,
+)
+from cache.durations import DEFAULT
+from cache.errors import CacheError, ClosedError, IndeterminateError, UnavailableError
+from cache.keys import Key, Ttl
+
+V = TypeVar("V")
+T = TypeVar("T")
+D = TypeVar("D")
+
+
+class Pending(Generic[T]):
+    """The result of one operation, once its pipeline was left."""
+
+    __slots__ = ("_error", "_is_settled", "_value")
+
+    def __init__(self) -> None:
+        self._is_settled = False
+        self._value: T | None = None
+        self._error: Exception | None = None
+
+    def result(self) -> T:
+        """Return what the operation returned, or raise what it raised.
+
+        Raises:
+            ClosedError: the pipeline was not left yet, or was left by an exception, and nothing was sent.
+        """
+        if not self._is_settled:
+            raise ClosedError(
+                "the operation was not sent: leave the `async with` of its pipeline first"
+            )
+        if self._error is not None:
+            raise self._error
+        return self._value  # type: ignore[return-value]  # It was settled with a T, which may be None.
+
+    def _settle(self, value: T | None, error: Exception | None) -> None:
+        self._is_settled, self._value, self._error = True, value, error
+
+
+class _Request:
+    """What an operation asks for; awaiting it gives the reply."""
+
+    __slots__ = ("message", "partition")
+
+    def __init__(self, partition: int, message: Any) -> None:  # Any: a map request
+        self.partition = partition
+        self.message = message
+
+    def __await__(self) -> Generator[_Request, Reply, Reply]:
+        reply = yield self
+        return reply
+
+
+class Recorder:
+    """Stands where operations on single keys expect a router."""
+
+    def __init__(self, router: Router) -> None:
+        self.router = router
+        self.clock = router.clock
+
+    async def write(self, partition: int, request: Any) -> Reply:  # Any: a map request
+        """Ask for a write."""
+        return await _Request(partition, request)
+
+    async def begin_set(
+        self, map_name: str, partition: int, key: bytes, value: bytes, ttl: float
+    ) -> None:
+        """Ask for a plain write."""
+        operations = self.router.operations
+        operation = operations.begin()
+        try:
+            over = operations.lowest()
+            await _Request(partition, Set(map_name, partition, key, value, ttl, operation, over))
+        finally:
+            operations.end(operation)
+
+    def begin_read(self, map_name: str, partition: int, key: bytes) -> None:
+        """Begin nothing: it is recorded."""
+
+    async def read(self, map_name: str, partition: int, key: bytes, deadline: None) -> bytes | None:
+        """Ask for a value."""
+        reply = await _Request(partition, Get(map_name, partition, key, False))
+        assert isinstance(reply, Value)
+        return reply.value
+
+
+class _Operation:
+    """One operation that waits for its reply."""
+
+    __slots__ = ("coroutine", "error", "is_write", "key", "may_be_applied", "pending", "request")
+
+    def __init__(self, key: Key, coroutine: Coroutine[Any, Any, Any]) -> None:
+        # Any: what the operation returns.
+        self.key = key
+        self.coroutine = coroutine
+        self.request: _Request = coroutine.send(None)
+        self.pending: Pending[Any] = Pending()
+        self.is_write = isinstance(self.request.message, Set | Modify | Execute)
+        self.may_be_applied = False
+        """Whether the operation was sent, and its owner did not say what came of it."""
+        self.error: Exception | None = None
+        """How it failed."""
+
+    @property
+    def place(self) -> bytes:
+        """The encoded key."""
+        key: bytes = self.request.message.key
+        return key
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether it is known how the operation ended."""
+        return self.pending._is_settled
+
+    def reply(self, reply: Reply) -> None:
+        """Let the operation run on."""
+        try:
+            self.coroutine.send(reply)
+        except StopIteration as done:
+            self.pending._settle(done.value, None)
+        except Exception as error:  # noqa: BLE001  It is this operation's outcome.
+            self._settle(error)
+        else:
+            raise AssertionError("an operation on one key asks once")
+
+    def fail(self, error: CacheError) -> None:
+        """End the operation."""
+        self.end()
+        self._settle(uncertain(self.key, error) if self.may_be_applied else error)
+
+    def end(self) -> None:
+        """Let the coroutine go if it waits for a reply; compiled ones must not be closed after their end."""
+        if not self.is_settled:
+            self.coroutine.close()
+
+    def _settle(self, error: Exception) -> None:
+        self.error = error
+        self.pending._settle(None, error)
+
+
+class Pipeline(Generic[V]):
+    """Operations of one map that leave together when the `async with` block ends.
+
+    Each member gets one message with all operations on keys it owns, and answers with one; more than
+    `limits.batch_keys_max` operations take several messages, one after the other. Operations on one key take
+    effect in their order; after one that was not answered in time, later ones are not tried. It is no
+    transaction: others may come in between, and some operations may fail while others are applied.
+
+    Leaving the block raises `BatchError` if an operation failed, `RejectedError` if all were refused and
+    nothing was applied. `Pending.result` has the outcome of each operation. If the block raises, nothing is
+    sent.
+    """
+
+    def __init__(self, access: MapAccess, state: MapState) -> None:
+        self._router = access.router
+        self._map: KeyOperations[V] = KeyOperations(
+            access.recording(Recorder(access.router)), state
+        )
+        self._operations: list[_Operation] = []
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        operations, self._operations = self._operations, []
+        if error is not None:
+            for operation in operations:
+                operation.end()
+            return
+        await self._send(operations)
+
+    def _add(self, key: Key, coroutine: Coroutine[Any, Any, T]) -> Pending[T]:
+        operation = _Operation(key, coroutine)
+        self._operations.append(operation)
+        return operation.pending
+
+    # -- operations --------------------------------------------------------------------------
+
+    @overload
+    def get(self, key: Key) -> Pending[V | None]: ...
+    @overload
+    def get(self, key: Key, default: D) -> Pending[V | D]: ...
+    def get(self, key: Key, default: object = None) -> Pending[Any]:
+        """As `DistributedMap.get`."""
+        return self._add(key, self._map.get(key, default))
+
+    def exists(self, key: Key) -> Pending[bool]:
+        """As `DistributedMap.exists`."""
+        return self._add(key, self._map.exists(key))
+
+    def ttl(self, key: Key) -> Pending[float | None]:
+        """As `DistributedMap.ttl`."""
+        return self._add(key, self._map.ttl(key))
+
+    def set(self, key: Key, value: V, **options: Any) -> Pending[bool]:
+        """As `DistributedMap.set`, with its options."""
+        return self._add(key, self._map.set(key, value, **options))
+
+    def add(self, key: Key, value: V, **options: Any) -> Pending[bool]:
+        """As `DistributedMap.add`, with its options."""
+        return self._add(key, self._map.add(key, value, **options))
+
+    def replace(self, key: Key, value: V, **options: Any) -> Pending[bool]:
+        """As `DistributedMap.replace`, with its options."""
+        return self._add(key, self._map.replace(key, value, **options))
+
+    def compare_and_set(self, key: Key, expected: V, value: V, **options: Any) -> Pending[bool]:
+        """As `DistributedMap.compare_and_set`, with its options."""
+        return self._add(key, self._map.compare_and_set(key, expected, value, **options))
+
+    def get_and_set(self, key: Key, value: V, **options: Any) -> Pending[V | None]:
+        """As `DistributedMap.get_and_set`, with its options."""
+        return self._add(key, self._map.get_and_set(key, value, **options))
+
+    def delete(self, key: Key) -> Pending[bool]:
+        """As `DistributedMap.delete`."""
+        return self._add(key, self._map.delete(key))
+
+    def pop(self, key: Key, default: object = None) -> Pending[Any]:
+        """As `DistributedMap.pop`."""
+        return self._add(key, self._map.pop(key, default))
+
+    def touch(self, key: Key, ttl: Ttl = DEFAULT) -> Pending[bool]:
+        """As `DistributedMap.touch`."""
+        return self._add(key, self._map.touch(key, ttl))
+
+    def persist(self, key: Key) -> Pending[bool]:
+        """As `DistributedMap.persist`."""
+        return self._add(key, self._map.persist(key))
+
+    def incr(self, key: Key, delta: float = 1, **options: Any) -> Pending[Any]:
+        """As `DistributedMap.incr`, with its options."""
+        return self._add(key, self._map.incr(key, delta, **options))
+
+    def decr(self, key: Key, delta: float = 1, **options: Any) -> Pending[Any]:
+        """As `DistributedMap.decr`, with its options."""
+        return self._add(key, self._map.decr(key, delta, **options))
+
+    def execute(self, key: Key, function: str, *arguments: Any) -> Pending[Any]:
+        """As `DistributedMap.execute`."""
+        return self._add(key, self._map.execute(key, function, *arguments))
+
+    # -- sending -----------------------------------------------------------------------------
+
+    async def _send(self, operations: Sequence[_Operation]) -> None:
+        self._router.check()
+        near, deadline = self._router.near, self._router.deadline()
+        first = self._router.operations.begin(len(operations) + 1)
+        _number_reads(operations, first, self._router.operations.lowest())
+        for operation in operations:
+            near.outdate(operation.request.message)
+        try:
+            of_owner: dict[MemberId | None, list[_Operation]] = {}
+            owners = self._router.owners
+            for operation in operations:
+                of_owner.setdefault(owners[operation.request.partition], []).append(operation)
+            await each(of_owner, lambda owner: self._together(owner, of_owner[owner], deadline))
+            await self._again([one for one in operations if not one.is_settled], deadline)
+        finally:
+            for operation in operations:
+                near.outdate(operation.request.message)
+                operation.end()
+            self._router.operations.end(first)
+        failures = sum(operation.error is not None for operation in operations)
+        if failures:
+            raise_failed(_errors(operations), failures, len(operations), "operations")
+
+    async def _together(
+        self, owner: MemberId | None, operations: Sequence[_Operation], deadline: float
+    ) -> None:
+        """Send operations to their owner, each message after the answer to the one before.
+
+        1. Two messages are under way, with an operation on the same key in each. 2. The owner refuses the
+        first, because it has too much to do, and takes the second. 3. The first operation is repeated, and
+        takes effect last. So what follows an operation that is to be repeated waits for `_again` with it.
+        """
+        config = self._router.config
+        waiting: dict[bytes, None] = {}
+        limit = config.limits.batch_keys_max
+        for start in range(0, len(operations), limit):
+            part = operations[start : start + limit]
+            batch = [one for one in part if one.place not in waiting]
+            left = deadline - self._router.clock.monotonic()
+            share = left / config.operation_timeout - (1 - BATCH_SHARE)
+            if share <= 0:
+                return
+            if batch:
+                message = Pipelined([encode_message(one.request.message) for one in batch])
+                (reply,) = await self._router.to_members([(owner, message)], share=share)
+                _settle(batch, reply)
+                waiting.update((one.place, None) for one in batch if not one.is_settled)
+
+    async def _again(self, operations: Sequence[_Operation], deadline: float) -> None:
+        """Do alone what no message did: each key's operations one after the other."""
+        of_key: dict[bytes, list[_Operation]] = {}
+        for operation in operations:
+            of_key.setdefault(operation.place, []).append(operation)
+
+        async def one_by_one(key: bytes) -> None:
+            before: CacheError | None = None
+            for operation in of_key[key]:
+                if before is not None:  # That one may yet arrive, and would take effect after this.
+                    operation.fail(UnavailableError(f"not tried after an earlier one: {before}"))
+                    continue
+                partition, request = operation.request.partition, operation.request.message
+                try:
+                    reply = await self._router.write(partition, request, deadline)
+                except CacheError as error:
+                    operation.fail(error)
+                    before = error if isinstance(error, RETRIED) else None
+                else:
+                    operation.reply(reply)
+
+        await each(of_key, one_by_one)
+
+
+def _number_reads(operations: Sequence[_Operation], first: int, over: int) -> None:
+    """Number each read that a write of the same key follows: a retry returns what the read found."""
+    written: dict[bytes, None] = {}
+    for number, operation in reversed(list(enumerate(operations, first))):
+        message = operation.request.message
+        if operation.is_write:
+            written[message.key] = None
+        elif isinstance(message, Get) and message.key in written:
+            place = (message.map, message.partition, message.key)
+            operation.request.message = Modify(*place, number, MODIFY_NOTHING, b"", NEVER, 0, over)
+        elif isinstance(message, TimeToLive) and message.key in written:
+            operation.request.message = msgspec.structs.replace(message, operation=number)
+
+
+def _settle(batch: Sequence[_Operation], reply: Reply | CacheError) -> None:
+    """Give each operation of a message what came of it, unless it is to be repeated."""
+    if isinstance(reply, CacheError):
+        for operation in batch:
+            operation.may_be_applied = isinstance(reply, IndeterminateError)
+        return
+    assert isinstance(reply, PipelineReplies)
+    for operation, body in zip(batch, reply.replies, strict=True):
+        answer = decode_reply(body)
+        if not isinstance(answer, Failure):
+            operation.reply(answer)
+            continue
+        error = failure_to_exception(answer)
+        if isinstance(error, RETRIED):
+            operation.may_be_applied = isinstance(error, IndeterminateError)
+        else:
+            operation.fail(error)
+
+
+def _errors(operations: Sequence[_Operation]) -> dict[Key, Exception]:
+    """Return an error for each key with an operation that failed, as `BatchError.failed` has it."""
+    errors: dict[Key, Exception] = {}
+    for operation in operations:
+        if (error := operation.error) is not None:
+            found = errors.setdefault(operation.key, error)
+            if isinstance(error, IndeterminateError) > isinstance(found, IndeterminateError):
+                errors[operation.key] = error
+    for operation in operations:
+        if operation.error is None and operation.is_write and operation.key in errors:
+            error = errors[operation.key]
+            if not isinstance(error, IndeterminateError):
+                text = f"others of its operations were applied; this one was not: {error}"
+                errors[operation.key] = IndeterminateError(text)
+    return errors

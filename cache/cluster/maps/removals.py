@@ -1,0 +1,233 @@
+"""Removing many keys at once on their owner: all of a map, or those that bear a tag.
+
+It is one operation for each partition, and a version stamp is its place in the order: what is written later
+stays. A repeated one answers the number of keys that the first attempt found, and goes on with what is left.
+Number and stamp go to the copies with the first keys, so that no copy has the effect without them. Nothing is
+awaited between listing the keys and taking the stamp, because a repeated attempt removes all that is earlier.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from cache.cluster.entry_events.owner import EventOwner
+from cache.cluster.hlc import is_before
+from cache.cluster.loads.leases import Leases
+from cache.cluster.owner.answers import outcomes
+from cache.cluster.owner.writes import Writes
+from cache.cluster.replication.ownership import Change, Ownership
+from cache.cluster.replication.service import ReplicationService
+from cache.cluster.stores.stores import Stores
+from cache.cluster.stores.through import Decided, Through
+from cache.cluster.transport.failures import failure_to_exception
+from cache.cluster.transport.rpc import Peer
+from cache.cluster.wire.messages import (
+    ClearEntries,
+    Counted,
+    Done,
+    Failure,
+    InvalidateTags,
+    OperationRecord,
+    Reply,
+)
+from cache.errors import NotOwnerError, RejectedError
+
+BATCH: Final = 256
+"""Changes of one write. It is even, because a delete and its place in the queue of a store stay together."""
+
+SLICE_KEYS: Final = 2_000
+"""Keys looked at for their tags before others get their turn."""
+
+Confirmations = list[asyncio.Future[None]]
+
+
+class _Removal(NamedTuple):
+    """One operation on one partition."""
+
+    done: OperationRecord
+    key_count: int
+    """How many keys it removes in all."""
+    left: list[bytes]
+    """Those that are still there."""
+    removed: list[Change]
+    """Entries that an earlier attempt removed: some copies may lack that."""
+
+
+class Removals:
+    """Answers `ClearEntries` and `InvalidateTags`."""
+
+    def __init__(
+        self,
+        replication: ReplicationService,
+        writes: Writes,
+        stores: Stores,
+        leases: Leases,
+        events: EventOwner,
+        through: Through,
+    ) -> None:
+        self._replication = replication
+        self._writes = writes
+        self._stores = stores
+        self._leases = leases
+        self._events = events
+        self._through = through
+        self._clock = replication.clock
+
+    async def clear(self, message: ClearEntries, peer: Peer | None) -> Reply:
+        """Delete all entries of a map."""
+        count, refused = 0, list[int]()
+        confirmations: Confirmations = []
+        for ownership in self._admitted(message.partitions, refused):
+            self._leases.outdate_map(ownership.partition, message.map)
+            if message.map in self._stores.through:
+                try:
+                    count += await self._remove_through(ownership, message, confirmations)
+                except RejectedError:
+                    if not count:
+                        raise
+                    # Keys of earlier partitions are gone: the caller has to hear of those as well.
+                    refused.append(ownership.partition)
+            else:
+                keys = ownership.replica.keys(message.map, self._clock.monotonic())
+                count += self._remove(ownership, message, keys, confirmations)
+        await asyncio.gather(*confirmations)
+        return Counted(count=count, refused=refused)
+
+    async def invalidate(self, message: InvalidateTags, peer: Peer | None) -> Reply:
+        """Delete the entries of a map that bear a tag."""
+        count, looked, refused = 0, 0, list[int]()
+        tags = frozenset(message.tags)
+        confirmations: Confirmations = []
+        for ownership in self._admitted(message.partitions, refused):
+            self._leases.invalidate(ownership.partition, message.map, message.tags)
+            keys = ownership.replica.tagged(message.map, tags, self._clock.monotonic())
+            with self._events.invalidating():
+                count += self._remove(ownership, message, keys, confirmations)
+            looked += ownership.replica.entry_count
+            if looked > SLICE_KEYS:
+                looked = 0
+                await asyncio.sleep(0)
+        await asyncio.gather(*confirmations)
+        return Counted(count=count, refused=refused)
+
+    def _admitted(self, partitions: Sequence[int], refused: list[int]) -> Iterator[Ownership]:
+        """Yield those of `partitions` that take writes here; the others are added to `refused`.
+
+        Raises:
+            RejectedError: none takes any; no key was removed.
+        """
+        is_any = False
+        for partition in partitions:
+            try:
+                ownership = self._replication.admit(partition)
+            except RejectedError as error:
+                if not is_any and not isinstance(error, NotOwnerError):
+                    raise
+                refused.append(partition)
+            else:
+                is_any = True
+                yield ownership
+
+    def _begin(
+        self,
+        ownership: Ownership,
+        message: ClearEntries | InvalidateTags,
+        keys: Sequence[bytes],
+        stamp: int,
+    ) -> _Removal:
+        """Return what is to be done about `keys`, which were present when `stamp` was given."""
+        number, name, replica = (
+            message.operation + ownership.partition,
+            message.map,
+            ownership.replica,
+        )
+        done = self._replication.find(ownership, number, message.over)
+        if done is None:
+            done = OperationRecord(number, name, b"", b"%d %d" % (len(keys), stamp))
+            return _Removal(done, len(keys), list(keys), [])
+        count, stamp = map(int, (done.result or b"0 0").split())
+        left = [key for key in keys if is_before(*replica.version(name, key), stamp)]
+        removed = [
+            (*place, held)
+            for key, entry in replica.entries(name).items()
+            if entry.value is None and entry.hlc > stamp
+            for place in self._stores.keys(name, key)
+            if (held := replica.entry(*place)) is not None
+        ]
+        return _Removal(done, count, left, removed)
+
+    def _remove(
+        self,
+        ownership: Ownership,
+        message: ClearEntries | InvalidateTags,
+        keys: Sequence[bytes],
+        confirmations: Confirmations,
+    ) -> int:
+        """Delete keys of one partition; return how many the operation has deleted in all."""
+        if not keys and ownership.pending:  # An unconfirmed write may have removed the last one.
+            confirmations += map(asyncio.shield, ownership.unconfirmed(message.map).values())
+        if not keys and not ownership.replica.operations:  # Nothing to remove, and no retry.
+            return 0
+        removal = self._begin(ownership, message, keys, self._replication.stamp())
+        return self._commit(ownership, message, removal, confirmations)
+
+    def _commit(
+        self,
+        ownership: Ownership,
+        message: ClearEntries | InvalidateTags,
+        removal: _Removal,
+        confirmations: Confirmations,
+    ) -> int:
+        done, count, left, removed = removal
+        stamper = self._writes.stamper(message.map)
+        gone: list[Change] = [(message.map, key, stamper.tombstone()) for key in left]
+        if isinstance(message, ClearEntries):  # The store keeps what is only invalid.
+            gone = [change for one in gone for change in self._stores.changes(*one)]
+        operations = [done]  # With the first keys; holders hear of writes in their order.
+        for changes, is_repeated in ((removed, True), (gone, False)):
+            for start in range(0, len(changes), BATCH):
+                batch = changes[start : start + BATCH]
+                pending = self._replication.commit(
+                    ownership, batch, operations, merging=is_repeated
+                )
+                operations = []
+                if pending is not None:
+                    confirmations.append(pending.future)
+        return count
+
+    async def _remove_through(
+        self,
+        ownership: Ownership,
+        message: ClearEntries,
+        confirmations: Confirmations,
+    ) -> int:
+        """Delete a map's keys of one partition in the store and here; other writes of them wait.
+
+        A write under way was decided before this one, so its key is waited for, too. What is written while
+        this one waits comes later, and stays.
+        """
+        name, partition, stamp = message.map, ownership.partition, self._replication.stamp()
+        keys = self._through.keys(ownership, name)
+        async with self._through.turn(name, [(partition, key) for key in keys]):
+            if self._replication.admit(partition) is not ownership:
+                raise NotOwnerError(f"partition {partition} moved away and back meanwhile")
+            replica, now = ownership.replica, self._clock.monotonic()
+            present = [
+                key
+                for key in keys
+                if replica.peek(name, key, now) is not None
+                and replica.version(name, key)[0] < stamp
+            ]
+            removal = self._begin(ownership, message, present, stamp)
+            stamper, done = self._writes.stamper(name), [removal.done]
+            deletes = [
+                Decided(ownership, key, stamper.tombstone(), Done(), done) for key in removal.left
+            ]
+            answers = await self._through.carry_out(name, deletes)
+            count = self._commit(ownership, message, removal._replace(left=[]), confirmations)
+        for reply in await outcomes(answers):
+            if isinstance(reply, Failure):
+                raise failure_to_exception(reply)
+        return count

@@ -1,0 +1,72 @@
+"""Read committed: the owner holds back an answer that shows a write until the backups have that write.
+
+The owner applies a write before it replicates it. If the owner died in between, the caller would repeat the
+write on the next owner, possibly after other writes. An earlier reader would have seen a value that never
+existed. This applies to reads, and to conditional writes that change nothing, such as a refused `add`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final
+
+from cache.cluster.owner.answers import Answer, after
+from cache.cluster.replication.ownership import Pending
+from cache.cluster.replication.service import ReplicationService
+from cache.cluster.transport.rpc import Peer
+from cache.cluster.wire.messages import (
+    BeginLoad,
+    Execute,
+    Get,
+    GetEntry,
+    GetMany,
+    Modify,
+    Reply,
+    TimeToLive,
+)
+from cache.errors import UnavailableError, WrongTypeError
+
+Handler = Callable[[Any, Peer | None], Answer]  # Any: the request that it is registered for
+
+Reading = Get | GetMany | GetEntry | TimeToLive | BeginLoad | Modify | Execute
+READING: Final = (Get, GetMany, GetEntry, TimeToLive, BeginLoad, Modify, Execute)
+"""Requests whose answer shows the state of a key."""
+
+
+def read_committed(
+    replication: ReplicationService, handlers: dict[type, Handler]
+) -> dict[type, Handler]:
+    """Return `handlers`, with those that read keys wrapped so that they wait for unconfirmed writes."""
+
+    def handle(handler: Handler, request: Reading, peer: Peer | None) -> Answer:
+        try:
+            answer = handler(request, peer)
+        except WrongTypeError as error:
+            if _unconfirmed(replication, request):
+                raise UnavailableError("the last write of the key is not confirmed yet") from error
+            raise
+        if not replication.unconfirmed or isinstance(answer, Awaitable):
+            return answer
+        return once_committed(replication, request, answer)
+
+    return handlers | {kind: partial(handle, handlers[kind]) for kind in READING}
+
+
+def once_committed(replication: ReplicationService, request: Reading, reply: Reply) -> Answer:
+    """Return `reply`, or a future of it if a key of `request` has an unconfirmed write."""
+    writes = _unconfirmed(replication, request)
+    return after(reply, *writes) if writes else reply
+
+
+def _unconfirmed(replication: ReplicationService, request: Reading) -> list[Pending]:
+    if isinstance(request, GetMany):
+        places = list(zip(request.partitions, request.keys, strict=True))
+    else:
+        places = [(request.partition, request.key)]
+    writes: list[Pending] = []
+    for partition, key in places:
+        ownership = replication.owned.get(partition)
+        if ownership and ownership.pending and (write := ownership.last_write(request.map, key)):
+            writes.append(write)
+    return writes

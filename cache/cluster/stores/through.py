@@ -1,0 +1,281 @@
+"""Write-through: the store has a write before memory has it, and keys take turns.
+
+The order is: decide, bring the intent to the copies, store, commit. Whatever ends the owner in between, an
+intent is left, and nobody does anything else with the key before that write is finished as it was decided:
+the retry of its caller, the next write of the key, or the owner by itself. Only a store that refuses ends a
+write without effect. Then the intent is taken from all copies before the caller hears of it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, Final, NamedTuple
+
+from cache.cluster.hlc import loaded_above
+from cache.cluster.loads.leases import Leases
+from cache.cluster.owner.answers import Answer, after
+from cache.cluster.owner.writes import Writes
+from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.ownership import Change, Ownership, PendingWrite
+from cache.cluster.replication.service import ReplicationService
+from cache.cluster.stores.intents import decided, finished, intended, intents_of
+from cache.cluster.stores.retries import Place
+from cache.cluster.stores.stores import Stores
+from cache.cluster.wire.messages import Done, OperationRecord, Reply
+from cache.errors import CacheError, IndeterminateError
+
+logger = logging.getLogger(__name__)
+
+MOVED: Final = "the partition moved during the write; its next owner finishes what was begun"
+
+LOOK_INTERVAL: Final = 0.25
+"""Seconds between two looks for writes that nobody finished."""
+
+Decision = tuple[Entry | None, Reply, Sequence[OperationRecord]]
+"""(entry to store or None for no change, reply, operations to remember)."""
+
+
+class Decided(NamedTuple):
+    """A write of one key that is to be carried out."""
+
+    ownership: Ownership
+    key: bytes
+    entry: Entry
+    reply: Reply
+    operations: Sequence[OperationRecord]
+
+
+class Through:
+    """Writes of the partitions owned here, of maps that are written through."""
+
+    def __init__(
+        self, replication: ReplicationService, stores: Stores, writes: Writes, leases: Leases
+    ) -> None:
+        self._replication = replication
+        self._stores = stores
+        self._writes = writes
+        self._leases = leases
+        self._serves = replication.serves
+        self._now = replication.clock.monotonic
+        self._looked: dict[int, int] = {}
+        """By partition: the epoch in which its unfinished writes were looked for."""
+
+    def start(self) -> None:
+        """Begin to finish writes of owners that died, should their callers not ask again."""
+        if self._stores.through:
+            self._replication.scope.spawn(self._run(), name="through")
+
+    async def write(
+        self,
+        message: Any,
+        decide: Callable[[Any, Ownership], Decision],
+        repeated: Callable[[Any, Ownership], Answer | None],
+    ) -> Reply:
+        """Do one write. Any: a request about one key.
+
+        Raises:
+            StoreError: the store refused; nothing was applied.
+            IndeterminateError: the store did not answer in time, or the partition moved meanwhile.
+        """
+        (answer,) = await self.write_many([message], decide, repeated)
+        if isinstance(answer, CacheError):
+            raise answer
+        return await answer if isinstance(answer, Awaitable) else answer
+
+    async def write_many(
+        self,
+        messages: Sequence[Any],
+        decide: Callable[[Any, Ownership], Decision],
+        repeated: Callable[[Any, Ownership], Answer | None],
+    ) -> list[Answer | CacheError]:
+        """Do many writes of one map with one call of the store; all of them fail with it.
+
+        Any: requests about one key each.
+        """
+        if not messages:
+            return []
+        map_name = messages[0].map
+        async with self.turn(map_name, [(one.partition, one.key) for one in messages]):
+            outcomes = [self._decide(message, decide, repeated) for message in messages]
+            to_do = [one for one in outcomes if isinstance(one, Decided)]
+            try:
+                done = iter(await self.carry_out(map_name, to_do))
+            except CacheError as error:
+                return [error if isinstance(one, Decided) else one for one in outcomes]
+            return [next(done) if isinstance(one, Decided) else one for one in outcomes]
+
+    def _decide(
+        self,
+        message: Any,
+        decide: Callable[[Any, Ownership], Decision],
+        repeated: Callable[[Any, Ownership], Answer | None],
+    ) -> Decided | Answer | CacheError:
+        # Any: a request about one key.
+        try:
+            ownership = self._replication.admit(message.partition)
+            answer = repeated(message, ownership)
+            if answer is not None:
+                return answer
+            entry, reply, operations = decide(message, ownership)
+        except CacheError as error:
+            return error
+        return reply if entry is None else Decided(ownership, message.key, entry, reply, operations)
+
+    @asynccontextmanager
+    async def turn(self, map_name: str, places: Sequence[Place]) -> AsyncIterator[None]:
+        """Wait until nobody else writes these keys, and finish what was begun with them.
+
+        Raises:
+            StoreError, IndeterminateError: an earlier write of one of the keys cannot be finished yet.
+        """
+        async with self._stores.turn(map_name, [key for _, key in places]):
+            if begun := self._begun(map_name, places):
+                try:
+                    await self._store(map_name, begun)
+                except (CacheError, asyncio.CancelledError):
+                    self._leave(map_name, begun)
+                    raise
+                for one in begun:
+                    self._commit(map_name, one)
+            yield
+
+    def keys(self, ownership: Ownership, map_name: str) -> list[bytes]:
+        """Return the keys of a map that are present in a partition, or that a write is under way for."""
+        replica, now = ownership.replica, self._now()
+        names = (map_name, intents_of(map_name))
+        return list(dict.fromkeys(key for name in names for key in replica.keys(name, now)))
+
+    async def carry_out(
+        self, map_name: str, writes: Sequence[Decided]
+    ) -> list[Answer | CacheError]:
+        """Bring writes to the copies as intents, then to the store, then commit them; in a turn of the keys.
+
+        Raises:
+            StoreError: the store refused; nothing was applied.
+            IndeterminateError: the store did not answer in time, or a partition moved meanwhile.
+        """
+        if not writes:
+            return []
+        now = self._now()
+        try:
+            await self._bring(
+                (one.ownership, intended(map_name, one.key, one.entry, one.operations, now))
+                for one in writes
+            )
+            await self._store(map_name, writes)
+        except (IndeterminateError, asyncio.CancelledError):
+            self._leave(map_name, writes)
+            raise
+        except Exception:
+            await self._bring((one.ownership, self._finished(map_name, one.key)) for one in writes)
+            raise
+        return [self._commit(map_name, one) for one in writes]
+
+    async def _bring(self, changes: Iterable[tuple[Ownership, Change]]) -> None:
+        """Commit each change, and wait until the copies have them."""
+        pending, is_any_left = list[PendingWrite | None](), False
+        for ownership, change in changes:
+            if self._serves(ownership):
+                pending.append(self._replication.commit(ownership, [change]))
+            else:
+                is_any_left = True
+        for one in pending:
+            if one is not None:
+                await one.future
+        if is_any_left:
+            raise IndeterminateError(MOVED)
+
+    async def _store(self, map_name: str, writes: Sequence[Decided]) -> None:
+        if not all(self._serves(one.ownership) for one in writes):
+            raise IndeterminateError(MOVED)
+        for one in writes:  # What is being loaded is old.
+            self._leases.outdate((one.ownership.partition, map_name, one.key))
+        entries = {one.key: (one.entry.value, one.entry.hlc) for one in writes}
+        await self._stores.through[map_name].write(entries)
+
+    def _commit(self, map_name: str, write: Decided) -> Answer | CacheError:
+        """Bring to the copies what the store has, in place of the intent."""
+        ownership, key, entry, reply, operations = write
+        if not self._serves(ownership):
+            return IndeterminateError(MOVED)
+        held = ownership.replica.entry(map_name, key)
+        if held is not None and held.version > entry.version:  # A merge brought it.
+            stamp, origin = self._replication.stamp(), self._replication.origin
+            entry = Entry(entry.value, stamp, origin, entry.expires_at)
+        changes = [(map_name, key, entry), self._finished(map_name, key)]
+        pending = self._replication.commit(ownership, changes, operations)
+        self._leases.outdate((ownership.partition, map_name, key))
+        return reply if pending is None else after(reply, pending)
+
+    def _finished(self, map_name: str, key: bytes) -> Change:
+        stamp, origin = self._replication.stamp(), self._replication.origin
+        return finished(map_name, key, stamp, origin, self._now())
+
+    # -- unfinished writes -------------------------------------------------------------------
+
+    def invalidate_unfinished(self) -> None:
+        """Invalidate the keys of all unfinished writes, because a dump may outlive their intents."""
+        for map_name in self._stores.through:
+            places = [
+                (partition, key)
+                for partition, ownership in self._replication.owned.items()
+                for key in ownership.replica.keys(intents_of(map_name), self._now())
+            ]
+            self._leave(map_name, self._begun(map_name, places))
+
+    def _leave(self, map_name: str, writes: Sequence[Decided]) -> None:
+        """The store may have these or not: let the next read ask the store, and finish them later.
+
+        What takes a key out of memory yields to every write, as a load does, and so to this one.
+        """
+        lifetime = self._replication.config.tombstone_lifetime
+        for ownership, key, *_ in writes:
+            self._looked.pop(ownership.partition, None)
+            held = ownership.replica.entry(map_name, key)
+            if map_name not in self._stores.reading or held is None or held.value is None:
+                continue
+            if self._serves(ownership):
+                stamp, origin = self._replication.stamp(), self._replication.origin
+                version = loaded_above(held.version, stamp, origin)
+                unknown = Entry(None, *version, self._now() + lifetime)
+                self._replication.commit(ownership, [(map_name, key, unknown)], merging=True)
+
+    def _begun(self, map_name: str, places: Sequence[Place]) -> list[Decided]:
+        """Return the writes of these keys that were begun, by whomever, and not finished."""
+        begun: list[Decided] = []
+        for partition, key in places:
+            ownership = self._replication.owned.get(partition)
+            if ownership is None or not self._serves(ownership):
+                continue
+            intent = ownership.replica.entry(intents_of(map_name), key)
+            if intent is None or intent.value is None or self._now() >= intent.expires_at:
+                continue
+            held = ownership.replica.entry(map_name, key)
+            if held is not None and held.version >= intent.version:  # This copy missed the end.
+                self._replication.commit(ownership, [self._finished(map_name, key)])
+            else:
+                entry, operations = decided(intent)
+                begun.append(Decided(ownership, key, entry, Done(), operations))
+        return begun
+
+    async def _run(self) -> None:
+        while True:
+            await asyncio.sleep(LOOK_INTERVAL)
+            for partition, ownership in list(self._replication.owned.items()):
+                if self._looked.get(partition) != ownership.epoch and self._serves(ownership):
+                    self._looked[partition] = ownership.epoch
+                    await self._finish_all(ownership)
+
+    async def _finish_all(self, ownership: Ownership) -> None:
+        """Finish what was begun in a partition, and is not being done."""
+        for map_name in self._stores.through:
+            keys = ownership.replica.keys(intents_of(map_name), self._now())
+            try:
+                async with self.turn(map_name, [(ownership.partition, key) for key in keys]):
+                    pass
+            except CacheError as error:
+                self._looked.pop(ownership.partition, None)
+                logger.warning("store.unfinished map=%s error=%s", map_name, error)
