@@ -86,17 +86,17 @@ tasks:
   sim:
     desc: Random clusters under faults in virtual time (SEEDS=300); a failing seed is shrunk to a file that replays it
     cmds:
-      - "{{.PYTHON}} -m cache.testing.campaign --seeds {{.SEEDS}} --jobs {{.JOBS}}"
-      - "{{.PYTHON}} -m cache.testing.campaign --load ledgers --seeds {{div (int .SEEDS) 3}} --jobs {{.JOBS}}"
-      - "{{.PYTHON}} -m cache.testing.campaign --load features --seeds {{div (int .SEEDS) 3}} --jobs {{.JOBS}}"
-      - "{{.PYTHON}} -m cache.testing.campaign --load outside --seeds {{div (int .SEEDS) 10}} --jobs {{.JOBS}}"
-      - "{{.PYTHON}} -m cache.testing.campaign --load crowds --seeds {{div (int .SEEDS) 30}} --jobs {{.JOBS}}"
-      - "{{.PYTHON}} -m cache.testing.campaign --load pipelines --seeds {{div (int .SEEDS) 30}} --jobs {{.JOBS}}"
-      - "{{.PYTHON}} -m cache.testing.groups --seeds {{div (int .SEEDS) 10}} --jobs {{.JOBS}}"
+      - "{{.PYTHON}} -m tests.simulations.campaign --seeds {{.SEEDS}} --jobs {{.JOBS}}"
+      - "{{.PYTHON}} -m tests.simulations.campaign --load ledgers --seeds {{div (int .SEEDS) 3}} --jobs {{.JOBS}}"
+      - "{{.PYTHON}} -m tests.simulations.campaign --load features --seeds {{div (int .SEEDS) 3}} --jobs {{.JOBS}}"
+      - "{{.PYTHON}} -m tests.simulations.campaign --load outside --seeds {{div (int .SEEDS) 10}} --jobs {{.JOBS}}"
+      - "{{.PYTHON}} -m tests.simulations.campaign --load crowds --seeds {{div (int .SEEDS) 30}} --jobs {{.JOBS}}"
+      - "{{.PYTHON}} -m tests.simulations.campaign --load pipelines --seeds {{div (int .SEEDS) 30}} --jobs {{.JOBS}}"
+      - "{{.PYTHON}} -m tests.simulations.campaign --load consistent --seeds {{div (int .SEEDS) 10}} --jobs {{.JOBS}}"
 
   sim-raft:
     desc: Random Raft groups under faults in virtual time (SEEDS=300; 10000 before a release)
-    cmds: ["{{.PYTHON}} -m cache.testing.raft --seeds {{.SEEDS}} --jobs {{.JOBS}}"]
+    cmds: ["{{.PYTHON}} -m tests.simulations.raft --seeds {{.SEEDS}} --jobs {{.JOBS}}"]
 
   small-worlds:
     desc: Every small schedule of two operations and a fault, some hours (SHARE=250 - every 250th only, as in CI); arguments after --
@@ -112,7 +112,7 @@ tasks:
 
   chaos:
     desc: Kills, pauses, joins, leaves and, for root on Linux, network cuts of real processes under load (CHAOS_SECONDS=600)
-    cmds: ['{{.PYTHON}} -m cache.testing.chaos --seconds {{.CHAOS_SECONDS | default "600"}} {{.CLI_ARGS}}']
+    cmds: ['{{.PYTHON}} -m tests.simulations.chaos --seconds {{.CHAOS_SECONDS | default "600"}} {{.CLI_ARGS}}']
 
   fuzz:
     desc: Hostile bytes for every decoder and state machine (INPUTS=1000000)

@@ -11,9 +11,9 @@ from typing import Final
 
 import pytest
 
-from cache.testing.campaign import run_schedule
-from cache.testing.features import NAMES
-from cache.testing.schedule import draw, parse
+from tests.simulations.campaign.features import NAMES
+from tests.simulations.campaign.run import run_schedule
+from tests.simulations.campaign.schedule import draw, parse
 
 USED: Final = {
     "locks": ["locks ok", "locks fail"],
@@ -29,7 +29,7 @@ SCHEDULES: Final = sorted((Path(__file__).parent / "schedules").glob("*.faults")
 @pytest.mark.sim
 @pytest.mark.parametrize("path", SCHEDULES, ids=lambda path: path.stem)
 def test_a_schedule_that_once_failed_holds(path: Path) -> None:
-    """Each file says what went wrong; `python -m cache.testing.campaign --replay FILE` runs it alone."""
+    """Each file says what went wrong; `python -m tests.simulations.campaign --replay FILE` runs it alone."""
     result = run_schedule(parse(path.read_text()))
 
     assert [] == result.violations
@@ -50,8 +50,8 @@ def test_the_same_seed_gives_the_same_trace_in_any_process(load: str) -> None:
 def _traces_with_hash_seed(seed: str, load: str) -> str:
     command = "import logging; logging.disable(50)\n"
     command += "from dataclasses import replace\n"
-    command += "from cache.testing.campaign import run_schedule\n"
-    command += "from cache.testing.schedule import draw\n"
+    command += "from tests.simulations.campaign.run import run_schedule\n"
+    command += "from tests.simulations.campaign.schedule import draw\n"
     command += f"drawn = [replace(draw(seed), load={load!r}) for seed in range(40, 43)]\n"
     command += "for schedule in drawn: print(schedule.seed, run_schedule(schedule).trace)"
     return subprocess.run(

@@ -2,7 +2,9 @@
 
 import pytest
 
-from cache.testing.chaos import (
+from cache.testing.worlds.lan import why_unavailable
+from tests.simulations.campaign.schedule import DIVIDING, parse
+from tests.simulations.chaos import (
     CUT_PERIOD,
     CUT_WINDOW,
     DEADLINE,
@@ -11,8 +13,6 @@ from cache.testing.chaos import (
     draw_chaos,
     run_chaos,
 )
-from cache.testing.schedule import DIVIDING, parse
-from cache.testing.worlds.lan import why_unavailable
 
 
 @pytest.mark.processes

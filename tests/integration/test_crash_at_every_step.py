@@ -20,9 +20,9 @@ from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import decode_request
 from cache.errors import CacheError
 from cache.testing.cluster import TestCluster
-from cache.testing.nemesis import is_settled
 from cache.testing.running import run_cluster
 from cache.testing.sim.world import ProcessKilledError
+from tests.simulations.campaign.nemesis import is_settled
 
 KEYS: Final = 60
 SEED: Final = 5

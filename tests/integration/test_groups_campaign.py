@@ -1,4 +1,4 @@
-"""Groups of consensus on whole nodes under random faults: a few seeds of `python -m cache.testing.groups`."""
+"""Groups of consensus on whole nodes under random faults: a few seeds of `python -m tests.simulations.campaign --load consistent`."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from typing import Final
 
 import pytest
 
-from cache.testing.campaign import run_schedule
-from cache.testing.groups.schedule import CONSISTENT, draw_groups
-from cache.testing.result import Result
-from cache.testing.schedule import Fault, Schedule
+from tests.simulations.campaign.groups.schedule import CONSISTENT, draw_groups
+from tests.simulations.campaign.result import Result
+from tests.simulations.campaign.run import run_schedule
+from tests.simulations.campaign.schedule import Fault, Schedule
 
 BLOCK: Final = 4
 

@@ -33,9 +33,9 @@ from cache.errors import (
     WrongLoopError,
 )
 from cache.testing import TestCluster, cluster_test
-from cache.testing.near import run_seed
 from cache.testing.worlds.sockets import NodeBackend
 from tests.integration.inside import node_of, run_on
+from tests.simulations.near import run_seed
 
 KEY = "ada"
 KEYS = [f"key {number}" for number in range(100)]
@@ -432,7 +432,7 @@ async def test_reads_that_need_a_quorum_are_not_near(cluster: TestCluster) -> No
 
 @pytest.mark.parametrize("first", range(0, 32, 8))
 def test_no_fault_makes_a_near_read_older_than_its_bound(first: int) -> None:
-    """A part of `python -m cache.testing.near --seeds 2000`, which also checks reads of own writes."""
+    """A part of `python -m tests.simulations.near --seeds 2000`, which also checks reads of own writes."""
     outcomes = [run_seed(seed) for seed in range(first, first + 8)]
 
     assert [] == [(o.seed, o.violations[:2]) for o in outcomes if o.violations]

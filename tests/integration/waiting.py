@@ -7,7 +7,7 @@ import socket
 from collections.abc import Awaitable, Callable
 
 from cache.testing import TestCluster
-from cache.testing.campaign import compare_copies
+from tests.simulations.campaign.run import compare_copies
 
 
 async def eventually(

@@ -20,8 +20,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from cache.testing.features import NAMES as FEATURE_LOADS
-from cache.testing.groups.schedule import CONSISTENT
 from tests.mutations.calls import CALL_MUTATIONS
 from tests.mutations.catalogue import (
     CAMPAIGN,
@@ -42,6 +40,8 @@ from tests.mutations.quorums import QUORUM_MUTATIONS
 from tests.mutations.raft import RAFT_MUTATIONS
 from tests.mutations.strangers import STRANGER_MUTATIONS
 from tests.mutations.writes import WRITE_MUTATIONS
+from tests.simulations.campaign.features import NAMES as FEATURE_LOADS
+from tests.simulations.campaign.groups.schedule import CONSISTENT
 
 FEATURES: Final = "features"
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -49,10 +49,10 @@ SEEDS: Final = 400
 """Seeds that the campaign may take to notice."""
 
 CAMPAIGNS: Final = {
-    CAMPAIGN: ["cache.testing.campaign"],
-    RAFT_CAMPAIGN: ["cache.testing.raft"],
+    CAMPAIGN: ["tests.simulations.campaign"],
+    RAFT_CAMPAIGN: ["tests.simulations.raft"],
     **{
-        f"{load} campaign": ["cache.testing.campaign", "--load", load]
+        f"{load} campaign": ["tests.simulations.campaign", "--load", load]
         for load in (FEATURES, CONSISTENT, *FEATURE_LOADS)
     },
 }

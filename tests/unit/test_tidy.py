@@ -261,7 +261,7 @@ FUNCTION_LINES_MAX: Final = 60
 
 SLEEPING_TESTS: Final[Mapping[str, str]] = {
     "tests.unit.testing": "a sleep in the simulator is virtual, and the subject",
-    "tests.simulations.reloads": "random pauses are the input of the fuzzer; it waits for conditions",
+    "tests.simulations": "loads and faults are paced by pauses, which are virtual in the simulator",
 }
 
 HEAVY_LIBRARIES: Final = ("aiohttp", "click", "dns", "hiredis", "redis", "rich", "uvloop")

@@ -14,7 +14,7 @@ from cache.cluster.maps.pipeline import Pending
 from cache.errors import CacheError
 from cache.testing import RecordingStore
 from cache.testing.history import Operation, Outcome
-from cache.testing.load import outcome_of
+from tests.simulations.campaign.load import outcome_of
 from tests.simulations.small_worlds.operations import (
     LIFETIME,
     OPERATIONS,

@@ -34,8 +34,8 @@ from cache.errors import (
     RejectedError,
     SessionLostError,
 )
-from cache.testing.raft.parts import Disk
 from cache.testing.sim import World, run_simulation
+from tests.simulations.raft.parts import Disk
 
 GROUP: Final = GroupId("g")
 NAMES: Final = ("a", "b", "c")

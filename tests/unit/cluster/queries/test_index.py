@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from cache.cluster.queries import index, postings
 from cache.cluster.queries.conditions import (
     AtLeast,
     AtMost,
@@ -24,7 +25,6 @@ from cache.cluster.queries.index import POSTING_BYTES, SLICE, Condition, MapInde
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.usage import Usage
-from cache.cluster.structures import index, postings
 from cache.cluster.wire.messages import ConditionRecord
 from cache.codec import encode_value
 from cache.errors import ConfigError, RemoteProtocolError

@@ -7,7 +7,7 @@ from typing import Final
 
 from cache.cluster.raft.messages import Entry, Kind, Members, Snapshot
 from cache.cluster.raft.outputs import HardState, Persist, Persisted
-from cache.testing.raft.parts import Disk
+from tests.simulations.raft.parts import Disk
 
 STEPS: Final = ("vote", "append", "conflict", "compact", "restore", "restore and append")
 

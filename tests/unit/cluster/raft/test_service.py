@@ -25,8 +25,8 @@ from cache.errors import (
     OperationTimeoutError,
     RejectedError,
 )
-from cache.testing.raft.parts import Disk, Registers
 from cache.testing.sim import World, run_simulation
+from tests.simulations.raft.parts import Disk, Registers
 
 NAMES = ("a", "b", "c")
 GROUP = GroupId("g")

@@ -10,7 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from cache.cluster.raft import sessions
 from cache.cluster.raft.messages import Entry, Kind
 from cache.cluster.raft.sessions import LIFETIME_MAX, AppliedState, Effect
-from cache.testing.raft.parts import Registers
+from tests.simulations.raft.parts import Registers
 
 
 class Scene:

@@ -28,10 +28,10 @@ from cache.storage import Append, Identity, MemoryStorage, Put, SqliteStorage, S
 from cache.storage import Entry as Kept
 from cache.storage.memory import SortedRecords
 from cache.storage.records import Cut
-from cache.testing.raft.campaign import run_seed
-from cache.testing.raft.parts import Disk
 from cache.testing.sim.disk import SimDisk, SimStorage
 from cache.testing.sim.world import World, run_simulation
+from tests.simulations.raft.campaign import run_seed
+from tests.simulations.raft.parts import Disk
 from tests.unit.cluster.raft.histories import STEPS, History
 
 IDENTITY: Final = Identity("cluster", "m1")
@@ -92,7 +92,7 @@ class Recorder(Disk):
 
 def test_what_real_replicas_write_comes_back(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every write of a few campaigns, with elections, conflicts, snapshots and restarts."""
-    monkeypatch.setattr("cache.testing.raft.world.Disk", Recorder)
+    monkeypatch.setattr("tests.simulations.raft.world.Disk", Recorder)
     monkeypatch.setattr(Recorder, "made", [])
     for seed in range(4):
         run_seed(seed)

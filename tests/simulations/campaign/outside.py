@@ -1,0 +1,47 @@
+"""The load of `load.py` through clients that are no members, each of which can never reach one of them."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Final
+
+from cache.testing.history import Outcome
+from tests.simulations.campaign.load import MAP, Caller, Load, outcome_of
+
+CLIENTS: Final = 3
+LAST_KEYS: Final = tuple(f"last{number}" for number in range(24))
+"""Written through each client in the end: enough for the member that it cannot reach to own some."""
+
+UNREACHABLE: Final = 1e6
+"""Seconds that anything is on its way between a client and that member."""
+
+
+class Outside(Load):
+    """Clients of a cluster, and the history of what they did."""
+
+    async def run(self) -> None:
+        """Let the clients work until `stop`."""
+        rng = Random(f"outside/{self._seed}")
+        self._clients = [await self._cluster.client() for _ in range(CLIENTS)]
+        for client in self._clients:
+            member = rng.choice(self._cluster.members)
+            self._cluster.link(client.index, member.index, latency=UNREACHABLE)
+            self._cluster.link(member.index, client.index, latency=UNREACHABLE)
+        await super().run()
+
+    def _choose(self, rng: Random) -> Caller | None:
+        return rng.choice(self._clients)
+
+    async def check(self) -> list[str]:
+        """See `Load`; besides, every client can write what a member can write."""
+        violations = await super().check()
+        writable = [key for key in LAST_KEYS if await _can_write(self.targets()[0], key)]
+        for client in self._clients:
+            if refused := [key for key in writable if not await _can_write(client, key)]:
+                violations.append(f"{client} cannot write {len(refused)} of {len(writable)} keys")
+        return violations
+
+
+async def _can_write(caller: Caller, key: str) -> bool:
+    outcome, _ = await outcome_of(caller.map(MAP).set(key, 1))
+    return outcome is Outcome.OK
