@@ -12,7 +12,7 @@ vars:
 
 # Tests and benchmarks are of pure Python, also where `./task accelerate` was run.
 env:
-  PEERCACHE_PURE: '{{.PEERCACHE_PURE | default "1"}}'
+  CACHEGRID_PURE: '{{.CACHEGRID_PURE | default "1"}}'
 
 tasks:
   default:
@@ -22,7 +22,7 @@ tasks:
   setup:
     desc: Make .venv with the package and every tool in it (./task does it by itself)
     cmds: ["./task --version >/dev/null"]
-    status: ['[ -n "${PEERCACHE_READY:-}" ]']
+    status: ['[ -n "${CACHEGRID_READY:-}" ]']
 
   check:
     desc: Lint, format check, types

@@ -1,4 +1,4 @@
-"""The build hook of hatchling: with `PEERCACHE_ACCELERATE=1` a wheel has compiled modules in it.
+"""The build hook of hatchling: with `CACHEGRID_ACCELERATE=1` a wheel has compiled modules in it.
 
 Without it, and for editable installs, nothing is compiled, nothing is needed for it, and the wheel fits
 every Python and platform.
@@ -44,4 +44,4 @@ class Accelerate(BuildHookInterface[BuilderConfig]):
             self._folder.cleanup()
 
     def _is_asked(self) -> bool:
-        return os.environ.get("PEERCACHE_ACCELERATE", "") not in ("", "0")
+        return os.environ.get("CACHEGRID_ACCELERATE", "") not in ("", "0")

@@ -77,7 +77,7 @@ def ours(side: Side) -> Peer:
     async def get_many(n: int) -> None:
         await users.get_many(batch_of(keys, n))
 
-    return Peer("peercache, another member's keys", get, put, get_many)
+    return Peer("cachegrid, another member's keys", get, put, get_many)
 
 
 def of_redis(name: str, client: Any) -> Peer:  # Any: clients have types of their own

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 SOURCES: Final = ("cache.cluster.replication.owned_reads",)
 """Modules that can be compiled."""
 
-PURE_VARIABLE: Final = "PEERCACHE_PURE"
+PURE_VARIABLE: Final = "CACHEGRID_PURE"
 """Environment variable: "1" has Python run everything."""
 
 FOLDER: Final = "_compiled"

@@ -103,7 +103,7 @@ class SignedPickle:
 
 def _sign(key: bytes, context: str, pickled: bytes) -> bytes:
     name = context.encode()
-    digest = blake2b(key=key, digest_size=SIGNATURE_BYTES, person=b"peercache.pickle")
+    digest = blake2b(key=key, digest_size=SIGNATURE_BYTES, person=b"cachegrid.pickle")
     digest.update(len(name).to_bytes(4, "big") + name)
     digest.update(pickled)
     return digest.digest()

@@ -19,7 +19,7 @@ from cache.errors import (
     WrongTypeError,
 )
 
-NOT_A_NUMBER: Final = "PEERCACHENUMBER"
+NOT_A_NUMBER: Final = "CACHEGRIDNUMBER"
 """First word of the error that our scripts give when `incr` cannot count."""
 
 PASSING: Final = frozenset({"BUSY", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "TRYAGAIN"})

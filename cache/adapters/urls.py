@@ -114,7 +114,7 @@ def _require_extra(scheme: str) -> None:
     try:
         import hiredis  # noqa: F401, PLC0415  # only to see whether it is there
     except ImportError:
-        raise ConfigError(f"{scheme}:// needs the extra: pip install 'peercache[redis]'") from None
+        raise ConfigError(f"{scheme}:// needs the extra: pip install 'cachegrid[redis]'") from None
 
 
 def _target(

@@ -18,7 +18,7 @@ from cache.cli.serving import node
     epilog="Exit codes: 0 done, 1 not found or not complete, 2 wrong usage, 3 no connection, "
     "4 rejected (not applied), 5 unknown whether applied.",
 )
-@click.version_option(package_name="peercache", prog_name="cache")
+@click.version_option(package_name="cachegrid", prog_name="cache")
 def cli() -> None:
     """Run a member of a cache cluster, or talk to one."""
 

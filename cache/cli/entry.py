@@ -13,7 +13,7 @@ def main() -> NoReturn:
         import rich  # noqa: F401
     except ModuleNotFoundError:
         print(
-            "cache: the command line needs two more libraries: pip install 'peercache[cli]'",
+            "cache: the command line needs two more libraries: pip install 'cachegrid[cli]'",
             file=sys.stderr,
         )
         raise SystemExit(2) from None

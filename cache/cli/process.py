@@ -138,5 +138,5 @@ def _loop_factory(name: str) -> Callable[[], asyncio.AbstractEventLoop] | None:
     except ModuleNotFoundError:
         if name == "auto":
             return None
-        fail("--loop uvloop: it is not installed: pip install 'peercache[uvloop]'", 2)
+        fail("--loop uvloop: it is not installed: pip install 'cachegrid[uvloop]'", 2)
     return uvloop.new_event_loop

@@ -236,7 +236,7 @@ def check_format(version: int, place: str) -> None:
     """
     if version > FORMAT:
         raise StorageMismatchError(
-            f"{place} has format {version}; this version of peercache reads up to {FORMAT}: update it"
+            f"{place} has format {version}; this version of cachegrid reads up to {FORMAT}: update it"
         )
 
 

@@ -155,7 +155,7 @@ def test_every_block_names_its_language_and_few_are_fragments() -> None:
 def check_command(words: list[str]) -> None:
     """Check one line of a shell block as far as that goes without running it."""
     match words:
-        case ["PEERCACHE_ACCELERATE=1" | "PEERCACHE_PURE=1", *others]:
+        case ["CACHEGRID_ACCELERATE=1" | "CACHEGRID_PURE=1", *others]:
             check_command(others)
         case ["cache", command, *arguments]:
             parse_command(command, arguments)
@@ -164,7 +164,7 @@ def check_command(words: list[str]) -> None:
             assert {name for name in names[:1] if name != "--"} <= tasks
         case ["pip", "install", *packages]:
             known = set(re.findall(r"^(\w+) = \[", (ROOT / "pyproject.toml").read_text(), re.M))
-            extras = re.findall(r"peercache\[([\w,]+)\]", " ".join(packages))
+            extras = re.findall(r"cachegrid\[([\w,]+)\]", " ".join(packages))
             assert {extra for found in extras for extra in found.split(",")} <= known
         case ["uvicorn" | "gunicorn" | "celery" | "pytest" | "curl", *_]:
             pass  # Of others; `test_workers.py` runs the first two.

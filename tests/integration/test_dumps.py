@@ -472,7 +472,7 @@ async def test_a_dump_whose_first_line_is_damaged_is_left_alone_with_a_warning(
 
     [warning] = [one.getMessage() for one in caplog.records if "dumps." in one.msg]
     assert f"dumps.ignored path={damaged}" in warning
-    assert "it does not begin with b'peercache dump 1\\n'" in warning
+    assert "it does not begin with b'cachegrid dump 1\\n'" in warning
     assert content == damaged.read_bytes()
 
 

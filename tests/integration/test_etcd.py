@@ -163,7 +163,7 @@ async def test_with_authentication(etcd: Etcd) -> None:
 
 async def test_two_clusters_share_one_etcd(etcd: Etcd) -> None:
     """A cluster's name is part of its keys; other keys beside them are nobody's address."""
-    strange = base64.b64encode(b"/peercache/cache/x").decode()
+    strange = base64.b64encode(b"/cachegrid/cache/x").decode()
     await etcd.ask("/v3/kv/put", {"key": strange, "value": base64.b64encode(b"x y").decode()})
     discovery = EtcdPeers(endpoints=(etcd.url,))
     async with (

@@ -20,7 +20,7 @@ from cache.testing import TestCluster, cluster_test
 from cache.testing.proxy.toxiproxy import ENVIRONMENT
 from cache.testing.worlds.processes import ProcessesWorld
 from cache.testing.worlds.sockets import SocketsWorld
-from peercache_pytest import ClusterMaker
+from cachegrid_pytest import ClusterMaker
 from tests.integration.proxy_server import proxy_server
 
 PARTITIONS = 32
@@ -247,7 +247,7 @@ def toxiproxy(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 def listed(url: str) -> dict[str, Any]:  # Any: JSON
     with urllib.request.urlopen(f"{url}/proxies", timeout=WITHIN) as answer:
         found: dict[str, Any] = json.load(answer)  # Any: JSON
-    return {name: proxy for name, proxy in found.items() if name.startswith("peercache-")}
+    return {name: proxy for name, proxy in found.items() if name.startswith("cachegrid-")}
 
 
 @pytest.mark.parametrize("make", [SocketsWorld, ProcessesWorld])

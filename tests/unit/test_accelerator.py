@@ -76,8 +76,8 @@ def test_what_was_compiled_is_used(compiled: Path) -> None:
 def test_a_variable_has_python_run_everything(
     compiled: Path, value: str, is_compiled: bool
 ) -> None:
-    """`PEERCACHE_PURE=1`: for comparing, and when in doubt."""
-    done = run(compiled, "-c", "import cache; print(cache.accelerated)", PEERCACHE_PURE=value)
+    """`CACHEGRID_PURE=1`: for comparing, and when in doubt."""
+    done = run(compiled, "-c", "import cache; print(cache.accelerated)", CACHEGRID_PURE=value)
 
     assert str(is_compiled) == done.stdout.strip()
 
@@ -190,7 +190,7 @@ def test_a_wheel_is_pure_unless_asked(tmp_path: Path) -> None:
 @compiler
 def test_a_wheel_that_is_asked_for_is_accelerated(compiled: Path, tmp_path: Path) -> None:
     """Unpacked it is what it says, and its name says for which Python and platform."""
-    with build(compiled, tmp_path, PEERCACHE_ACCELERATE="1") as wheel:
+    with build(compiled, tmp_path, CACHEGRID_ACCELERATE="1") as wheel:
         wheel.extractall(tmp_path)
 
     assert f"-cp{sys.version_info.major}{sys.version_info.minor}-" in str(wheel.filename)

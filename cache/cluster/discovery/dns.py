@@ -211,6 +211,6 @@ def _dnspython() -> type[Resolver]:
         from dns.asyncresolver import Resolver  # noqa: PLC0415  # the extra
     except ImportError:
         raise ConfigError(
-            "DnsPeers: SRV records and `nameservers` need dnspython: pip install 'peercache[dns]'"
+            "DnsPeers: SRV records and `nameservers` need dnspython: pip install 'cachegrid[dns]'"
         ) from None
     return Resolver

@@ -41,7 +41,7 @@ class EtcdPeers(Discovery):
     endpoints: tuple[str, ...] = ("http://127.0.0.1:2379",)
     """URLs of etcd servers; the first one that answers is used. The default: one on this machine."""
 
-    prefix: str = "/peercache"
+    prefix: str = "/cachegrid"
     """Where keys are: `PREFIX/CLUSTER_NAME/ADDRESS`. All members of a cluster need the same."""
 
     lease: float = 15.0
@@ -74,7 +74,7 @@ class EtcdPeers(Discovery):
             is_url = parts.scheme in ("http", "https") and parts.hostname and not parts.username
             require(bool(is_url), "EtcdPeers endpoints", shown, "must be http(s)://HOST:PORT")
         is_prefix = isinstance(self.prefix, str) and bool(self.prefix.strip("/"))
-        require(is_prefix, "EtcdPeers prefix", self.prefix, "must be text, such as /peercache")
+        require(is_prefix, "EtcdPeers prefix", self.prefix, "must be text, such as /cachegrid")
         number = isinstance(self.lease, (int, float)) and not isinstance(self.lease, bool)
         is_lease = number and 5 <= self.lease <= 3600
         require(is_lease, "EtcdPeers lease", self.lease, "must be 5 to 3600 seconds")

@@ -17,7 +17,7 @@ from typing import Final
 
 from cache.errors import ConfigError
 
-FOLDER: Final = "peercache"
+FOLDER: Final = "cachegrid"
 OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
 TEXT_BYTES_MAX: Final = 4096
 

@@ -1,6 +1,6 @@
 """The file of a dump: how it is written, locked and read.
 
-    peercache dump 1       a line: what it is, and the version of the format
+    cachegrid dump 1       a line: what it is, and the version of the format
     records                length of the content (4 bytes, big-endian), its xxh3_64 (8 bytes), the content
 
 Contents are MessagePack arrays: a `Header`, a `Block` for each piece of a partition, and an `End`. A file may
@@ -31,7 +31,7 @@ from xxhash import xxh3_64_digest
 from cache.clock import Clock
 from cache.file_locks import HAS_FILE_LOCKS, lock_file
 
-MAGIC: Final = b"peercache dump "
+MAGIC: Final = b"cachegrid dump "
 """How dumps of every version begin."""
 
 TOO_OLD: Final = (

@@ -248,7 +248,7 @@ def _read_kept(kept: bytes, group: GroupId) -> tuple[str, bytes]:
     version = msgspec.msgpack.decode(kept)[0]
     if version > FORMAT:
         raise StorageMismatchError(
-            f"{record} has format {version}; this version of peercache reads up to {FORMAT}: update it"
+            f"{record} has format {version}; this version of cachegrid reads up to {FORMAT}: update it"
         )
     _, log_id, uuid = _decode(msgspec.msgpack.Decoder(tuple[int, str, bytes]), kept, record)
     return log_id, uuid
@@ -260,7 +260,7 @@ def _decode(decoder: msgspec.msgpack.Decoder[T], data: bytes, record: str) -> T:
         return decoder.decode(data)
     except (msgspec.MsgspecError, ValueError) as error:
         raise StorageMismatchError(
-            f"{record} cannot be read by this version of peercache ({error}); update it"
+            f"{record} cannot be read by this version of cachegrid ({error}); update it"
         ) from error
 
 

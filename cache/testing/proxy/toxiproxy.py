@@ -33,7 +33,7 @@ class ToxiproxyStreams:
         if parts.scheme != "http" or parts.hostname is None:
             raise ValueError(f"{ENVIRONMENT} is {url!r}, not a URL such as http://127.0.0.1:8474")
         self._host, self._port = parts.hostname, parts.port or 8474
-        self._prefix = f"peercache-{secrets.token_hex(4)}-"
+        self._prefix = f"cachegrid-{secrets.token_hex(4)}-"
         self._names: dict[str, None] = {}
         self._present: dict[tuple[str, str], None] = {}
 

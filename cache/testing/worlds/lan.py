@@ -30,7 +30,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-PREFIX: Final = "peercache"
+PREFIX: Final = "cachegrid"
 SUBNET: Final = "10.77.0"
 MEMBERS_MAX: Final = 250
 COMMAND_TIMEOUT: Final = 20.0

@@ -89,5 +89,5 @@ def test_without_the_extra_its_name_is_told(monkeypatch: pytest.MonkeyPatch) -> 
     """It is no dependency of the package."""
     monkeypatch.setitem(sys.modules, "hiredis", None)
 
-    with pytest.raises(ConfigError, match=r"peercache\[redis\]"):
+    with pytest.raises(ConfigError, match=r"cachegrid\[redis\]"):
         cache.open("redis://h")

@@ -11,7 +11,7 @@ from cache.cluster.resp.command import WHILE_SUBSCRIBED, command
 from cache.cluster.resp.numbers import whole_number
 from cache.cluster.resp.replies import OK, RESP2, RESP3, CommandError, Reply, Status, Verbatim
 
-SERVER_NAME: Final = b"peercache"
+SERVER_NAME: Final = b"cachegrid"
 
 REDIS_VERSION: Final = b"7.0.15"
 """The version of Redis whose replies are given; clients choose by it what they send."""

@@ -49,7 +49,7 @@ async def _server(client: Client) -> Fields:
     return {
         "redis_version": REDIS_VERSION.decode(),
         "redis_mode": "standalone",
-        "server_name": "peercache",
+        "server_name": "cachegrid",
         "member": stats.name,
         "member_address": stats.address,
         "members": stats.members,

@@ -97,7 +97,7 @@ def test_the_runtime_directory_of_the_session_comes_first(
     """As the XDG base directory specification has it."""
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(place))
 
-    assert runtime_folder() == place / "peercache"
+    assert runtime_folder() == place / "cachegrid"
 
 
 @pytest.mark.parametrize("given", ["", "relative", "/nowhere/at/all", "open"])
@@ -110,7 +110,7 @@ def test_a_bad_runtime_directory_is_passed_over(
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(place / "open") if given == "open" else given)
     monkeypatch.setattr(tempfile, "tempdir", str(place))
 
-    assert runtime_folder() == place / f"peercache-{os.geteuid()}"
+    assert runtime_folder() == place / f"cachegrid-{os.geteuid()}"
 
 
 def test_a_file_is_read_as_it_was_written(place: Path) -> None:
@@ -161,4 +161,4 @@ def test_a_file_without_text_is_refused(place: Path) -> None:
 
 def test_the_folder_name_is_ours_in_both_places() -> None:
     """Another library's folder is never taken for ours."""
-    assert private.FOLDER == "peercache"
+    assert private.FOLDER == "cachegrid"

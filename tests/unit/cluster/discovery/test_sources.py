@@ -105,9 +105,9 @@ def test_without_dnspython_what_needs_it_says_so(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setitem(sys.modules, "dns.asyncresolver", None)
 
     DnsPeers("cache.test", 7400)
-    with pytest.raises(ConfigError, match=r"peercache\[dns\]"):
+    with pytest.raises(ConfigError, match=r"cachegrid\[dns\]"):
         DnsPeers("_cache._tcp.test")
-    with pytest.raises(ConfigError, match=r"peercache\[dns\]"):
+    with pytest.raises(ConfigError, match=r"cachegrid\[dns\]"):
         DnsPeers("cache.test", 7400, nameservers=("127.0.0.1:53",))
 
 
