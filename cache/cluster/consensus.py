@@ -13,7 +13,7 @@ from cache.cluster.consistent.shared_group import SharedGroup
 from cache.cluster.discovery.siblings import host_label
 from cache.cluster.environment import Environment
 from cache.cluster.membership.service import MembershipService
-from cache.cluster.raft.calls import Machine
+from cache.cluster.raft.calls import QueryMachine
 from cache.cluster.raft.giving_up import GivingUp
 from cache.cluster.raft.host import RaftHost, group_of
 from cache.cluster.raft.reports import digests, info, members
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from cache.storage.base import Storage
 
 
-class Consensus:
+class ConsensusService:
     """The groups of one node, from inside and from outside.
 
     Raft replicates them, unless all members are processes of this host: those share a log, in
@@ -44,7 +44,7 @@ class Consensus:
         rpc: RpcEndpoint,
         metrics: Metrics,
         scope: Scope,
-        make_machine: Callable[[], Machine],
+        make_machine: Callable[[], QueryMachine],
         log_folder: Path | None = None,
     ) -> None:
         clock, rng = environment.clock, environment.seed("raft")

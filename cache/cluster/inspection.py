@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from cache.cluster.config import ClusterConfig
-from cache.cluster.consensus import Consensus
+from cache.cluster.consensus import ConsensusService
 from cache.cluster.ids import Address, MemberId, member_name
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.service import PartitionService
@@ -73,7 +73,7 @@ class Inspection:
         partitions: PartitionService,
         replication: ReplicationService,
         repair: Repair,
-        consensus: Consensus,
+        consensus: ConsensusService,
         metrics: Metrics,
     ) -> None:
         self._config = config

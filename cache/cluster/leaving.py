@@ -11,11 +11,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from cache.cluster.consensus import Consensus
+from cache.cluster.consensus import ConsensusService
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.dumps.service import Dumps
 from cache.cluster.ids import Address, MemberId
-from cache.cluster.maps.owner import StructureService
+from cache.cluster.maps.owner import MapOwner
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService
@@ -69,8 +69,8 @@ class Leaving:
         replication: ReplicationService,
         repair: Repair,
         finder: Finder,
-        structures: StructureService,
-        consensus: Consensus,
+        structures: MapOwner,
+        consensus: ConsensusService,
         dumps: Dumps,
     ) -> None:
         self._membership = membership

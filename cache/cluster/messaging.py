@@ -6,7 +6,7 @@ from typing import Literal, overload
 
 from cache.cluster.cluster_events import ClusterEvents, ClusterEventSource
 from cache.cluster.feed import COUNT_MAX
-from cache.cluster.maps.owner import StructureService
+from cache.cluster.maps.owner import MapOwner
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.service import PartitionService
 from cache.cluster.replication.repair import Repair
@@ -31,7 +31,7 @@ class MessagingService:
         repair: Repair,
         replication: ReplicationService,
         router: Router,
-        structures: StructureService,
+        structures: MapOwner,
         scope: Scope,
         metrics: Metrics,
     ) -> None:

@@ -22,10 +22,10 @@ from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.discovery.standbys import Standbys
 from cache.cluster.environment import Environment, member_name, store_of
-from cache.cluster.home import Home
 from cache.cluster.ids import Address, MemberId, format_address, new_member_id, parse_address
 from cache.cluster.inspection import NodeStats
 from cache.cluster.leaving import DrainReceipt
+from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.maps.map import DistributedMap
 from cache.cluster.membership.members import Member
 from cache.cluster.messaging import Messaging
@@ -40,7 +40,7 @@ from cache.cluster.resp.port import GAUGE, SharedPort
 from cache.cluster.resp.processors import PROCESSORS
 from cache.cluster.resp.server import RespServer
 from cache.cluster.scope import Scope
-from cache.cluster.services import Surroundings, build_services
+from cache.cluster.services import NodeContext, build_services
 from cache.cluster.setup import run_setup
 from cache.cluster.system import system_environment
 from cache.cluster.takeover import Takeover, require_free
@@ -175,7 +175,7 @@ class Node(Messaging):
         if self._state != "new":
             raise ClosedError(f"node {self._name} was started before; make a new one")
         self._state = "starting"
-        self._home = Home(self._name)
+        self._home = LoopGuard(self._name)
         watch(self, Node._forked)
         try:
             if self.config.setup is not None:
@@ -290,7 +290,7 @@ class Node(Messaging):
 
     def _build(self) -> None:
         services = build_services(
-            Surroundings(
+            NodeContext(
                 config=self.config,
                 environment=self._environment,
                 metrics=self._metrics,

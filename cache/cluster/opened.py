@@ -25,8 +25,8 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.hosts import settings_of_door
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.environment import Environment
-from cache.cluster.home import Home
 from cache.cluster.ids import PROCESS_TAG, format_address, parse_address
+from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.maps.map import DistributedMap
 from cache.cluster.near.settings import NearCache
 from cache.cluster.node import Node
@@ -77,7 +77,7 @@ NOTHING: Final = CacheStats(
 )
 
 
-class Link(Protocol):
+class ClusterHandle(Protocol):
     """What reaches the cluster: a node, or a client."""
 
     def map(
@@ -104,7 +104,7 @@ class Link(Protocol):
         ...
 
 
-L = TypeVar("L", bound=Link)
+L = TypeVar("L", bound=ClusterHandle)
 
 
 class _Life(Generic[L]):
@@ -112,7 +112,7 @@ class _Life(Generic[L]):
 
     def __init__(self, name: str) -> None:
         self.loop = asyncio.get_running_loop()
-        self.home = Home(name)
+        self.home = LoopGuard(name)
         self.scope = Scope(f"cache.{name}")
         self.link: L | None = None
         self.ready: asyncio.Future[DistributedMap[Any]] = self.loop.create_future()  # Any: of V

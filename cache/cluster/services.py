@@ -9,21 +9,21 @@ from typing import TYPE_CHECKING, Any
 from cache.clock import Clock
 from cache.cluster.agreed_time import AgreedClock
 from cache.cluster.config import ClusterConfig
-from cache.cluster.consensus import Consensus
+from cache.cluster.consensus import ConsensusService
 from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.discovery.siblings import host_label
 from cache.cluster.dumps.service import Dumps, dump_folder
 from cache.cluster.environment import Environment
-from cache.cluster.home import Home
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.inspection import Inspection
 from cache.cluster.leaving import Leaving
+from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.maps.gateway import Gateway
 from cache.cluster.maps.map import DistributedMap
-from cache.cluster.maps.open_maps import Maps
-from cache.cluster.maps.owner import StructureService
+from cache.cluster.maps.open_maps import OpenMaps
+from cache.cluster.maps.owner import MapOwner
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.messaging import MessagingService
 from cache.cluster.near.caller import NearReader
@@ -44,14 +44,14 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Surroundings:
+class NodeContext:
     """What a node gives to its services."""
 
     config: ClusterConfig
     environment: Environment
     metrics: Metrics
     scope: Scope
-    home: Home
+    home: LoopGuard
     finder: Finder
     storage: Storage | None
     """Where logs are kept; None: in memory."""
@@ -74,17 +74,17 @@ class Services:
     timekeeping: Timekeeping
     replication: ReplicationService
     repair: Repair
-    structures: StructureService
-    consensus: Consensus
+    structures: MapOwner
+    consensus: ConsensusService
     consistent: Consistent
-    maps: Maps
+    maps: OpenMaps
     messaging: MessagingService
     dumps: Dumps
     leaving: Leaving
     inspection: Inspection
 
 
-def build_services(around: Surroundings) -> Services:
+def build_services(around: NodeContext) -> Services:
     """Construct the services of one node; none of them runs yet."""
     config, rpc, metrics, scope = around.config, around.rpc, around.metrics, around.scope
     clock, seed = around.environment.clock, around.environment.seed
@@ -116,7 +116,7 @@ def build_services(around: Surroundings) -> Services:
     )
     replication.home = around.home
     repair = Repair(replication=replication, rng=seed("repair"), metrics=metrics)
-    consensus = Consensus(
+    consensus = ConsensusService(
         config=config,
         environment=replace(around.environment, clock=agreed),  # Tokens begin at its time.
         storage=around.storage,
@@ -142,13 +142,13 @@ def build_services(around: Surroundings) -> Services:
 
 
 def _build_structures(
-    around: Surroundings,
+    around: NodeContext,
     membership: MembershipService,
     partitions: PartitionService,
     timekeeping: Timekeeping,
     replication: ReplicationService,
     repair: Repair,
-    consensus: Consensus,
+    consensus: ConsensusService,
     inspection: Inspection,
 ) -> Services:
     seed, metrics, scope = around.environment.seed, around.metrics, around.scope
@@ -185,7 +185,7 @@ def _build_structures(
         structures=structures,
         consensus=consensus,
         consistent=_consistent(consensus, clock, scope),
-        maps=Maps(router, NearReader(router, scope, metrics)),
+        maps=OpenMaps(router, NearReader(router, scope, metrics)),
         messaging=messaging,
         dumps=dumps,
         leaving=leaving,
@@ -193,8 +193,8 @@ def _build_structures(
     )
 
 
-def _structures(around: Surroundings, replication: ReplicationService) -> StructureService:
-    return StructureService(
+def _structures(around: NodeContext, replication: ReplicationService) -> MapOwner:
+    return MapOwner(
         replication=replication,
         processors=around.processors,
         metrics=around.metrics,
@@ -203,7 +203,7 @@ def _structures(around: Surroundings, replication: ReplicationService) -> Struct
 
 
 def _dumps(
-    around: Surroundings,
+    around: NodeContext,
     membership: MembershipService,
     replication: ReplicationService,
     repair: Repair,
@@ -222,7 +222,7 @@ def _dumps(
 
 
 def _timekeeping(
-    around: Surroundings,
+    around: NodeContext,
     clock: AgreedClock,
     membership: MembershipService,
     partitions: PartitionService,
@@ -239,7 +239,7 @@ def _timekeeping(
 
 
 def _serve_clients(
-    around: Surroundings, partitions: PartitionService, replication: ReplicationService
+    around: NodeContext, partitions: PartitionService, replication: ReplicationService
 ) -> None:
     Gateway(
         config=around.config,
@@ -252,6 +252,6 @@ def _serve_clients(
     )
 
 
-def _consistent(consensus: Consensus, clock: Clock, scope: Scope) -> Consistent:
+def _consistent(consensus: ConsensusService, clock: Clock, scope: Scope) -> Consistent:
     ask, give_up = consensus.info, consensus.give_up
     return Consistent(consensus.group, clock, scope, info=ask, give_up=give_up)

@@ -13,7 +13,7 @@ from typing import Any, Final, get_args, get_origin
 
 import msgspec
 
-from cache.cluster.transport.handshake import Handshake, Role, derive_key, new_hello
+from cache.cluster.transport.handshake import Handshake, Side, derive_key, new_hello
 from cache.cluster.wire import frames, messages
 from cache.cluster.wire.detached import DETACHED_BYTES_MIN
 from cache.cluster.wire.frames import encode_frame
@@ -192,14 +192,14 @@ def a_hello(member: str = IDS[0], nonce: bytes = NONCE) -> Hello:
     )
 
 
-def sessions(role: Role, rng: Random, *, secret: str | None) -> list[bytes]:
+def sessions(role: Side, rng: Random, *, secret: str | None) -> list[bytes]:
     """Return what one side says from the first byte on: greetings, then requests or replies.
 
     With a secret, the proofs are those of a session with other nonces (a replay), or made with a
     secret that is not the cluster's: nothing here must be believed.
     """
-    traffic = requests(rng) if role is Role.INITIATOR else replies(rng)
-    other = Role.ACCEPTOR if role is Role.INITIATOR else Role.INITIATOR
+    traffic = requests(rng) if role is Side.INITIATOR else replies(rng)
+    other = Side.ACCEPTOR if role is Side.INITIATOR else Side.INITIATOR
     starts: list[bytes] = []
     for used in (secret, None if secret is None else OTHER_SECRET):
         for member in (IDS[0], ""):

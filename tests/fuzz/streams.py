@@ -10,8 +10,8 @@ from cache.cluster.config import KIB, LimitsConfig
 from cache.cluster.ids import Address
 from cache.cluster.scope import Scope
 from cache.cluster.transport.backlog import Backlog
-from cache.cluster.transport.connection import Connection, Surroundings
-from cache.cluster.transport.handshake import Handshake, HandshakeState, Role, derive_key
+from cache.cluster.transport.connection import Connection, ConnectionContext
+from cache.cluster.transport.handshake import Handshake, HandshakeState, Side, derive_key
 from cache.cluster.transport.inbound import InboundConnection, Peer
 from cache.cluster.transport.link import Link
 from cache.cluster.transport.seals import Sealer
@@ -49,7 +49,7 @@ class FrameTarget(Target):
     mutation = staticmethod(mutate_frames)
 
     def seeds(self, rng: Random) -> list[bytes]:
-        greetings = seeds.sessions(Role.INITIATOR, rng, secret=None)
+        greetings = seeds.sessions(Side.INITIATOR, rng, secret=None)
         return seeds.requests(rng) + seeds.replies(rng) + greetings
 
     def feed(self, data: bytes) -> str:
@@ -96,7 +96,7 @@ class StreamTarget(Target):
     """
 
     mutation = staticmethod(mutate_frames)
-    peer_role: Role
+    peer_role: Side
 
     def __init__(self, *, secret: str | None, established: bool) -> None:
         stage = "after" if established else "before"
@@ -107,12 +107,12 @@ class StreamTarget(Target):
         self._established = established
         self._sealer: Sealer | None = None
         self._metrics = Metrics()
-        self._around = Surroundings(LIMITS, PushedClock(), Scope("fuzz"), self._metrics)
+        self._around = ConnectionContext(LIMITS, PushedClock(), Scope("fuzz"), self._metrics)
 
     def seeds(self, rng: Random) -> list[bytes]:
         if not self._established:
             return seeds.sessions(self.peer_role, rng, secret=self._secret)
-        traffic = seeds.requests if self.peer_role is Role.INITIATOR else seeds.replies
+        traffic = seeds.requests if self.peer_role is Side.INITIATOR else seeds.replies
         return traffic(rng)
 
     def greet(self, connection: Connection, stream: Stream) -> None:
@@ -161,7 +161,7 @@ class StreamTarget(Target):
 class InboundTarget(StreamTarget):
     """The serving end."""
 
-    peer_role = Role.INITIATOR
+    peer_role = Side.INITIATOR
 
     def __init__(self, *, secret: str | None, established: bool) -> None:
         super().__init__(secret=secret, established=established)
@@ -187,7 +187,7 @@ class InboundTarget(StreamTarget):
             raise UnavailableError(f"not taken: {notice!r}"[:200])
 
     def feed(self, data: bytes) -> str:
-        handshake = Handshake(Role.ACCEPTOR, seeds.a_hello(seeds.LOCAL_ID), self._key)
+        handshake = Handshake(Side.ACCEPTOR, seeds.a_hello(seeds.LOCAL_ID), self._key)
         ended: list[InboundConnection] = []
         connection = InboundConnection(
             self._around,
@@ -219,10 +219,10 @@ class InboundTarget(StreamTarget):
 class LinkTarget(StreamTarget):
     """The calling end, with calls that wait."""
 
-    peer_role = Role.ACCEPTOR
+    peer_role = Side.ACCEPTOR
 
     def feed(self, data: bytes) -> str:
-        handshake = Handshake(Role.INITIATOR, seeds.a_hello(seeds.LOCAL_ID), self._key)
+        handshake = Handshake(Side.INITIATOR, seeds.a_hello(seeds.LOCAL_ID), self._key)
         ended: list[Link] = []
         address = Address(seeds.ADDRESSES[0])
         link = Link(self._around, handshake, address, ended.append, lambda refused: None)

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 import pytest
 
-from cache.cluster.transport.handshake import Handshake, Role, derive_key
+from cache.cluster.transport.handshake import Handshake, Side, derive_key
 from cache.cluster.wire import frames
 from cache.cluster.wire.frames import encode_frame
 from cache.cluster.wire.messages import NEVER, EntryRecord
@@ -111,7 +111,7 @@ async def test_hostile_bodies_end_a_connection(
     """Each ends it, before the handshake and after it, at either end."""
     target = kind(secret=secret, established=established)
     frame = frames.GREETING if not established else frames.REQUEST
-    if established and target.peer_role is Role.ACCEPTOR:
+    if established and target.peer_role is Side.ACCEPTOR:
         frame = frames.REPLY
 
     for body in HOSTILE_BODIES:
@@ -189,7 +189,7 @@ async def test_a_stranger_who_guessed_the_secret_would_be_noticed(
     """The other side of the check: with the right key, and nonces known beforehand, it does fire."""
     target = kind(secret=seeds.SECRET, established=False)
     role, key = target.peer_role, derive_key(seeds.SECRET)
-    ours = Role.ACCEPTOR if role is Role.INITIATOR else Role.INITIATOR
+    ours = Side.ACCEPTOR if role is Side.INITIATOR else Side.INITIATOR
     stranger = Handshake(role, seeds.a_hello(), key)
     said = seeds.greetings(stranger, Handshake(ours, seeds.a_hello(seeds.LOCAL_ID), key))
 

@@ -16,7 +16,7 @@ import pytest
 from cache.cluster import ConsistentConfig, ConsistentLog, Node
 from cache.cluster.config import RaftConfig
 from cache.cluster.consistent.state.commands import LogRead, decode_answer, encode
-from cache.cluster.raft.hosted import Hosted
+from cache.cluster.raft.group_replica import GroupReplica
 from cache.cluster.raft.messages import GroupId
 from cache.errors import IndeterminateError, NoQuorumError
 from cache.testing import MemberHandle, TestCluster
@@ -98,10 +98,10 @@ async def collect(member: MemberHandle, count: int) -> list[tuple[int, Any]]:
     return await member.run(consume)
 
 
-async def hosted(member: MemberHandle) -> Hosted:
+async def hosted(member: MemberHandle) -> GroupReplica:
     """Return the group on a member, to look inside."""
 
-    async def look(node: Node) -> Hosted:
+    async def look(node: Node) -> GroupReplica:
         return node._consensus.host.groups[GroupId("main")]
 
     return await member.run(look)

@@ -10,7 +10,7 @@ import pytest
 from cache.cluster import DistributedMap
 from cache.cluster.routing.forwarding import CONNECT_INTERVAL
 from cache.cluster.wire.encoding import encode_message
-from cache.cluster.wire.messages import CountEntries, Drain, Forward, Request
+from cache.cluster.wire.messages import CountEntries, Drain, ForwardRequest, Request
 from cache.errors import RemoteProtocolError, UnavailableError
 from cache.testing import MapHandle, TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, run_on
@@ -79,7 +79,7 @@ async def test_only_requests_of_maps_are_forwarded(cluster: TestCluster) -> None
     first, second = node_of(cluster, 0), node_of(cluster, 1)
 
     async def forwarded(to: str, request: Request) -> None:
-        message = Forward(to, 1.0, encode_message(request))
+        message = ForwardRequest(to, 1.0, encode_message(request))
         await first._rpc.call(second.address, message, timeout=2.0)
 
     with pytest.raises(RemoteProtocolError, match="Drain is not forwarded"):

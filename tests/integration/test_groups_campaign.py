@@ -1,4 +1,4 @@
-"""Groups of consensus on whole nodes under random faults: a few seeds of `python -m tests.simulations.campaign --load consistent`."""
+"""The campaign of consistent groups, cut short; `./task sim` runs more seeds."""
 
 from __future__ import annotations
 

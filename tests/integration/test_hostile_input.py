@@ -18,7 +18,7 @@ from cache.cluster.node import Node
 from cache.cluster.transport.handshake import (
     Handshake,
     HandshakeState,
-    Role,
+    Side,
     derive_key,
     new_hello,
 )
@@ -127,7 +127,7 @@ async def greeted(node: Node) -> RawPeer:
     hello = new_hello(
         cluster_name="cache", partition_count=0, member="", address="", nonce=b"n" * 16
     )
-    handshake = Handshake(Role.INITIATOR, hello, derive_key(node.config.secret or SECRET))
+    handshake = Handshake(Side.INITIATOR, hello, derive_key(node.config.secret or SECRET))
     said = handshake.start()
     for index in range(2):
         for body in said:
@@ -267,7 +267,7 @@ async def test_a_time_to_live_that_is_no_number_is_refused(open_node: Node) -> N
     before = state_of(open_node)
     body = encode_message(Set("users", 0, b"k", b"\x01", float("nan"), 7))
     client = await connected(open_node.address)
-    await client.greet(Role.INITIATOR)
+    await client.greet(Side.INITIATOR)
 
     client.write(encode_frame(frames.REQUEST, 1, body))
 
@@ -295,7 +295,7 @@ async def test_columns_of_different_lengths_are_a_broken_protocol(
 
     for batch in batches:
         client = await connected(open_node.address)
-        await client.greet(Role.INITIATOR)
+        await client.greet(Side.INITIATOR)
         client.write(encode_frame(frames.REQUEST, 1, encode(batch)))
         await eventually(partial(_is_lost, client))
 
@@ -323,7 +323,7 @@ async def test_a_senseless_request_is_refused_and_its_connection_goes_on(
     """It is the caller's fault, and is said to be: nothing fails here, so nothing is logged."""
     before = state_of(open_node)
     client = await connected(open_node.address)
-    await client.greet(Role.INITIATOR)
+    await client.greet(Side.INITIATOR)
 
     client.write(encode_frame(frames.REQUEST, 1, encode_message(request_)))
     await eventually(partial(_has_frames, client, 3))

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from cache.cluster import ConsistentConfig
-from cache.cluster.raft.people import ASK_TIMEOUT_MIN
+from cache.cluster.raft.directory import ASK_TIMEOUT_MIN
 from cache.errors import CacheError, StorageMismatchError
 from cache.testing import TestCluster, run_cluster
 from tests.integration.counting import Counter, add_many, consensus_test, leader_of, voters_of

@@ -10,7 +10,7 @@ import pytest
 from cache.cluster import ConsistentConfig
 from cache.cluster.config import RaftConfig
 from cache.cluster.raft.calls import Outcome
-from cache.cluster.raft.hosted import Hosted
+from cache.cluster.raft.group_replica import GroupReplica
 from cache.cluster.raft.messages import Kind, ReplicaId, TimeoutNow
 from cache.cluster.wire.messages import CallGroup, GroupAnswer
 from cache.errors import IndeterminateError
@@ -145,7 +145,7 @@ async def test_a_replica_that_does_not_lead_names_the_leader(cluster: TestCluste
         member = cluster.member(index)
         group = await hosted(member)
 
-        async def call(_: object, group: Hosted = group) -> GroupAnswer:
+        async def call(_: object, group: GroupReplica = group) -> GroupAnswer:
             return await group.call(command)
 
         answer = await member.run(call)

@@ -12,7 +12,7 @@ import pytest
 
 from cache.cluster import BEGINNING, Node, ReliableTopic
 from cache.cluster.topics.stored import map_of
-from cache.cluster.wire.messages import Append
+from cache.cluster.wire.messages import AppendMessage
 from cache.errors import CacheError, ClosedError, ConfigError
 from cache.testing import TestCluster, cluster_test, run_cluster
 from cache.testing.history import Span
@@ -339,7 +339,7 @@ async def test_a_retry_adds_nothing(cluster: TestCluster) -> None:
     owner = await owner_of(cluster)
     node = node_of(cluster, owner)
     partition = topic_of(node).partition
-    request = Append(TOPIC, partition, 7, b"\x00once", 100, 1000)
+    request = AppendMessage(TOPIC, partition, 7, b"\x00once", 100, 1000)
 
     async def send(index: int) -> Any:
         return await run_on(

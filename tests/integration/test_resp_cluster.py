@@ -10,7 +10,7 @@ import pytest
 
 from cache.cluster.ids import Address
 from cache.cluster.resp.dispatch import failure
-from cache.cluster.resp.replies import CommandError, Failed
+from cache.cluster.resp.replies import CommandError, ErrorReply
 from cache.errors import (
     BatchError,
     CacheError,
@@ -124,7 +124,7 @@ async def test_without_the_member_quorum_nothing_is_done_and_clients_are_told(
 )
 def test_errors_say_what_was_applied(error: Exception, text: str) -> None:
     """The table of docs/resp.md."""
-    assert failure(error) == Failed(text)
+    assert failure(error) == ErrorReply(text)
 
 
 @pytest.mark.processes

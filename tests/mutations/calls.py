@@ -11,7 +11,7 @@ MEMBERS: Final = "cluster/membership/members.py"
 LOADER: Final = "cluster/loads/caller.py"
 FORWARDING: Final = "cluster/routing/forwarding.py"
 CLIENT: Final = "cluster/client/site.py"
-HOSTED: Final = "cluster/raft/hosted.py"
+HOSTED: Final = "cluster/raft/group_replica.py"
 
 SILENT_OWNER: Final = "tests/integration/test_silent_owner.py"
 LOAD_TESTS: Final = "tests/integration/test_loads.py"
@@ -78,7 +78,7 @@ CALL_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "forwarding: whatever a stranger asks for",
         FORWARDING,
         "        if type(request) not in kinds:",
-        "        if type(request) is Forward:",
+        "        if type(request) is ForwardRequest:",
         DETOURS,
     ),
 )

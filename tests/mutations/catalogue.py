@@ -221,7 +221,7 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "hand over without waiting for the last writes",
-        "cluster/replication/yielding.py",
+        "cluster/replication/handover.py",
         "            if any(pending.waiting for pending in ownership.pending):\n",
         "            if False:\n",
         "tests/integration/test_safeguards.py",
@@ -650,7 +650,7 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "never ask for a later epoch",
-        "cluster/replication/yielding.py",
+        "cluster/replication/handover.py",
         "                await self._replication.partitions.report_fenced(fenced)\n",
         "",
         "tests/integration/test_safeguards.py",
@@ -1280,7 +1280,7 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "count idle time from before the promotion",
-        "cluster/replication/kept.py",
+        "cluster/replication/bookkeeping.py",
         "            self._used = dict.fromkeys(live, now)\n",
         "            self._used = dict.fromkeys(live, now - self.rules.max_idle / 2)\n",
         "tests/integration/test_policies.py",

@@ -109,8 +109,8 @@ CONSISTENT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     _of(
         "count versions of a key from its creation",
         "state/maps.py",
-        "        self._store(name, key, Entry(value, index))\n",
-        "        self._store(name, key, Entry(value, min(index, self._get(name, key).version + 1)))\n",
+        "        self._store(name, key, MapEntry(value, index))\n",
+        "        self._store(name, key, MapEntry(value, min(index, self._get(name, key).version + 1)))\n",
         "test_structures.py::test_a_version_is_that_of_the_latest_change_and_rises_over_a_delete",
     ),
     _of(
@@ -165,7 +165,7 @@ CONSISTENT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     _of(
         "raise at what is no command",
         "machine.py",
-        "        if decoded is None:\n            return encode(Failure(Code.MALFORMED))\n",
+        "        if decoded is None:\n            return encode(CommandFailure(Code.MALFORMED))\n",
         "        assert decoded is not None\n",
         "test_machine.py::test_whatever_bytes_are_answered",
     ),

@@ -18,7 +18,7 @@ HOLDER: Final = "cluster/replication/holder.py"
 REPAIR: Final = "cluster/replication/repair.py"
 MESSAGES: Final = "cluster/wire/messages.py"
 PARTITIONS: Final = "cluster/partitions/service.py"
-ROOM: Final = "cluster/replication/room.py"
+ROOM: Final = "cluster/replication/budget.py"
 SERVICE: Final = "cluster/replication/service.py"
 TABLE: Final = "cluster/partitions/table.py"
 TRANSIT: Final = "cluster/replication/transit.py"
@@ -267,7 +267,7 @@ COPYING_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     Mutation(
         "copying: a hand-over waits no longer for writes that have a long way",
-        "cluster/replication/yielding.py",
+        "cluster/replication/handover.py",
         "timeout=DRAIN_TIMEOUT + way)",
         "timeout=DRAIN_TIMEOUT)",
         TESTS,

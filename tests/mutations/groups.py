@@ -9,7 +9,7 @@ from tests.mutations.catalogue import Mutation
 CONSISTENT_LOAD: Final = "consistent campaign"
 
 HOST: Final = "cluster/raft/host.py"
-HOSTED: Final = "cluster/raft/hosted.py"
+HOSTED: Final = "cluster/raft/group_replica.py"
 CALLER: Final = "cluster/consistent/caller.py"
 SESSIONS: Final = "cluster/raft/sessions.py"
 STORED: Final = "cluster/raft/stored.py"

@@ -9,7 +9,7 @@ from tests.mutations.catalogue import Mutation
 FOUNDING: Final = "cluster/raft/founding.py"
 VOTERS: Final = "cluster/raft/voters.py"
 HOST: Final = "cluster/raft/host.py"
-HOSTED: Final = "cluster/raft/hosted.py"
+HOSTED: Final = "cluster/raft/group_replica.py"
 KEEPER: Final = "cluster/raft/keeper.py"
 HARNESS: Final = "tests/unit/testing/test_consensus.py"
 CALLER: Final = "cluster/consistent/caller.py"
@@ -226,7 +226,7 @@ HOST_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     Mutation(
         "messages: a member that came back is sought where it was",
-        "cluster/raft/people.py",
+        "cluster/raft/directory.py",
         "        self._by_name = None\n",
         "        pass\n",
         _nodes("test_a_rolling_restart_in_memory_loses_nothing"),

@@ -41,7 +41,7 @@ STRANGER_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "strangers: both directions of a stream have one key",
         HANDSHAKE,
         "return self._stream_key(self._role, self._common), self._stream_key(other, self._common)",
-        "return (self._stream_key(Role.INITIATOR, self._common),) * 2",
+        "return (self._stream_key(Side.INITIATOR, self._common),) * 2",
         HANDSHAKE_TESTS,
     ),
     Mutation(

@@ -55,7 +55,7 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     Mutation(
         "hand a partition over with writes that only a quorum has",
-        "cluster/replication/yielding.py",
+        "cluster/replication/handover.py",
         "            if any(pending.waiting for pending in ownership.pending):\n",
         "            if any(not pending.is_over for pending in ownership.pending):\n",
         CONFIRMATIONS,

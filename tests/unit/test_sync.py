@@ -15,7 +15,7 @@ import pytest
 from cache.background import LoopThread, loop_thread, submit, wait_for
 from cache.cluster import ClusterConfig
 from cache.cluster.config import LimitsConfig
-from cache.cluster.consistent.state.commands import Kind, Look, Seats
+from cache.cluster.consistent.state.commands import Look, Seats, StructureKind
 from cache.cluster.opened import ClusterCache
 from cache.errors import (
     CacheError,
@@ -467,7 +467,7 @@ def test_an_interrupted_wait_for_a_consistent_lock_does_not_keep_it(
             assert free.wait(PATIENCE)
 
     def interrupt() -> None:
-        look = Look(lock._access.name, Kind.LOCK)
+        look = Look(lock._access.name, StructureKind.LOCK)
         wait_until(lambda: cluster._run(lock._access.ask, look, Seats).waiting == 1)
         signal.pthread_kill(main, signal.SIGINT)
 

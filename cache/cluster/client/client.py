@@ -13,10 +13,10 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.environment import Environment
-from cache.cluster.home import Home
 from cache.cluster.ids import Address
+from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.maps.map import DistributedMap
-from cache.cluster.maps.open_maps import Maps
+from cache.cluster.maps.open_maps import OpenMaps
 from cache.cluster.near.caller import NearReader
 from cache.cluster.near.settings import NearCache
 from cache.cluster.routing.router import Router
@@ -123,7 +123,7 @@ class ClusterClient:
         if self._state != "new":
             raise ClosedError(f"{self!r} was started before; make a new one")
         self._state = "starting"
-        self._home = Home(self._name)
+        self._home = LoopGuard(self._name)
         watch(self, ClusterClient._forked)
         try:
             self.config = await self._finder.enter(self.config)
@@ -173,7 +173,7 @@ class ClusterClient:
             metrics=self._metrics,
         )
         near = NearReader(router, self._scope, self._metrics)
-        self._maps = Maps(router, near)
+        self._maps = OpenMaps(router, near)
         self._site.start()
 
     async def close(self) -> None:

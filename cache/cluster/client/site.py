@@ -17,8 +17,8 @@ from typing import Final
 from cache.clock import Clock
 from cache.cluster.client.following import follow
 from cache.cluster.discovery.finder import Finder
-from cache.cluster.home import Home
 from cache.cluster.ids import Address, MemberId
+from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.partitions.table import Table, empty_table
 from cache.cluster.replication.owned import Validity
 from cache.cluster.replication.recent import RecentReads
@@ -26,7 +26,7 @@ from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.usage import MapUsage
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import RpcEndpoint
-from cache.cluster.wire.messages import FetchView, TableId, View
+from cache.cluster.wire.messages import ClusterView, FetchView, TableId
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -80,7 +80,7 @@ class ClientSite:
         rng: Random,
         metrics: Metrics,
         scope: Scope,
-        home: Home,
+        home: LoopGuard,
     ) -> None:
         self.member = MemberId("")
         self.rpc = rpc
@@ -122,7 +122,7 @@ class ClientSite:
 
     # -- the table -------------------------------------------------------------------------------
 
-    async def connect(self, timeout: float) -> View:
+    async def connect(self, timeout: float) -> ClusterView:
         """Find a member, and go by its table; return what it said.
 
         Raises:
@@ -134,7 +134,7 @@ class ClientSite:
             seeds = (await self._finder.find())[:ASKED_MAX]
             views = await self._ask_all(seeds)
             for view in views:
-                if isinstance(view, View) and view.table is not None:
+                if isinstance(view, ClusterView) and view.table is not None:
                     count = len(view.table.rows)
                     self.table = Table.from_record(view.table, count)
                     self.serving = [None] * count
@@ -209,7 +209,7 @@ class ClientSite:
             mine = self.table
             view = await self._ask(address, confirm=True, timeout=min(left, CONFIRM_TIMEOUT))
             table = self._taken(mine, view)
-            if isinstance(view, View) and view.is_current and table is not None:
+            if isinstance(view, ClusterView) and view.is_current and table is not None:
                 self._go_by(follow(mine, [table]))
                 return self.table.id == table.id
         return False
@@ -221,13 +221,13 @@ class ClientSite:
         self._rng.shuffle(addresses)
         return sorted(addresses, key=lambda address: self._silent_until.get(address, 0.0) > now)
 
-    async def _ask_all(self, addresses: Sequence[Address]) -> list[View | CacheError]:
+    async def _ask_all(self, addresses: Sequence[Address]) -> list[ClusterView | CacheError]:
         asking = (self._ask(address, timeout=ASK_TIMEOUT) for address in addresses)
         return list(await asyncio.gather(*asking))
 
     async def _ask(
         self, address: Address, *, timeout: float, confirm: bool = False, hold: float = 0.0
-    ) -> View | CacheError:
+    ) -> ClusterView | CacheError:
         self._asked.add()
         mine = self.table.id
         question = FetchView(TableId(mine.version, mine.coordinator), confirm, hold)
@@ -238,10 +238,10 @@ class ClientSite:
             self._silent_until[address] = self._clock.monotonic() + SILENCE
             return error
         self._silent_until.pop(address, None)
-        assert isinstance(view, View)
+        assert isinstance(view, ClusterView)
         return view
 
-    def _taken(self, mine: Table, view: View | CacheError) -> Table | None:
+    def _taken(self, mine: Table, view: ClusterView | CacheError) -> Table | None:
         """Return the table that a member goes by; `mine` is the one it was asked about."""
         if isinstance(view, CacheError):
             return None

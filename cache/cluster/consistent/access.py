@@ -22,7 +22,7 @@ from cache.cluster.consistent.state.commands import (
     AnyAnswer,
     Code,
     Command,
-    Failure,
+    CommandFailure,
     Query,
     decode_answer,
     encode,
@@ -161,7 +161,7 @@ class Reach:
             self._lost = 0
 
 
-class Access:
+class GroupAccess:
     """What a handle of a structure does its operations with.
 
     Args:
@@ -259,14 +259,14 @@ class Access:
         return None if data is None else self._checked(decode_answer(data), kind)
 
     def _checked(self, answer: AnyAnswer, kind: type[A]) -> A:
-        if isinstance(answer, Failure):
+        if isinstance(answer, CommandFailure):
             raise error_of(self.label, answer)
         if not isinstance(answer, kind):
             raise RemoteProtocolError(f"{self.label}: answered with a {type(answer).__name__}")
         return answer
 
 
-def error_of(label: str, failure: Failure) -> CacheError:
+def error_of(label: str, failure: CommandFailure) -> CacheError:
     """Return the exception for a refusal; nothing was changed."""
     limit = failure.limit
     match failure.code:

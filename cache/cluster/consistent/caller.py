@@ -20,8 +20,8 @@ from cache.cluster.consistent.group import EVERY_SESSION
 from cache.cluster.consistent.session import KEEP_ALIVES, Session
 from cache.cluster.raft.calls import Outcome
 from cache.cluster.raft.founding import NO_GROUP
+from cache.cluster.raft.group_replica import GroupReplica
 from cache.cluster.raft.host import RaftHost
-from cache.cluster.raft.hosted import Hosted
 from cache.cluster.raft.messages import Kind, ReplicaId
 from cache.cluster.raft.reports import why_not
 from cache.cluster.scope import Scope
@@ -92,7 +92,7 @@ class GroupCaller:
         scope: Scope,
     ) -> None:
         self.name = name
-        self._hosted: Hosted = host.hosted(name)
+        self._hosted: GroupReplica = host.hosted(name)
         self._host = host
         self._rpc = rpc
         self._config = config

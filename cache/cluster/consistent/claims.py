@@ -12,21 +12,21 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
-from cache.cluster.consistent.access import Access, Wait, error_of, seconds_of
+from cache.cluster.consistent.access import GroupAccess, Wait, error_of, seconds_of
 from cache.cluster.consistent.state.commands import (
     LEASE_MAX,
     LEASE_MIN,
     Acquire,
     Answer,
     AwaitGrant,
+    CommandFailure,
+    CommandResult,
     Ended,
-    Failure,
     Granted,
-    Kind,
-    Outcome,
     Queued,
     Release,
     Renew,
+    StructureKind,
     Withdraw,
     decode_answer,
     encode,
@@ -50,7 +50,7 @@ WITHDRAW_TIMEOUT: Final = 0.25
 class Hold:
     """A grant that this node has."""
 
-    def __init__(self, owner: int, session: int, token: LockToken, access: Access) -> None:
+    def __init__(self, owner: int, session: int, token: LockToken, access: GroupAccess) -> None:
         self.owner = owner
         self.session = session
         self.token = token
@@ -111,8 +111,8 @@ class Claims:
 
     def __init__(
         self,
-        access: Access,
-        kind: Kind,
+        access: GroupAccess,
+        kind: StructureKind,
         *,
         capacity: int = 1,
         lease: Wait | None = None,
@@ -133,7 +133,7 @@ class Claims:
         """Return the token once it is granted; see the public methods."""
         seconds = seconds_of(wait)
         mine = self._of_this_task()
-        if mine is not None and self._kind is not Kind.SEMAPHORE:
+        if mine is not None and self._kind is not StructureKind.SEMAPHORE:
             return self._reenter(mine)
         attempt = _Attempt(self._reach.next_owner())
         command = Acquire(
@@ -190,7 +190,7 @@ class Claims:
         if isinstance(answer, Granted):
             return self._granted(answer, attempt, began_at)
         attempt.is_open = False
-        if isinstance(answer, Failure):
+        if isinstance(answer, CommandFailure):
             raise error_of(self._access.label, answer)
         if self._lease:
             raise LockLostError(f"{self._access.label}: its lease ended before the grant was known")
@@ -209,7 +209,9 @@ class Claims:
         if answer is None:
             with suppress(CacheError):  # `acquire` repeats it in the background.
                 command = Withdraw(self._access.name, self._kind, attempt.owner)
-                await self._access.tell(command, Outcome, deadline=deadline + WITHDRAW_TIMEOUT)
+                await self._access.tell(
+                    command, CommandResult, deadline=deadline + WITHDRAW_TIMEOUT
+                )
                 attempt.is_open = False
             raise LockTimeoutError(f"{self._access.label}: others held it for the whole wait")
         return answer
@@ -242,7 +244,7 @@ class Claims:
 
     async def _renewed(self, owner: int, token: int) -> bool:
         command = Renew(self._access.name, self._kind, owner, int(token))
-        return (await self._access.tell(command, Outcome)).done
+        return (await self._access.tell(command, CommandResult)).done
 
     @property
     def lost(self) -> asyncio.Event:
@@ -270,7 +272,7 @@ class Claims:
             raise hold.error
         command = Release(self._access.name, self._kind, hold.owner, int(hold.token))
         try:
-            released = await self._access.tell(command, Outcome)
+            released = await self._access.tell(command, CommandResult)
         except SessionLostError:
             hold.lose()
             raise

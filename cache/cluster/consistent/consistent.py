@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from cache.clock import Clock
-from cache.cluster.consistent.access import Access, Reach, Wait
+from cache.cluster.consistent.access import GroupAccess, Reach, Wait
 from cache.cluster.consistent.election import ConsistentElection
 from cache.cluster.consistent.group import Group
 from cache.cluster.consistent.lock import ConsistentLock
@@ -129,9 +129,9 @@ class Consistent:
         access = self._access("log", name, serializer)
         return ConsistentLog(access, entries_max=entries_max, bytes_max=bytes_max)
 
-    def _access(self, what: str, name: str, serializer: Serializer | None = None) -> Access:
+    def _access(self, what: str, name: str, serializer: Serializer | None = None) -> GroupAccess:
         group = self._groups(name)
         reach = self._reaches.get(group.name)
         if reach is None:
             reach = self._reaches[group.name] = Reach(group, self._clock, self._scope)
-        return Access(what, name, reach, serializer)
+        return GroupAccess(what, name, reach, serializer)

@@ -7,9 +7,9 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Any
 
-from cache.cluster.consistent.access import Access, Wait
+from cache.cluster.consistent.access import GroupAccess, Wait
 from cache.cluster.consistent.claims import Claims
-from cache.cluster.consistent.state.commands import Kind, Look, Seats
+from cache.cluster.consistent.state.commands import Look, Seats, StructureKind
 from cache.cluster.consistent.watch import Watch
 from cache.cluster.locks.caller import LockToken
 
@@ -39,9 +39,9 @@ class ConsistentElection:
         Tested by: tests/unit/cluster/consistent (test_grants, test_lock).
     """
 
-    def __init__(self, access: Access) -> None:
+    def __init__(self, access: GroupAccess) -> None:
         self._access = access
-        self._claims = Claims(access, Kind.ELECTION)
+        self._claims = Claims(access, StructureKind.ELECTION)
 
     def __repr__(self) -> str:
         return f"<ConsistentElection {self._access.label}>"
@@ -82,7 +82,7 @@ class ConsistentElection:
 
     async def leader(self, *, lease: bool = False) -> Leader | None:
         """Return who leads, None if nobody does; `lease` reads by the group leader's lease."""
-        query = Look(self._access.name, Kind.ELECTION)
+        query = Look(self._access.name, StructureKind.ELECTION)
         return self._leader_of(await self._access.ask(query, Seats, lease=lease))
 
     def observe(self) -> AsyncIterator[Leader | None]:
@@ -95,7 +95,7 @@ class ConsistentElection:
         def advance(query: Look, seats: Seats) -> tuple[list[Leader | None], Look]:
             return [self._leader_of(seats)], Look(query.name, query.kind, seats.token)
 
-        return Watch(self._access, Look(self._access.name, Kind.ELECTION), Seats, advance)
+        return Watch(self._access, Look(self._access.name, StructureKind.ELECTION), Seats, advance)
 
     def _leader_of(self, seats: Seats) -> Leader | None:
         return Leader(seats.token, self._access.decode(seats.value)) if seats.token else None

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from contextlib import AbstractAsyncContextManager
 
-from cache.cluster.consistent.access import Access, Wait
+from cache.cluster.consistent.access import GroupAccess, Wait
 from cache.cluster.consistent.claims import Claims
-from cache.cluster.consistent.state.commands import Kind, Look, Seats
+from cache.cluster.consistent.state.commands import Look, Seats, StructureKind
 from cache.cluster.locks.caller import LockToken
 
 
@@ -35,10 +35,10 @@ class ConsistentLock:
     """
 
     def __init__(
-        self, access: Access, *, reentrant: bool = False, lease: Wait | None = None
+        self, access: GroupAccess, *, reentrant: bool = False, lease: Wait | None = None
     ) -> None:
         self._access = access
-        self._claims = Claims(access, Kind.LOCK, lease=lease, reentrant=reentrant)
+        self._claims = Claims(access, StructureKind.LOCK, lease=lease, reentrant=reentrant)
 
     def __repr__(self) -> str:
         return f"<ConsistentLock {self._access.label}>"
@@ -98,5 +98,7 @@ class ConsistentLock:
 
     async def locked(self, *, lease: bool = False) -> bool:
         """Return whether anybody holds the lock; `lease` reads by the leader's lease."""
-        seats = await self._access.ask(Look(self._access.name, Kind.LOCK), Seats, lease=lease)
+        seats = await self._access.ask(
+            Look(self._access.name, StructureKind.LOCK), Seats, lease=lease
+        )
         return seats.token != 0

@@ -8,17 +8,17 @@ from typing import Final, Generic, TypeVar, cast
 
 from msgspec.structs import replace
 
-from cache.cluster.consistent.access import Access
+from cache.cluster.consistent.access import GroupAccess
 from cache.cluster.consistent.state.commands import (
     BATCH_MAX,
     LOG_BYTES_MAX,
     LOG_ENTRIES_MAX,
-    Append,
+    AppendRecords,
+    CommandResult,
     Destroy,
-    Kind,
     LogRead,
-    Outcome,
     Records,
+    StructureKind,
 )
 from cache.cluster.consistent.watch import Watch
 from cache.errors import ConfigError
@@ -67,7 +67,7 @@ class ConsistentLog(Generic[V]):
     """
 
     def __init__(
-        self, access: Access, *, entries_max: int = ENTRIES_MAX, bytes_max: int = BYTES_MAX
+        self, access: GroupAccess, *, entries_max: int = ENTRIES_MAX, bytes_max: int = BYTES_MAX
     ) -> None:
         for name, value, limit in (
             ("entries_max", entries_max, LOG_ENTRIES_MAX),
@@ -93,8 +93,8 @@ class ConsistentLog(Generic[V]):
     async def append_many(self, values: Sequence[V]) -> int:
         """Append up to 1000 records, 1 MiB, with nothing in between; return the first one's offset."""
         encoded = [self._access.encode(value) for value in values]
-        command = Append(self._access.name, encoded, self._entries_max, self._bytes_max)
-        return (await self._access.tell(command, Outcome)).number
+        command = AppendRecords(self._access.name, encoded, self._entries_max, self._bytes_max)
+        return (await self._access.tell(command, CommandResult)).number
 
     async def read(self, offset: int = 0, limit: int = 100, *, lease: bool = False) -> LogPage[V]:
         """Return up to `limit` records (1000 at most, about 1 MiB) from an offset on.
@@ -127,7 +127,9 @@ class ConsistentLog(Generic[V]):
 
     async def destroy(self) -> bool:
         """Forget the log, which begins again at offset 0; return whether there was one."""
-        return (await self._access.tell(Destroy(self._access.name, Kind.LOG), Outcome)).done
+        return (
+            await self._access.tell(Destroy(self._access.name, StructureKind.LOG), CommandResult)
+        ).done
 
     def _query(self, offset: int, limit: int) -> LogRead:
         for name, value in (("offset", offset), ("limit", limit)):

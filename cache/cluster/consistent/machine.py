@@ -11,22 +11,23 @@ from typing import Final, assert_never
 import msgspec
 
 from cache.cluster.consistent.state import grants, logs, maps
+from cache.cluster.consistent.state.budget import StateBudget, topic_of
 from cache.cluster.consistent.state.commands import (
     NAME_BYTES_MAX,
     Acquire,
     Answer,
     AnyCommand,
     AnyQuery,
-    Append,
+    AppendRecords,
     AwaitGrant,
     Code,
+    CommandFailure,
+    CommandResult,
     CountDown,
     CounterAdd,
     CounterExchange,
     CounterGet,
     Destroy,
-    Failure,
-    Kind,
     LatchGet,
     LogRead,
     Look,
@@ -37,9 +38,9 @@ from cache.cluster.consistent.state.commands import (
     MapPage,
     MapPutIfAbsent,
     MapSet,
-    Outcome,
     Release,
     Renew,
+    StructureKind,
     TakeIds,
     Withdraw,
     decode_command,
@@ -50,7 +51,6 @@ from cache.cluster.consistent.state.counters import Counters, Latches, Sequences
 from cache.cluster.consistent.state.grants import Grants, claim_key
 from cache.cluster.consistent.state.logs import Logs
 from cache.cluster.consistent.state.maps import Maps
-from cache.cluster.consistent.state.room import Room, topic_of
 
 VERSION: Final = 1
 """Of the snapshot's format."""
@@ -60,7 +60,7 @@ class ConsistentMachine:
     """Maps, counters, locks, semaphores, latches, identifiers, offices and logs of one group."""
 
     def __init__(self) -> None:
-        self._room = Room()
+        self._room = StateBudget()
         self._clear()
 
     def _clear(self) -> None:
@@ -84,9 +84,9 @@ class ConsistentMachine:
         self._grants.advance(time, index)
         decoded = decode_command(command)
         if decoded is None:
-            return encode(Failure(Code.MALFORMED))
+            return encode(CommandFailure(Code.MALFORMED))
         if not 0 < len(decoded.name) <= NAME_BYTES_MAX:
-            return encode(Failure(Code.NAME, NAME_BYTES_MAX))
+            return encode(CommandFailure(Code.NAME, NAME_BYTES_MAX))
         return encode(self._apply(decoded, index, session))
 
     def _apply(self, command: AnyCommand, index: int, session: int) -> Answer:
@@ -101,7 +101,7 @@ class ConsistentMachine:
                 return self._latches.count_down(command)
             case TakeIds():
                 return self._ids.take(command)
-            case Append():
+            case AppendRecords():
                 return self._logs.append(command, index)
             case Destroy():
                 return self._destroy(command)
@@ -110,18 +110,18 @@ class ConsistentMachine:
 
     def _destroy(self, command: Destroy) -> Answer:
         match command.kind:
-            case Kind.MAP:
-                return Outcome(self._maps.destroy(command.name))
-            case Kind.COUNTER:
-                return Outcome(self._counters.destroy(command.name))
-            case Kind.LATCH:
-                return Outcome(self._latches.destroy(command.name))
-            case Kind.IDS:
-                return Outcome(self._ids.destroy(command.name))
-            case Kind.LOG:
-                return Outcome(self._logs.destroy(command.name))
+            case StructureKind.MAP:
+                return CommandResult(self._maps.destroy(command.name))
+            case StructureKind.COUNTER:
+                return CommandResult(self._counters.destroy(command.name))
+            case StructureKind.LATCH:
+                return CommandResult(self._latches.destroy(command.name))
+            case StructureKind.IDS:
+                return CommandResult(self._ids.destroy(command.name))
+            case StructureKind.LOG:
+                return CommandResult(self._logs.destroy(command.name))
             case _:
-                return Failure(Code.MALFORMED)
+                return CommandFailure(Code.MALFORMED)
 
     def session_ended(self, session: int, *, index: int, time: float) -> None:
         """Let go of all that a session held or waited for."""
@@ -143,7 +143,7 @@ class ConsistentMachine:
         """Return an answer from the state, or None: not yet."""
         query = decode_query(data)
         if query is None:
-            return encode(Failure(Code.MALFORMED))
+            return encode(CommandFailure(Code.MALFORMED))
         answer = self._query(query)
         return None if answer is None else encode(answer)
 
@@ -170,19 +170,19 @@ class ConsistentMachine:
         """Return what names the object that a query is about; empty for what is no query."""
         match decode_query(data):
             case MapGet(name=name, key=key):
-                return topic_of(Kind.MAP, name, key)
+                return topic_of(StructureKind.MAP, name, key)
             case MapPage(name=name):
-                return topic_of(Kind.MAP, name)
+                return topic_of(StructureKind.MAP, name)
             case CounterGet(name=name):
-                return topic_of(Kind.COUNTER, name)
+                return topic_of(StructureKind.COUNTER, name)
             case AwaitGrant(name=name, kind=kind, session=session, owner=owner):
                 return topic_of(kind, name, claim_key((session, owner)))
             case Look(name=name, kind=kind):
                 return topic_of(kind, name)
             case LatchGet(name=name):
-                return topic_of(Kind.LATCH, name)
+                return topic_of(StructureKind.LATCH, name)
             case LogRead(name=name):
-                return topic_of(Kind.LOG, name)
+                return topic_of(StructureKind.LOG, name)
             case None:
                 return b""
 
@@ -223,17 +223,17 @@ class ConsistentMachine:
     def _mark(self) -> None:
         for name, entries in self._maps.state():
             for key, _, _ in entries:
-                self._room.changed(Kind.MAP, name, key)
+                self._room.changed(StructureKind.MAP, name, key)
         for kind, numbers in (
-            (Kind.COUNTER, self._counters),
-            (Kind.LATCH, self._latches),
-            (Kind.IDS, self._ids),
+            (StructureKind.COUNTER, self._counters),
+            (StructureKind.LATCH, self._latches),
+            (StructureKind.IDS, self._ids),
         ):
             for name, _ in numbers.state():
                 self._room.changed(kind, name)
         self._grants.mark_changed()
         for name, *_ in self._logs.state():
-            self._room.changed(Kind.LOG, name)
+            self._room.changed(StructureKind.LOG, name)
 
 
 _Numbers = list[tuple[bytes, int]]

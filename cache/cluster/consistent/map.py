@@ -6,21 +6,21 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Final, Generic, TypeVar, cast
 
-from cache.cluster.consistent.access import Access
+from cache.cluster.consistent.access import GroupAccess
 from cache.cluster.consistent.state.commands import (
     BATCH_MAX,
+    CommandResult,
     Destroy,
-    Entry,
-    Kind,
     MapDelete,
+    MapEntry,
     MapExchange,
     MapExchangeVersion,
     MapGet,
     MapPage,
     MapPutIfAbsent,
     MapSet,
-    Outcome,
     Page,
+    StructureKind,
 )
 from cache.cluster.consistent.watch import Watch
 from cache.codec import decode_key, encode_key
@@ -45,48 +45,48 @@ class Versioned(Generic[V]):
 class _Cell(Generic[V]):
     """One key of one map."""
 
-    def __init__(self, access: Access, name: bytes, key: bytes) -> None:
+    def __init__(self, access: GroupAccess, name: bytes, key: bytes) -> None:
         self._access = access
         self._name = name
         self._key = key
 
     async def get(self, *, lease: bool) -> Versioned[V]:
-        entry = await self._access.ask(MapGet(self._name, self._key), Entry, lease=lease)
+        entry = await self._access.ask(MapGet(self._name, self._key), MapEntry, lease=lease)
         return self._versioned(entry)
 
     async def set(self, value: V) -> int:
         command = MapSet(self._name, self._key, self._access.encode(value))
-        return (await self._access.tell(command, Outcome)).number
+        return (await self._access.tell(command, CommandResult)).number
 
     async def delete(self) -> bool:
-        return (await self._access.tell(MapDelete(self._name, self._key), Outcome)).done
+        return (await self._access.tell(MapDelete(self._name, self._key), CommandResult)).done
 
     async def put_if_absent(self, value: V) -> bool:
         command = MapPutIfAbsent(self._name, self._key, self._access.encode(value))
-        return (await self._access.tell(command, Outcome)).done
+        return (await self._access.tell(command, CommandResult)).done
 
     async def compare_and_set(self, expected: V | None, value: V | None) -> bool:
         command = MapExchange(
             self._name, self._key, self._or_absent(expected), self._or_absent(value)
         )
-        return (await self._access.tell(command, Outcome)).done
+        return (await self._access.tell(command, CommandResult)).done
 
     async def set_if_version(self, version: int, value: V | None) -> int | None:
         new = self._or_absent(value)
         command = MapExchangeVersion(self._name, self._key, version, new)
-        outcome = await self._access.tell(command, Outcome)
+        outcome = await self._access.tell(command, CommandResult)
         return outcome.number if outcome.done else None
 
     def watch(self, known: int) -> AsyncIterator[Versioned[V]]:
-        def advance(query: MapGet, entry: Entry) -> tuple[list[Versioned[V]], MapGet]:
+        def advance(query: MapGet, entry: MapEntry) -> tuple[list[Versioned[V]], MapGet]:
             return [self._versioned(entry)], MapGet(query.name, query.key, entry.version)
 
-        return Watch(self._access, MapGet(self._name, self._key, known), Entry, advance)
+        return Watch(self._access, MapGet(self._name, self._key, known), MapEntry, advance)
 
     def _or_absent(self, value: V | None) -> bytes | None:
         return None if value is None else self._access.encode(value)
 
-    def _versioned(self, entry: Entry) -> Versioned[V]:
+    def _versioned(self, entry: MapEntry) -> Versioned[V]:
         if entry.value is None:
             return Versioned(None, 0)
         return Versioned(cast(V, self._access.decode(entry.value)), entry.version)
@@ -109,7 +109,7 @@ class ConsistentRegister(Generic[V]):
     Values as in `DistributedMap`, 256 KiB at most. None stands for "no value": it cannot be stored.
     """
 
-    def __init__(self, access: Access) -> None:
+    def __init__(self, access: GroupAccess) -> None:
         self._access = access
         self._cell: _Cell[V] = _Cell(access, REGISTERS, access.name)
 
@@ -173,7 +173,7 @@ class ConsistentMap(Generic[V]):
     of a group, 128 MiB at most, is in the memory of each of its replicas.
     """
 
-    def __init__(self, access: Access) -> None:
+    def __init__(self, access: GroupAccess) -> None:
         self._access = access
 
     def __repr__(self) -> str:
@@ -227,4 +227,6 @@ class ConsistentMap(Generic[V]):
 
     async def destroy(self) -> bool:
         """Remove all entries at once; return whether there were any."""
-        return (await self._access.tell(Destroy(self._access.name, Kind.MAP), Outcome)).done
+        return (
+            await self._access.tell(Destroy(self._access.name, StructureKind.MAP), CommandResult)
+        ).done

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from cache.cluster.consistent.access import Access, Wait, seconds_of
+from cache.cluster.consistent.access import GroupAccess, Wait, seconds_of
 from cache.cluster.consistent.state.commands import (
     COUNT_MAX,
+    CommandResult,
     CountDown,
     CounterAdd,
     CounterExchange,
     CounterGet,
     Destroy,
-    Kind,
     LatchGet,
-    Outcome,
+    StructureKind,
     TakeIds,
 )
 from cache.errors import ConfigError
@@ -30,7 +30,7 @@ class ConsistentCounter:
         Tested by: tests/unit/cluster/consistent (test_structures, test_map, test_linearizability).
     """
 
-    def __init__(self, access: Access) -> None:
+    def __init__(self, access: GroupAccess) -> None:
         self._access = access
 
     def __repr__(self) -> str:
@@ -43,20 +43,28 @@ class ConsistentCounter:
             WrongTypeError: the sum would leave 64 bits; nothing was changed.
         """
         command = CounterAdd(self._access.name, _whole("delta", delta))
-        return (await self._access.tell(command, Outcome)).number
+        return (await self._access.tell(command, CommandResult)).number
 
     async def get(self, *, lease: bool = False) -> int:
         """Return the number; `lease` reads by the leader's lease."""
-        return (await self._access.ask(CounterGet(self._access.name), Outcome, lease=lease)).number
+        return (
+            await self._access.ask(CounterGet(self._access.name), CommandResult, lease=lease)
+        ).number
 
     async def compare_and_set(self, expected: int, value: int) -> bool:
         """Set the number if it is `expected`; return whether it was."""
         numbers = _whole("expected", expected), _whole("value", value)
-        return (await self._access.tell(CounterExchange(self._access.name, *numbers), Outcome)).done
+        return (
+            await self._access.tell(CounterExchange(self._access.name, *numbers), CommandResult)
+        ).done
 
     async def destroy(self) -> bool:
         """Forget the number, which is 0 then; return whether there was one."""
-        return (await self._access.tell(Destroy(self._access.name, Kind.COUNTER), Outcome)).done
+        return (
+            await self._access.tell(
+                Destroy(self._access.name, StructureKind.COUNTER), CommandResult
+            )
+        ).done
 
 
 class ConsistentLatch:
@@ -72,7 +80,7 @@ class ConsistentLatch:
     Not bound to sessions: who dies before it counts leaves the latch closed. Give `wait` a sensible bound.
     """
 
-    def __init__(self, access: Access, count: int) -> None:
+    def __init__(self, access: GroupAccess, count: int) -> None:
         if type(count) is not int or not 1 <= count <= COUNT_MAX:
             raise ConfigError(f"{access.label}: count={count!r}: must be 1 to {COUNT_MAX}")
         self.count = count
@@ -91,21 +99,23 @@ class ConsistentLatch:
         if type(by) is not int or not 0 <= by <= COUNT_MAX:
             raise ConfigError(f"{self._access.label}: by={by!r}: must be 0 to {COUNT_MAX}")
         command = CountDown(self._access.name, self.count, by)
-        return (await self._access.tell(command, Outcome)).number
+        return (await self._access.tell(command, CommandResult)).number
 
     async def left(self, *, lease: bool = False) -> int:
         """Return what is left to count; `lease` reads by the leader's lease."""
-        outcome = await self._access.ask(LatchGet(self._access.name), Outcome, lease=lease)
+        outcome = await self._access.ask(LatchGet(self._access.name), CommandResult, lease=lease)
         return self.count if outcome.number < 0 else outcome.number
 
     async def wait(self, wait: Wait = "1m") -> bool:
         """Return True when it is open, False if it is not within `wait`."""
         query = LatchGet(self._access.name, until_open=True)
-        return await self._access.held(query, Outcome, seconds_of(wait)) is not None
+        return await self._access.held(query, CommandResult, seconds_of(wait)) is not None
 
     async def destroy(self) -> bool:
         """Forget it, so that it begins anew; who waits goes on waiting. Return whether it was begun."""
-        return (await self._access.tell(Destroy(self._access.name, Kind.LATCH), Outcome)).done
+        return (
+            await self._access.tell(Destroy(self._access.name, StructureKind.LATCH), CommandResult)
+        ).done
 
 
 class ConsistentIds:
@@ -121,7 +131,7 @@ class ConsistentIds:
         Tested by: tests/unit/cluster/consistent (test_structures, test_map).
     """
 
-    def __init__(self, access: Access, block: int = 100) -> None:
+    def __init__(self, access: GroupAccess, block: int = 100) -> None:
         self._access = access
         self._block = _count(access, "block", block)
         self._left: range = range(0)
@@ -147,15 +157,17 @@ class ConsistentIds:
             WrongTypeError: there are no more in 64 bits.
         """
         command = TakeIds(self._access.name, _count(self._access, "count", count))
-        first = (await self._access.tell(command, Outcome)).number
+        first = (await self._access.tell(command, CommandResult)).number
         return range(first, first + count)
 
     async def destroy(self) -> bool:
         """Begin again with 1: only when no number is in use any more. Return whether any was taken."""
-        return (await self._access.tell(Destroy(self._access.name, Kind.IDS), Outcome)).done
+        return (
+            await self._access.tell(Destroy(self._access.name, StructureKind.IDS), CommandResult)
+        ).done
 
 
-def _count(access: Access, name: str, count: int) -> int:
+def _count(access: GroupAccess, name: str, count: int) -> int:
     if type(count) is not int or not 1 <= count <= COUNT_MAX:
         raise ConfigError(f"{access.label}: {name}={count!r}: must be 1 to {COUNT_MAX}")
     return count

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager
 
-from cache.cluster.consistent.access import Access, Wait
+from cache.cluster.consistent.access import GroupAccess, Wait
 from cache.cluster.consistent.claims import Claims
-from cache.cluster.consistent.state.commands import PERMITS_MAX, Kind, Look, Seats
+from cache.cluster.consistent.state.commands import PERMITS_MAX, Look, Seats, StructureKind
 from cache.cluster.locks.caller import LockToken
 from cache.errors import ConfigError
 
@@ -29,13 +29,13 @@ class ConsistentSemaphore:
     The number of permits is kept while somebody holds or awaits some; then the next user may bring another.
     """
 
-    def __init__(self, access: Access, permits: int) -> None:
+    def __init__(self, access: GroupAccess, permits: int) -> None:
         if type(permits) is not int or not 1 <= permits <= PERMITS_MAX:
             raise ConfigError(f"{access.label}: permits={permits!r}: must be 1 to {PERMITS_MAX}")
         self.permits = permits
         """Permits altogether."""
         self._access = access
-        self._claims = Claims(access, Kind.SEMAPHORE, capacity=permits)
+        self._claims = Claims(access, StructureKind.SEMAPHORE, capacity=permits)
 
     def __repr__(self) -> str:
         return f"<ConsistentSemaphore {self._access.label} of {self.permits}>"
@@ -79,5 +79,5 @@ class ConsistentSemaphore:
 
     async def available(self, *, lease: bool = False) -> int:
         """Return how many permits are free; `lease` reads by the leader's lease."""
-        query = Look(self._access.name, Kind.SEMAPHORE)
+        query = Look(self._access.name, StructureKind.SEMAPHORE)
         return self.permits - (await self._access.ask(query, Seats, lease=lease)).taken

@@ -24,7 +24,7 @@ from cache.cluster.consistent.lives import SUFFIX, Lives
 from cache.cluster.consistent.session import KEEP_ALIVES, Session
 from cache.cluster.consistent.shared_replica import CARE_INTERVAL, SharedReplica
 from cache.cluster.consistent.shared_state import Operation
-from cache.cluster.home import Home
+from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.raft.messages import Kind
 from cache.cluster.raft.sessions import Effect
 from cache.cluster.raft.status import GroupInfo
@@ -74,7 +74,7 @@ class SharedGroup:
         boot: str,
         clock: Clock,
         scope: Scope,
-        home: Home | None = None,
+        home: LoopGuard | None = None,
     ) -> None:
         self.name = name
         self._folder = folder

@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from cache.cluster.consistent.machine import ConsistentMachine
-from cache.cluster.raft.messages import Entry, Kind
+from cache.cluster.raft.messages import Kind, LogEntry
 from cache.cluster.raft.sessions import Applied, AppliedState
 
 VERSION: Final = 1
@@ -126,7 +126,7 @@ class SharedState:
     def _apply(self, one: Operation) -> Applied:
         self.index += 1
         return self._applied.apply(
-            Entry(
+            LogEntry(
                 self.index,
                 0,
                 self.time,

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Generic, TypeVar
 
-from cache.cluster.consistent.access import A, Access
+from cache.cluster.consistent.access import A, GroupAccess
 from cache.cluster.consistent.state.commands import Query
 from cache.errors import CacheError, ClosedError
 
@@ -32,7 +32,7 @@ class Watch(AsyncIterator[T], Generic[Q, A, T]):
 
     def __init__(
         self,
-        access: Access,
+        access: GroupAccess,
         query: Q,
         kind: type[A],
         advance: Callable[[Q, A], tuple[Iterable[T], Q]],

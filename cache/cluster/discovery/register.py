@@ -51,7 +51,7 @@ ENTRIES_MAX: Final = 1024
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Entry:
+class Registration:
     """A live process of the application."""
 
     id: str
@@ -160,7 +160,7 @@ class Register:
         """Return where this process accepts streams."""
         return self.folder / f"{self.id}{SOCKET}"
 
-    def socket_path_of(self, entry: Entry) -> Path:
+    def socket_path_of(self, entry: Registration) -> Path:
         """Return where the process of that entry accepts streams, if it does."""
         return self.folder / f"{entry.id}{SOCKET}"
 
@@ -231,7 +231,7 @@ class Register:
 
     # -- the others ------------------------------------------------------------------------------
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[Registration]:
         """Return the live processes, this one included; remove what dead ones left."""
         try:
             names = sorted(os.listdir(self.folder))  # noqa: PTH208  (names are what is wanted)
@@ -241,7 +241,7 @@ class Register:
         found = [self._look_at(self.folder / name) for name in ours[:ENTRIES_MAX]]
         return [entry for entry in found if entry is not None]
 
-    def _look_at(self, path: Path) -> Entry | None:
+    def _look_at(self, path: Path) -> Registration | None:
         try:
             descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
         except OSError:
@@ -290,12 +290,12 @@ def _is_at(descriptor: int, path: Path) -> bool:
         return False
 
 
-def _parse(path: Path, content: bytes) -> Entry | None:
+def _parse(path: Path, content: bytes) -> Registration | None:
     """Return the entry, or None if it was not written by this version of the library."""
     try:
         data = json.loads(content)
         parse_address(data["address"])
-        return Entry(
+        return Registration(
             id=path.stem,
             address=Address(data["address"]),
             pid=int(data["pid"]),

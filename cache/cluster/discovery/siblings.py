@@ -25,7 +25,7 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.discovery.hosts import place_of, settings_of_host, settings_of_process
 from cache.cluster.discovery.private import network_namespace, runtime_folder
-from cache.cluster.discovery.register import Entry, Register, is_socket
+from cache.cluster.discovery.register import Register, Registration, is_socket
 from cache.cluster.dumps.file import TOO_OLD, age_of, claim, dumps_in, is_dump, records
 from cache.cluster.ids import Address
 from cache.cluster.transport.base import StreamPaths
@@ -325,7 +325,7 @@ class SiblingsPresence(Presence, StreamPaths):
             path = self._paths.get(address)
         return str(path) if path is not None and is_socket(path) else None
 
-    def _scan(self, register: Register) -> list[Entry]:
+    def _scan(self, register: Register) -> list[Registration]:
         entries = register.entries()
         self._paths = {entry.address: register.socket_path_of(entry) for entry in entries}
         return entries

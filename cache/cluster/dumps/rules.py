@@ -53,7 +53,7 @@ def reach_at_start(found: Iterable[tuple[float, float]]) -> float:
 
 
 @dataclass(frozen=True, slots=True)
-class Progress:
+class StartState:
     """How far a member is with its start."""
 
     is_open: bool
@@ -68,13 +68,13 @@ class Progress:
     """`epoch_of` its table; `UNSETTLED` while entries are on the way to their owners."""
 
 
-def knows_last_run(members: Sequence[Progress]) -> bool:
+def knows_last_run(members: Sequence[StartState]) -> bool:
     """Return whether these members may judge dumps without waiting for another host."""
     found = [one for one in members if one.is_loading or one.whole is not None]
     return len(found) != 1 or found[0].was_last
 
 
-def is_merging(members: Sequence[Progress]) -> bool:
+def is_merging(members: Sequence[StartState]) -> bool:
     """Return whether nobody serves yet, and loaded entries may not be with their owners.
 
     Hosts that start together can form several clusters and load their dumps there. The merge of these
@@ -86,7 +86,7 @@ def is_merging(members: Sequence[Progress]) -> bool:
     return len(versions) > 1 or UNSETTLED in versions
 
 
-def may_open(members: Sequence[Progress], partition_count: int) -> bool:
+def may_open(members: Sequence[StartState], partition_count: int) -> bool:
     """Return whether a member may begin to serve, going by itself and all others.
 
     Not while somebody loads. And if nobody serves yet, not before the dumps that were found are all there

@@ -52,7 +52,7 @@ from cache.cluster.dumps.file import (
 from cache.cluster.dumps.rules import (
     UNSETTLED,
     Memory,
-    Progress,
+    StartState,
     is_merging,
     knows_last_run,
     may_open,
@@ -433,7 +433,7 @@ class Dumps:
         if self._folder is not None:
             self._replication.scope.spawn(self._look(), name="dumps")
 
-    def _misses_member(self, answers: Sequence[Progress]) -> bool:
+    def _misses_member(self, answers: Sequence[StartState]) -> bool:
         """Return whether nobody serves, and a process that has not answered may hold entries."""
         if any(one.is_open for one in answers):
             return False
@@ -492,9 +492,9 @@ class Dumps:
 
     # -- what others ask ---------------------------------------------------------------------
 
-    def _progress(self) -> Progress:
+    def _progress(self) -> StartState:
         was_last = len(self._owned) >= self._config.partition_count
-        return Progress(
+        return StartState(
             self._is_open, bool(self._found), self._whole, was_last, self._settled_version()
         )
 
@@ -530,7 +530,7 @@ class Dumps:
         is_behind = any(one.id not in table.addresses for one in self._others())
         return UNSETTLED if is_moving or is_behind else epoch_of(table.id)
 
-    async def _ask_others(self, *, is_late: bool) -> list[Progress]:
+    async def _ask_others(self, *, is_late: bool) -> list[StartState]:
         """Ask all other members with data how far they are, and learn how far back the cluster remembers.
 
         `is_late` says that absent hosts are not awaited any more.
@@ -712,10 +712,10 @@ def _blocks(partition: int, replica: PartitionReplica, now: float) -> Iterator[B
         done = []
 
 
-def _progress_of(answer: StartProgress, *, trusts_leaver: bool) -> Progress:
+def _progress_of(answer: StartProgress, *, trusts_leaver: bool) -> StartState:
     whole = None if answer.whole is None else frozenset(answer.whole)
     is_open = answer.is_open and (trusts_leaver or not answer.is_leaving)
-    return Progress(is_open, answer.is_loading, whole, answer.was_last, answer.settled_version)
+    return StartState(is_open, answer.is_loading, whole, answer.was_last, answer.settled_version)
 
 
 def _names(block: Block) -> list[str]:

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from cache.cluster.entry_events.log import EVENT_BEGINS, EventLog, LoggedChange, changes_of
 from cache.cluster.owner.answers import Answer
-from cache.cluster.owner.changes import Changes
+from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
@@ -53,7 +53,7 @@ class EventOwner:
     """Keeps this member's event logs."""
 
     def __init__(
-        self, replication: ReplicationService, changes: Changes, metrics: Metrics, rng: Random
+        self, replication: ReplicationService, changes: ChangeFeed, metrics: Metrics, rng: Random
     ) -> None:
         self._replication = replication
         self._changes = changes

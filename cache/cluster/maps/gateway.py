@@ -18,13 +18,13 @@ from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.messages import (
     Call,
     Called,
+    ClusterView,
     Drain,
     FetchView,
     Inspect,
     Inspected,
     Reply,
     TableRecord,
-    View,
 )
 from cache.errors import CacheError, CodecError, RemoteProtocolError, UnavailableError
 
@@ -114,14 +114,14 @@ class Gateway:
         is_current = not self._site.stalled and await self._partitions.confirm(CONFIRM_TIMEOUT)
         return self._view(message, is_current)
 
-    def _view(self, message: FetchView, is_current: bool) -> View:
+    def _view(self, message: FetchView, is_current: bool) -> ClusterView:
         table = self._partitions.table
         if not table.addresses:
             raise UnavailableError("this member has no table yet")
         known = TableVersion(message.id.version, MemberId(message.id.coordinator))
         if self._record is None or table is not self._table:
             self._table, self._record = table, table.to_record()  # Once for all clients.
-        return View(
+        return ClusterView(
             table=None if known == table.id else self._record,
             is_current=is_current,
             replica_count=self._config.replica_count,

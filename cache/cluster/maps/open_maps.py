@@ -23,7 +23,7 @@ RECENT_MAX: Final = 1024
 """Maps whose statistics are kept while they have no handle: those that were opened last."""
 
 
-class Maps:
+class OpenMaps:
     """Makes handles of maps."""
 
     def __init__(self, router: Router, near: NearReader) -> None:

@@ -26,7 +26,7 @@ from cache.cluster.owner.answers import (
     outcomes,
     settle_each,
 )
-from cache.cluster.owner.changes import Changes
+from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.committed import once_committed, read_committed
 from cache.cluster.owner.operations import (
     Outcome,
@@ -44,10 +44,10 @@ from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.routing.forwarding import serve_forwarding
-from cache.cluster.stores.behind import Behind
+from cache.cluster.stores.behind import WriteBehind
 from cache.cluster.stores.loading import Loading
 from cache.cluster.stores.stores import Stores
-from cache.cluster.stores.through import Decision, Through
+from cache.cluster.stores.through import Decision, WriteThrough
 from cache.cluster.transport.failures import exception_to_failure, failure_to_exception
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.encoding import decode_request, encode_message
@@ -96,7 +96,7 @@ PIPELINED: Final = (Get, Set, Modify, Execute, TimeToLive, GetEntry)
 ABSENT: Final = Entry(None, 0, 0, -math.inf)
 
 
-class StructureService:
+class MapOwner:
     """Runs map operations on partitions this member owns."""
 
     def __init__(
@@ -112,12 +112,12 @@ class StructureService:
         self._writes = Writes(replication)
         loads = LoadService(replication, self._writes, metrics)
         self._leases = loads.leases
-        self.changes = Changes(replication)
+        self.changes = ChangeFeed(replication)
         self.near = NearOwner(replication, self.changes, metrics, rng)
         self.events = EventOwner(replication, self.changes, metrics, rng)
         self._stores = Stores(replication, self._writes, self._leases, metrics)
-        self.through = Through(replication, self._stores, self._writes, self._leases)
-        self.behind = Behind(replication, self._stores, rng, metrics)
+        self.through = WriteThrough(replication, self._stores, self._writes, self._leases)
+        self.behind = WriteBehind(replication, self._stores, rng, metrics)
         removals = Removals(
             replication, self._writes, self._stores, self._leases, self.events, self.through
         )

@@ -20,7 +20,7 @@ from cache.cluster.owner.writes import Writes
 from cache.cluster.replication.ownership import Change, Ownership
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.stores import Stores
-from cache.cluster.stores.through import Decided, Through
+from cache.cluster.stores.through import Decided, WriteThrough
 from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import (
@@ -65,7 +65,7 @@ class Removals:
         stores: Stores,
         leases: Leases,
         events: EventOwner,
-        through: Through,
+        through: WriteThrough,
     ) -> None:
         self._replication = replication
         self._writes = writes

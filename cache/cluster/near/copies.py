@@ -74,7 +74,7 @@ class Source:
         self.copy_count = 0
 
 
-class Copy(NamedTuple):
+class NearEntry(NamedTuple):
     """An encoded value, and where it comes from."""
 
     value: bytes
@@ -140,7 +140,7 @@ class MapCopies:
         self._fills: dict[bytes, Fill] = {}
         self._peeked: deque[bytes] = deque(maxlen=PEEKED_MAX)
         """Keys used by other threads, of which the policy is not told yet."""
-        self._store: Store[Copy] = Store(
+        self._store: Store[NearEntry] = Store(
             _Watched(POLICIES[settings.policy](), self._gone),
             rng=Random(0),  # Never drawn from: there is no jitter.
             max_entries=settings.max_entries,
@@ -239,7 +239,7 @@ class MapCopies:
 
     # -- keeping -----------------------------------------------------------------------------
 
-    def copy_of(self, key: bytes) -> Copy | None:
+    def copy_of(self, key: bytes) -> NearEntry | None:
         """Return what is kept of a key, readable or not."""
         entry = self._store.entries.get(key)
         return None if entry is None else entry[0]
@@ -249,7 +249,7 @@ class MapCopies:
         if key in self._store.entries:
             self._store.delete(key, -math.inf)  # At no time has it expired: it was held.
 
-    def keep(self, key: bytes, copy: Copy, expires_at: float, now: float) -> bool:
+    def keep(self, key: bytes, copy: NearEntry, expires_at: float, now: float) -> bool:
         """Keep a copy instead of the one that was there; return whether it is kept."""
         self.count_peeked(now)
         self.drop(key)
@@ -285,7 +285,7 @@ class Places:
     def __init__(self) -> None:
         self._places: dict[int, dict[int, tuple[MapCopies, bytes]]] = {}
 
-    def add(self, copies: MapCopies, key: bytes, copy: Copy) -> None:
+    def add(self, copies: MapCopies, key: bytes, copy: NearEntry) -> None:
         """Remember a copy; one of another key with the same digest goes."""
         place = self._places.setdefault(copy.partition, {})
         other = place.get(copy.digest)
@@ -295,7 +295,7 @@ class Places:
         place[copy.digest] = (copies, key)
         copy.source.copy_count += 1
 
-    def remove(self, copy: Copy) -> None:
+    def remove(self, copy: NearEntry) -> None:
         """Forget a copy."""
         copy.source.copy_count -= 1
         place = self._places[copy.partition]
@@ -407,7 +407,7 @@ class NearCopies:
         if found.sequence < source.sequence or is_older:
             copies.overtaken += 1
             return None
-        copy = Copy(
+        copy = NearEntry(
             value=found.value,
             source=source,
             sequence=found.sequence,

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from cache.cluster.near.journal import LENGTH, Journal
 from cache.cluster.owner.answers import Answer
-from cache.cluster.owner.changes import Changes
+from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.replication.entries import EXPIRED, Entry
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
@@ -51,7 +51,7 @@ class NearOwner:
     """Keeps this member's journal and tells it to readers, one poll of each at a time."""
 
     def __init__(
-        self, replication: ReplicationService, changes: Changes, metrics: Metrics, rng: Random
+        self, replication: ReplicationService, changes: ChangeFeed, metrics: Metrics, rng: Random
     ) -> None:
         self.journal_length = LENGTH
         self._replication = replication

@@ -36,7 +36,7 @@ class Follower(Protocol):
         ...
 
 
-class Changes:
+class ChangeFeed:
     """Listens to the copies that are served, for as long as there are followers."""
 
     def __init__(self, replication: ReplicationService) -> None:

@@ -37,13 +37,13 @@ NAME_MAX: Final = 128
 """Characters of a name."""
 
 
-class Kept(enum.Enum):
+class KeepTtl(enum.Enum):
     """Type of `KEPT`."""
 
     KEPT = "kept"
 
 
-KEPT: Final = Kept.KEPT
+KEPT: Final = KeepTtl.KEPT
 """Stands for the time to live that the key has; a key that is made gets the map's own."""
 
 
@@ -100,7 +100,7 @@ class MutableEntry:
         """Version that was stored when the function began, None if the key was absent."""
         return None if self._held is None else self._held.version
 
-    def set(self, value: Any, ttl: Ttl | Kept = KEPT) -> None:  # Any: a MessagePack value
+    def set(self, value: Any, ttl: Ttl | KeepTtl = KEPT) -> None:  # Any: a MessagePack value
         """Store a value; tags stay.
 
         Args:
@@ -141,8 +141,8 @@ class MutableEntry:
         """Instant at which the key ends as it is; one that is absent gets the map's own time to live."""
         return self.default_ends_at if self._outcome is None else self._outcome.expires_at
 
-    def _ends_at(self, ttl: Ttl | Kept) -> float:
-        if isinstance(ttl, Kept):
+    def _ends_at(self, ttl: Ttl | KeepTtl) -> float:
+        if isinstance(ttl, KeepTtl):
             return self.kept_ends_at
         if isinstance(ttl, Default):
             return self.default_ends_at

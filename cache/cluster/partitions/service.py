@@ -20,7 +20,7 @@ from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.coordinator import Coordinator, elect
 from cache.cluster.partitions.table import Table, TableVersion
-from cache.cluster.partitions.updates import Updates
+from cache.cluster.partitions.updates import TableUpdates
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.messages import (
@@ -30,8 +30,8 @@ from cache.cluster.wire.messages import (
     Fenced,
     FetchTable,
     PushTable,
-    Release,
     Released,
+    ReleasePartitions,
     Reply,
     TableAnswer,
     TableChanges,
@@ -100,7 +100,7 @@ class PartitionService:
         self._seen: dict[MemberId, None] = {}
         self._confirmed: dict[MemberId, Table] = {}
         self._pushing: dict[MemberId, None] = {}
-        self._updates = Updates()
+        self._updates = TableUpdates()
         self._releasing: dict[MemberId, None] = {}
         self._refreshing: asyncio.Future[None] | None = None
         self._tables_adopted = metrics.counter("partitions.tables_adopted")
@@ -111,7 +111,7 @@ class PartitionService:
         rpc.register(FetchTable, self._on_fetch)
         rpc.register(CaughtUp, self._on_caught_up)
         rpc.register(Unreachable, self._on_unreachable)
-        rpc.register(Release, self._on_release)
+        rpc.register(ReleasePartitions, self._on_release)
         rpc.register(CheckTable, self._on_check)
         rpc.register(Fenced, self._on_fenced)
 
@@ -246,7 +246,7 @@ class PartitionService:
         accepted = theirs == self.table.id
         return TableAnswer(accepted=accepted, id=self._table_id(), table=None)
 
-    async def _on_release(self, message: Release, peer: Peer) -> Reply:
+    async def _on_release(self, message: ReleasePartitions, peer: Peer) -> Reply:
         if message.id != self._table_id() or self._releaser is None:
             return Released(partitions=[])
         count = self._config.partition_count
@@ -541,7 +541,7 @@ class PartitionService:
             return []
         if self._confirmed.get(owner) is not self.table and not await self._push_once(member):
             return []
-        message = Release(id=self._table_id(), partitions=partitions)
+        message = ReleasePartitions(id=self._table_id(), partitions=partitions)
         answer = await self._rpc.call(member.address, message, timeout=2 * CALL_TIMEOUT)
         assert isinstance(answer, Released)
         return answer.partitions

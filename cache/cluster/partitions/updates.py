@@ -6,7 +6,7 @@ from cache.cluster.partitions.table import Table, TableVersion
 from cache.cluster.wire.messages import PushTable, TableChanges
 
 
-class Updates:
+class TableUpdates:
     """Remembers the messages that lead to one table."""
 
     def __init__(self) -> None:

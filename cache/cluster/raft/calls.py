@@ -13,7 +13,7 @@ CALLABLE: Final = (Kind.COMMAND, Kind.OPEN_SESSION, Kind.CLOSE_SESSION, Kind.KEE
 """Kinds of entries that others than the leader may bring."""
 
 
-class Machine(StateMachine, Protocol):
+class QueryMachine(StateMachine, Protocol):
     """A replicated state that answers questions. Pure, as `StateMachine`."""
 
     def query(self, data: bytes) -> bytes | None:

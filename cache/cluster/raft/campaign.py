@@ -5,7 +5,7 @@ Source: Ongaro & Ousterhout 2014, §5.2; Ongaro's dissertation, 2014, §4.2.2, �
 
 from __future__ import annotations
 
-from cache.cluster.raft.changes import Outcome, count, is_voter
+from cache.cluster.raft.changes import VoteResult, count, is_voter
 from cache.cluster.raft.election import Election
 from cache.cluster.raft.messages import PreVote, PreVoteReply, ReplicaId, Vote, VoteReply
 from cache.cluster.raft.outputs import Role
@@ -73,7 +73,7 @@ class Campaign:
         if belongs:
             election.votes[message.sender] = message.granted
 
-    def outcome(self) -> Outcome:
+    def outcome(self) -> VoteResult:
         """Return what the answers so far decide."""
         return count(self._replica.members, self._election.votes)
 

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from enum import Enum, auto
 
-from cache.cluster.raft.messages import Entry, Kind, Members, ReplicaId, Snapshot, decode_members
+from cache.cluster.raft.messages import Kind, LogEntry, Members, ReplicaId, Snapshot, decode_members
 
 
-class Outcome(Enum):
+class VoteResult(Enum):
     """What a count of votes says."""
 
     WON = auto()
@@ -49,13 +49,13 @@ def _majority(voters: tuple[str, ...], value_of: Callable[[str], float]) -> floa
     return values[len(voters) // 2]
 
 
-def count(members: Members, votes: Mapping[ReplicaId, bool]) -> Outcome:
+def count(members: Members, votes: Mapping[ReplicaId, bool]) -> VoteResult:
     """Return what these votes decide; only those of voters count."""
     granted = agreed(members, lambda voter: votes.get(ReplicaId(voter)) is True)
     possible = agreed(members, lambda voter: votes.get(ReplicaId(voter)) is not False)
     if granted == 1:
-        return Outcome.WON
-    return Outcome.OPEN if possible == 1 else Outcome.LOST
+        return VoteResult.WON
+    return VoteResult.OPEN if possible == 1 else VoteResult.LOST
 
 
 def joint(now: Members, voters: tuple[str, ...], learners: tuple[str, ...]) -> Members:
@@ -96,7 +96,7 @@ class Changes:
             if place + 1 == len(self._history) or self._history[place + 1][0] > index:
                 yield members
 
-    def take(self, entry: Entry) -> bool:
+    def take(self, entry: LogEntry) -> bool:
         """Note an entry that was appended; return whether it changed the members."""
         if entry.kind is not Kind.MEMBERS:
             return False

@@ -19,7 +19,7 @@ from typing import Final
 
 from cache.cluster.config.raft import RaftConfig
 from cache.cluster.raft.campaign import Campaign
-from cache.cluster.raft.changes import Changes, Outcome
+from cache.cluster.raft.changes import Changes, VoteResult
 from cache.cluster.raft.election import Election
 from cache.cluster.raft.following import Following
 from cache.cluster.raft.leadership import Leadership
@@ -30,12 +30,12 @@ from cache.cluster.raft.messages import (
     AppendReply,
     Chunk,
     ChunkReply,
-    Entry,
     Forward,
     ForwardRefused,
     GroupId,
     Heartbeat,
     HeartbeatReply,
+    LogEntry,
     PreVote,
     PreVoteReply,
     ReadIndex,
@@ -259,7 +259,7 @@ class Consensus:
             self._snapshot_asked_at = applied
             outputs.append(MakeSnapshot(applied))
 
-    def _requests_of(self, entries: tuple[Entry, ...]) -> Mapping[int, int]:
+    def _requests_of(self, entries: tuple[LogEntry, ...]) -> Mapping[int, int]:
         requests: dict[int, int] = {}
         for entry in entries:
             if entry.origin == self._replica.me:
@@ -277,7 +277,7 @@ class Consensus:
         name = self._proposals.add(event.request)
         if name is None:
             return self._fail(event.request, Reason.OVERLOADED)
-        entry = Entry(
+        entry = LogEntry(
             index=0,
             term=0,
             kind=event.kind,
@@ -487,9 +487,9 @@ class Consensus:
     def _decide(self, now: float) -> None:
         """Go on when the answers decide the campaign, if there is one."""
         role, outcome = self._election.role, self._campaign.outcome()
-        if role not in (Role.PRE_CANDIDATE, Role.CANDIDATE) or outcome is Outcome.OPEN:
+        if role not in (Role.PRE_CANDIDATE, Role.CANDIDATE) or outcome is VoteResult.OPEN:
             return
-        if outcome is Outcome.LOST:
+        if outcome is VoteResult.LOST:
             self._election.follow(None, now)
         elif role is Role.PRE_CANDIDATE:
             self._stand(now)

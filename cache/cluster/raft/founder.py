@@ -12,6 +12,7 @@ from cache.clock import Clock
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.ids import MemberId
 from cache.cluster.membership.members import Member
+from cache.cluster.raft.directory import MemberDirectory
 from cache.cluster.raft.founding import (
     NO_GROUP,
     Known,
@@ -21,10 +22,9 @@ from cache.cluster.raft.founding import (
     may_ask,
     new_uuid,
 )
-from cache.cluster.raft.hosted import Hosted
+from cache.cluster.raft.group_replica import GroupReplica
 from cache.cluster.raft.messages import ReplicaId
-from cache.cluster.raft.people import People
-from cache.cluster.raft.voters import Candidate, choose
+from cache.cluster.raft.voters import VoterCandidate, choose
 from cache.cluster.wire.messages import (
     Enlisted,
     FindGroup,
@@ -41,7 +41,7 @@ logger = logging.getLogger(__name__)
 RESERVED_FOR: Final = 3
 """Times the time-out of a question: how long a member is reserved."""
 
-Accept = Callable[[Hosted, bytes, str, tuple[ReplicaId, ...]], Awaitable[Reply]]
+Accept = Callable[[GroupReplica, bytes, str, tuple[ReplicaId, ...]], Awaitable[Reply]]
 """Takes part in a group, here, if this member may."""
 
 
@@ -51,7 +51,7 @@ class Founder:
     def __init__(
         self,
         config: ConsistentConfig,
-        people: People,
+        people: MemberDirectory,
         clock: Clock,
         rng: Random,
         accept: Accept,
@@ -68,14 +68,14 @@ class Founder:
         self._mistake: Wait | None = None
         """The last one that was logged."""
 
-    def is_idle(self, hosted: Hosted) -> bool:
+    def is_idle(self, hosted: GroupReplica) -> bool:
         """Say why this member does not found now; return whether that lasts until the members change."""
         present = [member.id for member in self._people.stayers()]
         wait = may_ask(self._people.me, present, self._config.expected_size)
         hosted.waits_for = "" if wait is None else wait.reason
         return wait is not None
 
-    async def found(self, hosted: Hosted) -> None:
+    async def found(self, hosted: GroupReplica) -> None:
         """Found the group, if all agree that there is none."""
         present = {member.id: member for member in self._people.stayers()}
         answers = await self._ask(hosted, present)
@@ -93,7 +93,7 @@ class Founder:
         await self._reserve(hosted, [present[member] for member in decision.members])
 
     async def _ask(
-        self, hosted: Hosted, present: dict[MemberId, Member]
+        self, hosted: GroupReplica, present: dict[MemberId, Member]
     ) -> dict[MemberId, GroupView]:
         """Return what each member knows, and learn of a group that lives."""
         question = FindGroup(hosted.name)
@@ -106,7 +106,7 @@ class Founder:
             hosted.learn(view)
         return {**views, self._people.me: hosted.view()}
 
-    async def _reserve(self, hosted: Hosted, chosen: list[Member]) -> None:
+    async def _reserve(self, hosted: GroupReplica, chosen: list[Member]) -> None:
         uuid = new_uuid(self._clock.wall(), self._rng)
         now = self._clock.monotonic()
         self._foundings.add()
@@ -132,13 +132,13 @@ class Founder:
 
     async def _offer_first(
         self,
-        hosted: Hosted,
+        hosted: GroupReplica,
         uuid: bytes,
         chosen: list[Member],
         replicas: dict[MemberId, ReplicaId],
     ) -> None:
         """Give the new group to its voters, to this member last."""
-        candidates = [Candidate(one.id, one.zone, one.host) for one in chosen]
+        candidates = [VoterCandidate(one.id, one.zone, one.host) for one in chosen]
         seated = choose((), candidates, self._config.voters).add
         voters = tuple(sorted(replicas[MemberId(one)] for one in seated))
         logger.info("raft.founding group=%s uuid=%s voters=%s", hosted.name, uuid.hex(), voters)
@@ -148,7 +148,7 @@ class Founder:
         if replicas[self._people.me] in voters:
             await self._accept(hosted, uuid, replicas[self._people.me], voters)
 
-    async def offer_again(self, hosted: Hosted) -> None:
+    async def offer_again(self, hosted: GroupReplica) -> None:
         """Offer an unborn group to those of its voters that may not have it; `birth` tells what they say."""
         birth = hosted.birth
         assert birth is not None, "or the group is not unborn"
@@ -163,7 +163,7 @@ class Founder:
 
     async def _offer(
         self,
-        hosted: Hosted,
+        hosted: GroupReplica,
         uuid: bytes,
         member: Member,
         replica: ReplicaId,

@@ -128,7 +128,7 @@ class Known:
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class Proceed:
     """Go on with the founding: these are to be reserved."""
 
     members: tuple[MemberId, ...]
@@ -157,7 +157,7 @@ def decide(
     present: Sequence[MemberId],
     answers: Mapping[MemberId, Known],
     expected_size: int,
-) -> Found | Wait:
+) -> Proceed | Wait:
     """Return what follows from what the members said.
 
     Args:
@@ -179,7 +179,7 @@ def decide(
             text = f"{member} has expected_size={answer.expected_size}, this member {expected_size}"
             rule = "they have to be the same, and so have `peers`, from which siblings take it"
             return Wait(f"{text}; {rule}", is_mistake=True)
-    return Found(tuple(sorted(present)[:expected_size]))
+    return Proceed(tuple(sorted(present)[:expected_size]))
 
 
 @dataclass(slots=True)

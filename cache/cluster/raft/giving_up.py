@@ -15,8 +15,8 @@ import logging
 from collections.abc import Iterable
 
 from cache.cluster.raft.founding import NO_GROUP
+from cache.cluster.raft.group_replica import GroupReplica
 from cache.cluster.raft.host import RaftHost
-from cache.cluster.raft.hosted import Hosted
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.messages import FindGroup, ForgetGroup, GroupView, Request
 from cache.errors import RejectedError, RemoteProtocolError
@@ -59,7 +59,7 @@ class GivingUp:
         async with hosted.changing:
             await self._host.forget(hosted)
 
-    def _require_lost(self, hosted: Hosted, uuid: str) -> None:
+    def _require_lost(self, hosted: GroupReplica, uuid: str) -> None:
         known = hosted.witness.known
         if known == NO_GROUP or known.hex() != uuid:
             raise RejectedError(
@@ -99,7 +99,7 @@ class GivingUp:
         return hosted.view()
 
 
-def _is_lost(hosted: Hosted, gone: Iterable[str]) -> bool:
+def _is_lost(hosted: GroupReplica, gone: Iterable[str]) -> bool:
     """Return whether a majority is gone by what the log here says; without a log there is nothing to lose."""
     status = hosted.status()
     if status is None:

@@ -23,11 +23,12 @@ from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.ids import MemberId
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
-from cache.cluster.raft.calls import Machine, replica_member, replica_store
+from cache.cluster.raft.calls import QueryMachine, replica_member, replica_store
 from cache.cluster.raft.changes import everyone, is_voter
+from cache.cluster.raft.directory import MemberDirectory
 from cache.cluster.raft.founder import Founder
 from cache.cluster.raft.founding import NO_GROUP, Birth, Reply
-from cache.cluster.raft.hosted import Hosted, Surroundings
+from cache.cluster.raft.group_replica import GroupReplica, HostContext
 from cache.cluster.raft.keeper import Keeper
 from cache.cluster.raft.messages import (
     AnyMessage,
@@ -38,7 +39,6 @@ from cache.cluster.raft.messages import (
     encode,
 )
 from cache.cluster.raft.outputs import Persisted
-from cache.cluster.raft.people import People
 from cache.cluster.raft.status import bootstrap
 from cache.cluster.raft.voters import target_size
 from cache.cluster.scope import Scope
@@ -103,11 +103,11 @@ class RaftHost:
         rng: Random,
         metrics: Metrics,
         scope: Scope,
-        make_machine: Callable[[], Machine],
+        make_machine: Callable[[], QueryMachine],
         logs: StoredLogs | None = None,
     ) -> None:
         self.config = config
-        self.people = People(config, membership, rpc)
+        self.people = MemberDirectory(config, membership, rpc)
         self._membership = membership
         self._rpc = rpc
         self._clock = clock
@@ -120,7 +120,7 @@ class RaftHost:
         self.has_disk = logs is not None
         foundings = metrics.counter("raft.foundings")
         self.founder = Founder(config, self.people, clock, rng, self._accept, foundings)
-        around = Surroundings(
+        around = HostContext(
             member_name=self.people.my_name,
             store=lambda: membership.local().store,
             config=config,
@@ -131,7 +131,7 @@ class RaftHost:
             send=self._send,
             wake=self._wake,
         )
-        self.groups = {name: Hosted(name, around) for name in group_names(config.groups)}
+        self.groups = {name: GroupReplica(name, around) for name in group_names(config.groups)}
         self._keepers = {
             name: Keeper(hosted, config, self.people, clock) for name, hosted in self.groups.items()
         }
@@ -206,12 +206,12 @@ class RaftHost:
         for hosted in self._all():
             hosted.close()
 
-    def _all(self) -> list[Hosted]:
+    def _all(self) -> list[GroupReplica]:
         return list(self.groups.values())
 
     # -- what others ask of this node ------------------------------------------------------------
 
-    def hosted(self, name: str) -> Hosted:
+    def hosted(self, name: str) -> GroupReplica:
         """Return a group as this node knows it.
 
         Raises:
@@ -230,7 +230,7 @@ class RaftHost:
         local = self._membership.local()
         return local.votes and not local.leaving and not self._closed
 
-    def want(self, hosted: Hosted) -> None:
+    def want(self, hosted: GroupReplica) -> None:
         """Somebody wants to use a group: found it, if it is this member's turn and there is none."""
         if not hosted.is_wanted:
             hosted.is_wanted = True
@@ -285,7 +285,7 @@ class RaftHost:
         return OfferAnswer(await self._accept(hosted, message.uuid, message.replica, voters))
 
     async def _accept(
-        self, hosted: Hosted, uuid: bytes, replica: str, voters: tuple[ReplicaId, ...]
+        self, hosted: GroupReplica, uuid: bytes, replica: str, voters: tuple[ReplicaId, ...]
     ) -> Reply:
         """Become one of the first voters; the first entry is durable when this says so."""
         async with hosted.changing:
@@ -295,7 +295,7 @@ class RaftHost:
             return reply
 
     async def _begin(
-        self, hosted: Hosted, persisted: Persisted, birth: Birth | None = None
+        self, hosted: GroupReplica, persisted: Persisted, birth: Birth | None = None
     ) -> None:
         """Take part with a new log, which is durable when this returns; `changing` is held."""
         if self._logs is not None:
@@ -305,7 +305,7 @@ class RaftHost:
         hosted.begin(persisted, self._logs, birth)
         self._wake(hosted.name)
 
-    async def _end(self, hosted: Hosted, reason: str) -> None:
+    async def _end(self, hosted: GroupReplica, reason: str) -> None:
         """Take part no longer, and forget the log; `changing` is held."""
         replica = hosted.replica
         hosted.end(reason)
@@ -314,7 +314,7 @@ class RaftHost:
         if self._logs is not None:
             await self._logs.forget(hosted.name)
 
-    async def forget(self, hosted: Hosted) -> None:
+    async def forget(self, hosted: GroupReplica) -> None:
         """Give a group up; `changing` is held."""
         await self._end(hosted, "an operator gave it up")
         hosted.forget()
@@ -388,7 +388,7 @@ class RaftHost:
         else:
             replica.receive(message)
 
-    async def _end_rolled_back(self, hosted: Hosted) -> None:
+    async def _end_rolled_back(self, hosted: GroupReplica) -> None:
         """Discard a log that lacks entries which it acknowledged; a heartbeat commits no others."""
         logger.error(
             "raft.log_rolled_back group=%s replica=%s: the log lacks entries that it acknowledged, as an"
@@ -398,7 +398,7 @@ class RaftHost:
         async with hosted.changing:
             await self._end(hosted, "it lacks entries that it acknowledged")
 
-    async def _begin_as(self, hosted: Hosted, notice: RaftNotice) -> None:
+    async def _begin_as(self, hosted: GroupReplica, notice: RaftNotice) -> None:
         """Begin with an empty log, where the group counts on this one, and its offer was lost.
 
         1. A founder offers the group to three. 2. Two accept; the offer to the third is lost. 3. The group
@@ -490,7 +490,7 @@ class RaftHost:
                 async with asyncio.timeout(pause):
                     await wake.wait()
 
-    async def _step(self, hosted: Hosted) -> float:
+    async def _step(self, hosted: GroupReplica) -> float:
         """Do what a group needs of this node; return the seconds until it should be looked at again."""
         soon = self.config.raft.election_timeout_min * (1 + self._rng.random())
         status = hosted.status()
@@ -518,7 +518,7 @@ class RaftHost:
             await self._end_if_removed(hosted)
         return soon
 
-    async def _without_replica(self, hosted: Hosted, soon: float) -> float:
+    async def _without_replica(self, hosted: GroupReplica, soon: float) -> float:
         if hosted.witness.known != NO_GROUP or not hosted.is_wanted:
             return math.inf
         if self.founder.is_idle(hosted) or not self.may_take_part:
@@ -526,13 +526,13 @@ class RaftHost:
         await self.founder.found(hosted)
         return soon
 
-    async def _give_up_if_hopeless(self, hosted: Hosted) -> None:
+    async def _give_up_if_hopeless(self, hosted: GroupReplica) -> None:
         async with hosted.changing:
             if hosted.birth is not None and hosted.birth.is_hopeless and hosted.is_unborn:
                 await self._end(hosted, "its group was never born, and cannot be any more")
                 hosted.witness.give_up()
 
-    async def _end_if_removed(self, hosted: Hosted) -> None:
+    async def _end_if_removed(self, hosted: GroupReplica) -> None:
         """End a replica that the present leader does not count among the members."""
         asked = hosted.status()
         if asked is None:

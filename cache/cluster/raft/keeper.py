@@ -15,10 +15,10 @@ from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.ids import MemberId
 from cache.cluster.membership.members import Member
 from cache.cluster.raft.calls import replica_member
-from cache.cluster.raft.hosted import Hosted
+from cache.cluster.raft.directory import MemberDirectory
+from cache.cluster.raft.group_replica import GroupReplica
 from cache.cluster.raft.messages import Members, ReplicaId
-from cache.cluster.raft.people import People
-from cache.cluster.raft.voters import Candidate, Fate, Plan, Voter, choose
+from cache.cluster.raft.voters import Fate, Voter, VoterCandidate, VoterPlan, choose
 from cache.cluster.wire.messages import Enlisted, EnlistReplica, GroupView, KnowGroup, Request
 from cache.errors import CacheError, RejectedError
 
@@ -32,7 +32,7 @@ class Keeper:
     """Keeps the voters of one group, while the replica here leads."""
 
     def __init__(
-        self, hosted: Hosted, config: ConsistentConfig, people: People, clock: Clock
+        self, hosted: GroupReplica, config: ConsistentConfig, people: MemberDirectory, clock: Clock
     ) -> None:
         self._hosted = hosted
         self._config = config
@@ -120,12 +120,12 @@ class Keeper:
         since = self._dead_since.setdefault(replica, now)
         return Fate.DEAD if now - since >= self._config.replace_after else Fate.MISSING
 
-    def _candidates(self, members: Members) -> list[Candidate]:
+    def _candidates(self, members: Members) -> list[VoterCandidate]:
         now = self._clock.monotonic()
         learning = {self._holder(learner) for learner in self._learners(members)}
         self._declined = {name: until for name, until in self._declined.items() if now < until}
         return [
-            Candidate(member.id, member.zone, member.host, member.id in learning)
+            VoterCandidate(member.id, member.zone, member.host, member.id in learning)
             for member in self._people.stayers()
             if member.id not in self._declined
         ]
@@ -137,7 +137,7 @@ class Keeper:
     # -- steps -----------------------------------------------------------------------------------
 
     async def _next(
-        self, members: Members, plan: Plan
+        self, members: Members, plan: VoterPlan
     ) -> tuple[tuple[str, ...], tuple[str, ...]] | None:
         """Return the next voters and learners, or None when these are right."""
         learning = {self._holder(one): one for one in self._learners(members)}

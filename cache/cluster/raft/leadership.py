@@ -19,12 +19,12 @@ from cache.cluster.raft.messages import (
     AppendReply,
     Chunk,
     ChunkReply,
-    Entry,
     Forward,
     GroupId,
     Heartbeat,
     HeartbeatReply,
     Kind,
+    LogEntry,
     Members,
     ReplicaId,
     TimeoutNow,
@@ -32,7 +32,7 @@ from cache.cluster.raft.messages import (
 )
 from cache.cluster.raft.outputs import Reason
 from cache.cluster.raft.progress import Followers, Progress, State
-from cache.cluster.raft.reads import PendingRead, Reads
+from cache.cluster.raft.reads import PendingRead, ReadRounds
 from cache.cluster.raft.replica import Replica
 
 FORWARDS_KNOWN_MAX: Final = 4096
@@ -45,7 +45,7 @@ class Leadership:
 
     def __init__(self, replica: Replica, term: int, now: float) -> None:
         self.term = term
-        self.reads = Reads(replica.config.lease_duration)
+        self.reads = ReadRounds(replica.config.lease_duration)
         self.transfer_to: ReplicaId | None = None
         self.heartbeat_at = now
         self._replica = replica
@@ -63,12 +63,12 @@ class Leadership:
         """Messages of the present flush, by their first entry."""
         self._followers = Followers(replica.me)
         self._followers.include(replica.members, replica.log.last_index + 1, now)
-        self.first_index = self.append(Entry(0, 0, kind=Kind.NOOP), now)
+        self.first_index = self.append(LogEntry(0, 0, kind=Kind.NOOP), now)
         """Of this term: once it is committed, so is everything before it (§8)."""
 
     # -- proposals -------------------------------------------------------------------------------
 
-    def append(self, entry: Entry, now: float) -> int:
+    def append(self, entry: LogEntry, now: float) -> int:
         """Give an entry its place, term and time; return its index."""
         place = self._log.last_index + 1
         time = self._time_at(now)
@@ -81,9 +81,9 @@ class Leadership:
     def record_time(self, due_at: float, now: float) -> None:
         """Append an empty entry if the group's time has passed `due_at` and no entry says so."""
         if self._log.last_time < due_at <= self._time_at(now):
-            self.propose(Entry(0, 0, kind=Kind.NOOP), now)
+            self.propose(LogEntry(0, 0, kind=Kind.NOOP), now)
 
-    def propose(self, entry: Entry, now: float) -> Reason | None:
+    def propose(self, entry: LogEntry, now: float) -> Reason | None:
         """Append a proposal, or say why not."""
         if self.transfer_to is not None:
             return Reason.TRANSFERRING
@@ -92,7 +92,7 @@ class Leadership:
         self.append(entry, now)
         return None
 
-    def _limit(self, entry: Entry) -> int:
+    def _limit(self, entry: LogEntry) -> int:
         """Return the bytes that may be uncommitted; a single entry may be larger than that."""
         return max(self._replica.config.uncommitted_bytes_max, len(entry.data))
 
@@ -137,7 +137,9 @@ class Leadership:
 
     def _append_members(self, members: Members, now: float, *, last: bool) -> None:
         origin, request = self._change_request if last else ("", 0)
-        entry = Entry(0, 0, kind=Kind.MEMBERS, data=encode(members), origin=origin, request=request)
+        entry = LogEntry(
+            0, 0, kind=Kind.MEMBERS, data=encode(members), origin=origin, request=request
+        )
         self.append(entry, now)
         self._followers.include(members, self._log.last_index, now)
 

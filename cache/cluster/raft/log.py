@@ -14,13 +14,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from cache.cluster.raft.messages import Entry, Snapshot
+from cache.cluster.raft.messages import LogEntry, Snapshot
 
 ENTRY_BYTES: Final = 64
 """Counted for an entry besides its data, so that entries without any are limited, too."""
 
 
-def size_of(entry: Entry) -> int:
+def size_of(entry: LogEntry) -> int:
     """Return roughly the bytes that an entry takes in a message."""
     return len(entry.data) + ENTRY_BYTES
 
@@ -28,7 +28,7 @@ def size_of(entry: Entry) -> int:
 class Log:
     """Entries in memory. `take_unstable` says what of them is to be written."""
 
-    def __init__(self, snapshot: Snapshot, entries: Sequence[Entry]) -> None:
+    def __init__(self, snapshot: Snapshot, entries: Sequence[LogEntry]) -> None:
         """Take over what storage held.
 
         The oldest entry may become the base: of it, only the term is needed.
@@ -79,17 +79,17 @@ class Log:
             return self._entries[index - self.base_index - 1].term
         return None
 
-    def entry_at(self, index: int) -> Entry:
+    def entry_at(self, index: int) -> LogEntry:
         """Return the entry at `index`, which must be here."""
         assert self.base_index < index <= self.last_index, "no such entry"
         return self._entries[index - self.base_index - 1]
 
-    def _after(self, index: int) -> list[Entry]:
+    def _after(self, index: int) -> list[LogEntry]:
         return self._entries[index - self.base_index :]
 
-    def slice(self, start: int, bytes_max: int) -> tuple[Entry, ...]:
+    def slice(self, start: int, bytes_max: int) -> tuple[LogEntry, ...]:
         """Return entries from `start` on, as many as fit in `bytes_max`, but at least one if there is."""
-        chosen: list[Entry] = []
+        chosen: list[LogEntry] = []
         size = 0
         for place in range(start - self.base_index - 1, len(self._entries)):
             entry = self._entries[place]
@@ -118,14 +118,14 @@ class Log:
 
     # -- growing ---------------------------------------------------------------------------------
 
-    def append(self, entry: Entry) -> None:
+    def append(self, entry: LogEntry) -> None:
         """Append one entry of this leader's own."""
         assert entry.index == self.last_index + 1, "an entry out of order"
         assert entry.term >= self.last_term, "terms fall in the log"
         self._entries.append(entry)
         self.uncommitted_bytes += size_of(entry)
 
-    def merge(self, entries: Sequence[Entry]) -> int | None:
+    def merge(self, entries: Sequence[LogEntry]) -> int | None:
         """Take in entries that follow a position found equal; return the lowest index that changed.
 
         What is here already is not touched: a message that was late must not undo a later one (§5.3).
@@ -155,7 +155,7 @@ class Log:
             self.uncommitted_bytes -= sum(size_of(entry) for entry in newly)
             self.commit = index
 
-    def take_committed(self) -> tuple[Entry, ...]:
+    def take_committed(self) -> tuple[LogEntry, ...]:
         """Return the entries to be applied now, each once."""
         first, last = self.applied - self.base_index, self.commit - self.base_index
         self.applied = self.commit
@@ -184,7 +184,7 @@ class Log:
         self.uncommitted_bytes = 0
         self._delete_below, self._delete_above = snapshot.index + 1, snapshot.index
 
-    def take_unstable(self) -> tuple[int | None, int | None, tuple[Entry, ...]]:
+    def take_unstable(self) -> tuple[int | None, int | None, tuple[LogEntry, ...]]:
         """Return (delete below, delete above, entries to write), and take them as durable from now on."""
         below, above = self._delete_below, self._delete_above
         entries = tuple(self._after(self._stable))

@@ -43,7 +43,7 @@ class _Value(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     """Base of the parts of messages."""
 
 
-class Entry(_Value, frozen=True):
+class LogEntry(_Value, frozen=True):
     """One position of the log. Equal (index, term) means equal everything before it, too (§5.3)."""
 
     index: int
@@ -130,7 +130,7 @@ class Append(Message, frozen=True, tag=164):
     prev_index: int
     prev_term: int
     commit: int
-    entries: tuple[Entry, ...] = ()
+    entries: tuple[LogEntry, ...] = ()
 
 
 class AppendReply(Message, frozen=True, tag=165):
@@ -184,7 +184,7 @@ class TimeoutNow(Message, frozen=True, tag=170):
 class Forward(Message, frozen=True, tag=171):
     """A proposal that came to a follower, with all its fields."""
 
-    entry: Entry
+    entry: LogEntry
     """Index, term and time are the leader's to fill in."""
 
 
@@ -234,7 +234,7 @@ _MESSAGES: Final[msgspec.msgpack.Decoder[AnyMessage]] = msgspec.msgpack.Decoder(
 _MEMBERS: Final = msgspec.msgpack.Decoder(Members)
 
 
-def encode(value: AnyMessage | Members | Entry | Snapshot) -> bytes:
+def encode(value: AnyMessage | Members | LogEntry | Snapshot) -> bytes:
     """Return the bytes of a message, or of one of its parts."""
     return _ENCODER.encode(value)
 

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum
 
-from cache.cluster.raft.messages import AnyMessage, Entry, Kind, ReplicaId, Snapshot
+from cache.cluster.raft.messages import AnyMessage, Kind, LogEntry, ReplicaId, Snapshot
 
 
 class Role(Enum):
@@ -133,7 +133,7 @@ class Persist:
     """Delete the entries with lower indexes."""
     delete_above: int | None = None
     """Delete the entries with higher indexes: another leader's."""
-    entries: tuple[Entry, ...] = ()
+    entries: tuple[LogEntry, ...] = ()
     """Write these; no others with the same indexes are left."""
 
 
@@ -156,7 +156,7 @@ class Restore:
 class Apply:
     """Apply these committed entries in order; each index comes once in the life of a machine."""
 
-    entries: tuple[Entry, ...]
+    entries: tuple[LogEntry, ...]
     requests: Mapping[int, int] = field(default_factory=dict)
     """Requests of this replica that are hereby committed, by index: answer them with what applying gave."""
 
@@ -205,5 +205,5 @@ class Persisted:
 
     hard_state: HardState = field(default_factory=HardState)
     snapshot: Snapshot = field(default_factory=Snapshot)
-    entries: tuple[Entry, ...] = ()
+    entries: tuple[LogEntry, ...] = ()
     """Without gaps; the first one is at most one above the snapshot."""

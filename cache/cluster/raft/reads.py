@@ -32,7 +32,7 @@ class PendingRead:
     request: int
 
 
-class Reads:
+class ReadRounds:
     """The rounds of one leader, and the reads that wait for them."""
 
     def __init__(self, lease_duration: float) -> None:

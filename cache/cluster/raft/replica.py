@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from cache.cluster.config.raft import RaftConfig
 from cache.cluster.raft.changes import Changes
 from cache.cluster.raft.log import Log
-from cache.cluster.raft.messages import AnyMessage, Entry, GroupId, Members, ReplicaId, Snapshot
+from cache.cluster.raft.messages import AnyMessage, GroupId, LogEntry, Members, ReplicaId, Snapshot
 from cache.cluster.raft.outputs import Send
 
 
@@ -36,12 +36,12 @@ class Replica:
         """Put a message into the outbox."""
         self.outbox.append(Send(to, message))
 
-    def append(self, entry: Entry) -> None:
+    def append(self, entry: LogEntry) -> None:
         """Append a leader's own entry."""
         self.log.append(entry)
         self.changes.take(entry)
 
-    def merge(self, entries: tuple[Entry, ...]) -> None:
+    def merge(self, entries: tuple[LogEntry, ...]) -> None:
         """Take in a leader's entries."""
         changed = self.log.merge(entries)
         if changed is None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from cache.cluster.raft.founding import NO_GROUP
+from cache.cluster.raft.group_replica import GroupReplica
 from cache.cluster.raft.host import RaftHost
-from cache.cluster.raft.hosted import Hosted
 from cache.cluster.raft.status import GroupInfo
 
 
@@ -44,7 +44,7 @@ def info(host: RaftHost) -> dict[str, GroupInfo]:
     return {name: _info(host, hosted) for name, hosted in host.groups.items()}
 
 
-def _info(host: RaftHost, hosted: Hosted) -> GroupInfo:
+def _info(host: RaftHost, hosted: GroupReplica) -> GroupInfo:
     status, replica = hosted.status(), hosted.replica
     view = hosted.view()
     return GroupInfo(

@@ -5,7 +5,7 @@ is its name. Its client numbers its commands from 1 and repeats one, under the s
 answer; the table keeps the answer for as long as the client may ask again. The table is part of the
 applied state, so that it goes into snapshots, and is equal on all replicas.
 
-Sessions end by the group's clock (`Entry.time`), which every replica reads from the log, and which stands
+Sessions end by the group's clock (`LogEntry.time`), which every replica reads from the log, and which stands
 still while there is no leader: an election takes nobody's session away. When something is due and nobody
 writes, the leader appends an empty entry.
 
@@ -22,7 +22,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from cache.cluster.raft.messages import Entry, Kind
+from cache.cluster.raft.messages import Kind, LogEntry
 
 SESSIONS_MAX: Final = 100_000
 """Open sessions of one group; opening another one is refused."""
@@ -128,7 +128,7 @@ class AppliedState:
         """The group's time before which nothing expires. From then on the log needs an entry."""
         return min(self._none_ends_before, self._machine.due_at)
 
-    def apply(self, entry: Entry) -> Applied:
+    def apply(self, entry: LogEntry) -> Applied:
         """Apply one committed entry."""
         assert entry.index > self.index, "an entry is applied once"
         self.index = entry.index
@@ -169,7 +169,7 @@ class AppliedState:
 
     # -- sessions --------------------------------------------------------------------------------
 
-    def _end_sessions(self, entry: Entry) -> None:
+    def _end_sessions(self, entry: LogEntry) -> None:
         if entry.time < self._none_ends_before:
             return
         over = [number for number, one in self._sessions.items() if one.ends_at <= entry.time]
@@ -180,12 +180,12 @@ class AppliedState:
     def _first_end(self) -> float:
         return min((one.ends_at for one in self._sessions.values()), default=math.inf)
 
-    def _end(self, number: int, entry: Entry) -> None:
+    def _end(self, number: int, entry: LogEntry) -> None:
         del self._sessions[number]
         index = self._index_offset + entry.index
         self._machine.session_ended(number, index=index, time=entry.time)
 
-    def _open(self, entry: Entry) -> Applied:
+    def _open(self, entry: LogEntry) -> Applied:
         if len(self._sessions) >= SESSIONS_MAX:
             return Applied(Effect.TOO_MANY_SESSIONS)
         lifetime = _read_lifetime(entry.data)
@@ -193,13 +193,13 @@ class AppliedState:
         self._none_ends_before = min(self._none_ends_before, entry.time + lifetime)
         return Applied(Effect.APPLIED, str(entry.index).encode())
 
-    def _close(self, entry: Entry) -> Applied:
+    def _close(self, entry: LogEntry) -> Applied:
         if entry.session not in self._sessions:
             return Applied(Effect.SESSION_UNKNOWN)
         self._end(entry.session, entry)
         return Applied(Effect.APPLIED)
 
-    def _keep(self, entry: Entry) -> Applied:
+    def _keep(self, entry: LogEntry) -> Applied:
         session = self._sessions.get(entry.session)
         if session is None:
             return Applied(Effect.SESSION_UNKNOWN)
@@ -208,7 +208,7 @@ class AppliedState:
 
     # -- commands --------------------------------------------------------------------------------
 
-    def _command(self, entry: Entry) -> Applied:
+    def _command(self, entry: LogEntry) -> Applied:
         if entry.session == 0:
             return Applied(Effect.APPLIED, self._run(entry))
         session = self._sessions.get(entry.session)
@@ -224,7 +224,7 @@ class AppliedState:
         self._forget(session, entry.answered)
         return Applied(Effect.APPLIED, answer)
 
-    def _run(self, entry: Entry) -> bytes:
+    def _run(self, entry: LogEntry) -> bytes:
         index = self._index_offset + entry.index
         return self._machine.apply(entry.data, index=index, time=entry.time, session=entry.session)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from cache.cluster.raft.messages import Entry, GroupId, Kind, Members, ReplicaId, encode
+from cache.cluster.raft.messages import GroupId, Kind, LogEntry, Members, ReplicaId, encode
 from cache.cluster.raft.outputs import HardState, Persisted, Role
 
 
@@ -14,7 +14,7 @@ def bootstrap(voters: tuple[str, ...]) -> Persisted:
 
     The members are an ordinary entry, so that replicas that join later find it in the log.
     """
-    first = Entry(1, 1, kind=Kind.MEMBERS, data=encode(Members(tuple(sorted(voters)))))
+    first = LogEntry(1, 1, kind=Kind.MEMBERS, data=encode(Members(tuple(sorted(voters)))))
     return Persisted(HardState(term=1), entries=(first,))
 
 

@@ -24,7 +24,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from cache.cluster.raft.messages import Entry, GroupId, Snapshot, encode
+from cache.cluster.raft.messages import GroupId, LogEntry, Snapshot, encode
 from cache.cluster.raft.outputs import HardState, Persist, Persisted
 from cache.errors import CorruptStorageError, OverloadedError, StorageMismatchError
 from cache.storage import base as store
@@ -39,7 +39,7 @@ FORMAT: Final = 1
 CHUNK_BYTES: Final = 1024 * 1024
 """Bytes of a snapshot in one record: several commits, so that other groups' ones are not held up for long."""
 
-_ENTRIES: Final = msgspec.msgpack.Decoder(Entry)
+_ENTRIES: Final = msgspec.msgpack.Decoder(LogEntry)
 _SNAPSHOTS: Final = msgspec.msgpack.Decoder(Snapshot)
 
 
@@ -213,8 +213,8 @@ class StoredLogs:
         _check_place((snapshot.index, snapshot.term), (kept.index, kept.term), record)
         return msgspec.structs.replace(snapshot, data=b"".join(chunks))
 
-    async def _load_entries(self, group: GroupId, state: GroupState) -> list[Entry]:
-        entries: list[Entry] = []
+    async def _load_entries(self, group: GroupId, state: GroupState) -> list[LogEntry]:
+        entries: list[LogEntry] = []
         while (first := state.base_index + 1 + len(entries)) <= state.last_index:
             for kept in await self._storage.entries(group, first, state.last_index):
                 record = f"entry {kept.index} of group {group!r}"

@@ -47,12 +47,12 @@ class Voter:
 
     replica: ReplicaId
     name: str
-    """Identifies its member, as `Candidate.name` does."""
+    """Identifies its member, as `VoterCandidate.name` does."""
     fate: Fate
 
 
 @dataclass(frozen=True, slots=True)
-class Candidate:
+class VoterCandidate:
     """A member that is there, stays, and holds data: it may vote."""
 
     name: str
@@ -63,7 +63,7 @@ class Candidate:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class VoterPlan:
     """Who should vote."""
 
     keep: tuple[ReplicaId, ...]
@@ -82,9 +82,9 @@ def target_size(member_count: int, wanted: Literal["auto"] | int) -> int:
 
 def choose(
     voters: Sequence[Voter],
-    candidates: Sequence[Candidate],
+    candidates: Sequence[VoterCandidate],
     wanted: Literal["auto"] | int = "auto",
-) -> Plan:
+) -> VoterPlan:
     """Return who should vote.
 
     Args:
@@ -94,23 +94,23 @@ def choose(
     """
     living = [voter for voter in voters if voter.fate in (Fate.LIVE, Fate.LEAVING)]
     if voters and len(living) * 2 <= len(voters):
-        return Plan(tuple(voter.replica for voter in voters))  # Nothing can be agreed on.
+        return VoterPlan(tuple(voter.replica for voter in voters))  # Nothing can be agreed on.
     live = [voter for voter in voters if voter.fate is Fate.LIVE]
     missing = [voter for voter in voters if voter.fate is Fate.MISSING]
     lost = [voter for voter in voters if voter.fate in (Fate.DEAD, Fate.GONE)]
     target = target_size(len(candidates), wanted)
     spared, add = _fill(candidates, live, missing, target)
     if not live and not add:
-        return Plan(tuple(voter.replica for voter in voters))
+        return VoterPlan(tuple(voter.replica for voter in voters))
     here = len(live) + len(add)
     size = max(target, min(len(voters), VOTERS_KEPT))
     away = [*spared, *lost[: max(0, size - here - len(spared))]]
     kept = [*live, *away[: here - 1]]
-    return Plan(tuple(v.replica for v in voters if v in kept), add)
+    return VoterPlan(tuple(v.replica for v in voters if v in kept), add)
 
 
 def _fill(
-    candidates: Sequence[Candidate], live: list[Voter], missing: list[Voter], target: int
+    candidates: Sequence[VoterCandidate], live: list[Voter], missing: list[Voter], target: int
 ) -> tuple[list[Voter], tuple[str, ...]]:
     """Return as many missing voters as may keep their seats (rule 4), and who takes the free ones."""
     for count in range(len(missing), 0, -1):
@@ -122,13 +122,13 @@ def _fill(
 
 
 def _seat(
-    candidates: Iterable[Candidate], seated: Sequence[Voter], seat_count: int
+    candidates: Iterable[VoterCandidate], seated: Sequence[Voter], seat_count: int
 ) -> tuple[str, ...]:
     """Return who takes the free seats, each where the fewest sit already."""
     by_name = {candidate.name: candidate for candidate in candidates}
-    sitting = [by_name.get(voter.name, Candidate(voter.name)) for voter in seated]
+    sitting = [by_name.get(voter.name, VoterCandidate(voter.name)) for voter in seated]
     free = [by_name[name] for name in sorted(by_name) if all(name != one.name for one in sitting)]
-    chosen: list[Candidate] = []
+    chosen: list[VoterCandidate] = []
     while free and len(chosen) < seat_count:
         taken = [*sitting, *chosen]
         best = min(free, key=lambda one: (*_crowding(one, taken), not one.learns, one.name))
@@ -137,7 +137,7 @@ def _seat(
     return tuple(candidate.name for candidate in chosen)
 
 
-def _crowding(candidate: Candidate, taken: Sequence[Candidate]) -> tuple[int, int]:
+def _crowding(candidate: VoterCandidate, taken: Sequence[VoterCandidate]) -> tuple[int, int]:
     """Return how many voters there are in its zone and on its host; members without a zone share one."""
     zone = sum(one.zone == candidate.zone for one in taken)
     host = sum(one.host == candidate.host for one in taken if candidate.host is not None)

@@ -70,7 +70,7 @@ class Callers:
         self._heard = {}
 
 
-class Copy(Protocol):
+class HasOperations(Protocol):
     """Copy of a partition."""
 
     operations: Operations
@@ -89,7 +89,7 @@ class Unsorted:
 
     __slots__ = ("_callers", "_copies", "_due", "_latest", "_messages")
 
-    def __init__(self, callers: Callers, copies: Mapping[int, Copy]) -> None:
+    def __init__(self, callers: Callers, copies: Mapping[int, HasOperations]) -> None:
         self._callers = callers
         self._copies = copies
         self._messages: list[tuple[Numbers, Sequence[int], Sequence[bytes]]] = []

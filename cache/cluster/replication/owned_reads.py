@@ -46,7 +46,7 @@ class Counts:
         self.deletes = 0
 
 
-class Access(Protocol):
+class ReadSource(Protocol):
     """What reads of one map are done with."""
 
     recent: dict[str, Any]  # Any: values, or pairs of one and the instant at which it ends.
@@ -87,13 +87,13 @@ class Access(Protocol):
 class OwnedReads(Generic[V]):
     """`get` of a map, awaited and not."""
 
-    def __init__(self, access: Access, counts: Counts) -> None:
+    def __init__(self, access: ReadSource, counts: Counts) -> None:
         self._counts = counts
-        self._recent: dict[str, Any] = access.recent  # Any: see `Access`.
+        self._recent: dict[str, Any] = access.recent  # Any: see `ReadSource`.
         self._recent_bytes_max = access.recent_bytes_max
         self._validity = access.validity
         self._now = access.now
-        self._reads_from: Access = access
+        self._reads_from: ReadSource = access
 
     @overload
     async def get(self, key: Key, *, max_staleness: float | None = None) -> V | None: ...

@@ -12,6 +12,7 @@ from itertools import islice
 from typing import Final
 
 from cache.cluster.config.maps import HIDDEN
+from cache.cluster.replication.bookkeeping import MapBookkeeping
 from cache.cluster.replication.contents import Contents
 from cache.cluster.replication.digest import BUCKET_COUNT, Digest, add_to_buckets, bucket_of
 from cache.cluster.replication.entries import (
@@ -27,7 +28,6 @@ from cache.cluster.replication.entries import (
     weight,
 )
 from cache.cluster.replication.expiry import NO_END, ExpiryWheel
-from cache.cluster.replication.kept import Kept
 from cache.cluster.replication.operations import Operations, Unsorted
 from cache.cluster.replication.recent import RecentReads
 from cache.cluster.replication.usage import Usage
@@ -75,7 +75,7 @@ class PartitionReplica(Contents):
         self._usage = usage or Usage()
         self.readable: dict[str, dict[bytes, Entry]] = {}
         """Entries of those maps of which it does not matter when one was read: the hot path."""
-        self.kept: dict[str, Kept] = {}
+        self.kept: dict[str, MapBookkeeping] = {}
         """The books of those maps whose policy asks for some."""
         self._emptied = False
         """Whether a map has lost its last entry since the last sweep."""
@@ -227,7 +227,7 @@ class PartitionReplica(Contents):
         self._tombstones[map_name] = 0
         rules = self._usage.policies.of(map_name)
         if not rules.is_plain:
-            self.kept[map_name] = Kept(rules)
+            self.kept[map_name] = MapBookkeeping(rules)
         if not rules.watches_reads:
             self.readable[map_name] = entries
         return entries

@@ -16,11 +16,13 @@ from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.maps import Policies
 from cache.cluster.hlc import HybridClock, origin_hash
-from cache.cluster.home import Home
 from cache.cluster.ids import Address, MemberId
+from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.partitions.service import PartitionService
 from cache.cluster.partitions.table import Table
+from cache.cluster.replication.budget import MemoryBudget
 from cache.cluster.replication.entries import Entry, from_record
+from cache.cluster.replication.handover import Handover
 from cache.cluster.replication.holder import Holder
 from cache.cluster.replication.operations import DROPPED, SPAN_BITS, Callers, Unsorted
 from cache.cluster.replication.owned import Validity
@@ -35,12 +37,10 @@ from cache.cluster.replication.ownership import (
 )
 from cache.cluster.replication.recent import RecentReads
 from cache.cluster.replication.replica import PartitionReplica
-from cache.cluster.replication.room import Room
 from cache.cluster.replication.sending import Sender
-from cache.cluster.replication.transit import Late, Ways
+from cache.cluster.replication.transit import DelayedTtls, Ways
 from cache.cluster.replication.upkeep import STALL_LIMIT, stay_valid, sweep
 from cache.cluster.replication.usage import RESULT_BYTES_MIN, MapUsage
-from cache.cluster.replication.yielding import Yielding
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.messages import (
@@ -102,14 +102,14 @@ class ReplicationService:
         self.rpc = rpc
         self.clock = clock
         self.scope = scope
-        self.home = Home(member)
+        self.home = LoopGuard(member)
         self.hlc = HybridClock()
-        self.late = Late()
+        self.late = DelayedTtls()
         self.ways = Ways()
         self.origin = origin_hash(member)
         self._origins = {self.origin: self.origin}
         self.policies = Policies(config.maps)
-        self.room = Room(config.limits.memory_bytes_max, self.policies)
+        self.room = MemoryBudget(config.limits.memory_bytes_max, self.policies)
         self.callers = Callers()
         self.copies: dict[int, PartitionReplica] = {}
         self.unsorted = Unsorted(self.callers, self.copies)
@@ -140,7 +140,7 @@ class ReplicationService:
         self.expired = metrics.counter("replication.expired")
         self._register_gauges(metrics)
         partitions.subscribe(self._on_table)
-        self.yielding = Yielding(self)
+        self.yielding = Handover(self)
         partitions.set_releaser(self.yielding.release)
         self._sender = Sender(self, metrics)
         Holder(self, metrics)

@@ -21,7 +21,7 @@ TRANSIT_MAX: Final = 0.5
 """Seconds by which entries may be longer on the way than was taken off for it."""
 
 
-class Late:
+class DelayedTtls:
     """Keys whose time to live on another copy may be too long."""
 
     def __init__(self) -> None:

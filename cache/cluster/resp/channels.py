@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from cache.cluster.resp.client import Client
 
 
-class Counts(Protocol):
+class SubscriberCounts(Protocol):
     """Subscribers in the whole cluster."""
 
     @property
@@ -49,7 +49,7 @@ class Topics(Protocol):
         """Send a value to whoever listens; return to how many."""
         ...
 
-    def counts(self) -> Counts:
+    def counts(self) -> SubscriberCounts:
         """Return who listens to what."""
         ...
 

@@ -11,7 +11,7 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.inspection import NodeStats
 from cache.cluster.maps.map import DistributedMap
 from cache.cluster.resp.channels import Channels, Listening, Topics
-from cache.cluster.resp.command import Command
+from cache.cluster.resp.command import RespCommand
 from cache.cluster.resp.parser import RequestLimits
 from cache.cluster.resp.replies import RESP2, Reply
 from cache.cluster.transport.backlog import Backlog
@@ -28,7 +28,7 @@ LOGIN_BYTES_MAX: Final = 16 * 1024
 """What a client may send before it has said the password, as in Redis."""
 
 
-class Counts:
+class RespCounters:
     """Counters of the front door."""
 
     def __init__(self, metrics: Metrics) -> None:
@@ -59,13 +59,13 @@ class Shared:
         map_of: Callable[[str], DistributedMap[Any]],  # Any: values of all types
         stats: Callable[[], NodeStats],
         topics: Topics,
-        table: Mapping[bytes, Command],
+        table: Mapping[bytes, RespCommand],
     ) -> None:
         self.config = config
         self.clock = clock
         self.stats = stats
         self.table = table
-        self.counts = Counts(metrics)
+        self.counts = RespCounters(metrics)
         self.channels = Channels(topics)
         self.backlog = Backlog(config.limits)
         self.clients: dict[int, Client] = {}

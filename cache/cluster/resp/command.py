@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from cache.cluster.resp.replies import Members, Reply, Status
+from cache.cluster.resp.replies import Reply, SetReply, SimpleString
 
 if TYPE_CHECKING:
     from cache.cluster.resp.client import Client
@@ -24,7 +24,7 @@ WHILE_SUBSCRIBED: Final = "while_subscribed"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Command:
+class RespCommand:
     """A command, or a subcommand."""
 
     name: str
@@ -45,7 +45,7 @@ class Command:
     keys: tuple[int, int, int] = NO_KEYS
     """First key, last key (negative from the end), step."""
 
-    subcommands: Mapping[bytes, Command] = field(default_factory=dict)
+    subcommands: Mapping[bytes, RespCommand] = field(default_factory=dict)
 
     def admits(self, count: int) -> bool:
         """Return whether it may have so many words."""
@@ -67,15 +67,17 @@ class Command:
         return [
             self.name.encode(),
             self.arity,
-            Members(
-                tuple(Status(flag.encode()) for flag in self.flags if flag != WHILE_SUBSCRIBED)
+            SetReply(
+                tuple(
+                    SimpleString(flag.encode()) for flag in self.flags if flag != WHILE_SUBSCRIBED
+                )
             ),
             first,
             last,
             step,
-            Members(tuple(Status(category.encode()) for category in self._categories())),
-            Members(()),
-            Members(()),
+            SetReply(tuple(SimpleString(category.encode()) for category in self._categories())),
+            SetReply(()),
+            SetReply(()),
             [command.row() for command in self.subcommands.values()],
         ]
 
@@ -113,10 +115,10 @@ def command(
     *flags: str,
     group: str,
     keys: tuple[int, int, int] = NO_KEYS,
-    subcommands: tuple[Command, ...] = (),
-) -> Command:
+    subcommands: tuple[RespCommand, ...] = (),
+) -> RespCommand:
     """Return a row of the table; modules fix the group with `partial`."""
-    return Command(
+    return RespCommand(
         name=name,
         arity=arity,
         group=group,

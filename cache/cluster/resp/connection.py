@@ -17,7 +17,7 @@ from typing import Any, Final, cast
 from cache.cluster.resp.client import Client, Shared
 from cache.cluster.resp.dispatch import execute, failure
 from cache.cluster.resp.parser import ProtocolError, RequestParser
-from cache.cluster.resp.replies import Failed, Reply, encode, size_bytes
+from cache.cluster.resp.replies import ErrorReply, Reply, encode, size_bytes
 from cache.cluster.scope import Scope
 from cache.cluster.transport.backlog import within_descriptors
 from cache.cluster.transport.sockets import tune
@@ -42,7 +42,7 @@ BATCH_DELAY: Final = 0.01
 Waiting = Coroutine[Any, Any, Reply]  # Any: as of every coroutine
 
 
-class Connection(asyncio.Protocol):
+class RespConnection(asyncio.Protocol):
     """A stream of a client, from its first byte to its end.
 
     Args:
@@ -53,7 +53,7 @@ class Connection(asyncio.Protocol):
     """
 
     def __init__(
-        self, shared: Shared, scope: Scope, number: int, connections: dict[Connection, None]
+        self, shared: Shared, scope: Scope, number: int, connections: dict[RespConnection, None]
     ) -> None:
         self._shared = shared
         self._limits = shared.config.limits
@@ -200,7 +200,7 @@ class Connection(asyncio.Protocol):
             except ProtocolError as error:
                 self._counts.protocol_errors.add()
                 client.closing = True
-                self._add(Failed(f"ERR {error}"))
+                self._add(ErrorReply(f"ERR {error}"))
                 return None
             if words is None and self._unparsed:
                 self._parser.feed(bytes(self._unparsed[:UNREAD_BYTES_MAX]))
@@ -276,8 +276,8 @@ class Connection(asyncio.Protocol):
         limit = self._limits.resp_output_bytes_max
         if type(reply) is list and (size := size_bytes(reply)) > limit:
             text = f"ERR reply of {size} bytes is over limits.resp_output_bytes_max={limit}"
-            reply = Failed(f"{text}; ask for less")
-        if isinstance(reply, Failed):
+            reply = ErrorReply(f"{text}; ask for less")
+        if isinstance(reply, ErrorReply):
             self._counts.errors.add()
         self._gather(encode(reply, self.client.protocol))
 

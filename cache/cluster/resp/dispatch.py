@@ -7,9 +7,9 @@ from collections.abc import Coroutine, Mapping
 from typing import Any, Final
 
 from cache.cluster.resp.client import Client
-from cache.cluster.resp.command import Command
+from cache.cluster.resp.command import RespCommand
 from cache.cluster.resp.commands import connection, keys, pubsub, server, strings
-from cache.cluster.resp.replies import OK, RESP2, CommandError, Failed, Reply, Status
+from cache.cluster.resp.replies import OK, RESP2, CommandError, ErrorReply, Reply, SimpleString
 from cache.cluster.resp.values import WRONG_TYPE
 from cache.errors import (
     CacheError,
@@ -23,7 +23,7 @@ from cache.errors import (
 
 logger = logging.getLogger(__name__)
 
-TABLE: Final[Mapping[bytes, Command]] = {
+TABLE: Final[Mapping[bytes, RespCommand]] = {
     command.name.encode(): command
     for command in sorted(
         (
@@ -104,7 +104,7 @@ def _shown(word: bytes, limit: int) -> str:
     return word[:limit].decode(errors="replace")
 
 
-def _help(command: Command, words: list[bytes]) -> Reply:
+def _help(command: RespCommand, words: list[bytes]) -> Reply:
     """Answer `HELP`, and what is no subcommand."""
     container = command.name.upper()
     if words[1].lower() != b"help" or len(words) > 2:
@@ -114,29 +114,29 @@ def _help(command: Command, words: list[bytes]) -> Reply:
     for name, one in command.subcommands.items():
         lines += [name.decode().upper(), f"    {one.summary}"]
     lines += ["HELP", "    Print this help."]
-    return [Status(line.encode()) for line in lines]
+    return [SimpleString(line.encode()) for line in lines]
 
 
-def failure(error: Exception) -> Failed:
+def failure(error: Exception) -> ErrorReply:
     """Return what a client is told of an error.
 
     `CLUSTERDOWN` and `TRYAGAIN` mean that nothing was changed, `TIMEOUT` that it is not known.
     """
     match error:
         case CommandError():
-            return Failed(str(error))
+            return ErrorReply(str(error))
         case WrongTypeError():
-            return Failed(WRONG_TYPE)
+            return ErrorReply(WRONG_TYPE)
         case NoQuorumError() | ClosedError():
-            return Failed(f"CLUSTERDOWN not applied: {error}")
+            return ErrorReply(f"CLUSTERDOWN not applied: {error}")
         case RejectedError():
-            return Failed(f"TRYAGAIN not applied: {error}")
+            return ErrorReply(f"TRYAGAIN not applied: {error}")
         case IndeterminateError():
-            return Failed(f"TIMEOUT may have been applied: {error}")
+            return ErrorReply(f"TIMEOUT may have been applied: {error}")
         case CodecError():
-            return Failed(f"ERR not applied: {error}")
+            return ErrorReply(f"ERR not applied: {error}")
         case CacheError():
-            return Failed(f"ERR {error}")
+            return ErrorReply(f"ERR {error}")
         case _:
             logger.error("resp.command_failed", exc_info=error)
-            return Failed("ERR internal error, may have been applied; see the member's log")
+            return ErrorReply("ERR internal error, may have been applied; see the member's log")

@@ -13,14 +13,14 @@ from typing import Final
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
+class SimpleString:
     """A simple string; one line of ASCII."""
 
     text: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class Members:
+class SetReply:
     """A set in RESP3, an array in RESP2."""
 
     items: tuple[Reply, ...]
@@ -48,7 +48,7 @@ class Several:
 
 
 @dataclass(frozen=True, slots=True)
-class Failed:
+class ErrorReply:
     """An error: a code in capitals, a blank, and the text."""
 
     text: str
@@ -60,15 +60,15 @@ Reply = (
     | None
     | list["Reply"]
     | dict[bytes, "Reply"]
-    | Status
-    | Members
+    | SimpleString
+    | SetReply
     | Verbatim
     | Push
     | Several
-    | Failed
+    | ErrorReply
 )
 
-OK: Final = Status(b"OK")
+OK: Final = SimpleString(b"OK")
 
 RESP2: Final = 2
 RESP3: Final = 3
@@ -94,7 +94,7 @@ def encode(reply: Reply, protocol: int) -> bytes:
 def size_bytes(reply: Reply) -> int:
     """Return about how many bytes a reply takes, without making them; None and numbers count as 16."""
     match reply:
-        case bytes() | Status(text=bytes()) | Verbatim(text=bytes()):
+        case bytes() | SimpleString(text=bytes()) | Verbatim(text=bytes()):
             return 16 + len(reply if isinstance(reply, bytes) else reply.text)
         case list():
             return 16 + sum(size_bytes(item) for item in reply)
@@ -121,10 +121,10 @@ def _append(parts: list[bytes], reply: Reply, protocol: int) -> None:  # noqa: P
             for key, item in reply.items():
                 _append(parts, key, protocol)
                 _append(parts, item, protocol)
-        case Status(text):
+        case SimpleString(text):
             parts.append(b"+%b\r\n" % text)
-        case Members(items) | Push(items):
-            mark = b"*" if protocol == RESP2 else b"~" if isinstance(reply, Members) else b">"
+        case SetReply(items) | Push(items):
+            mark = b"*" if protocol == RESP2 else b"~" if isinstance(reply, SetReply) else b">"
             parts.append(b"%b%d\r\n" % (mark, len(items)))
             for item in items:
                 _append(parts, item, protocol)
@@ -136,6 +136,6 @@ def _append(parts: list[bytes], reply: Reply, protocol: int) -> None:  # noqa: P
         case Several(replies):
             for item in replies:
                 _append(parts, item, protocol)
-        case Failed(text):
+        case ErrorReply(text):
             line = text.replace("\r", " ").replace("\n", " ")
             parts.append(b"-%b\r\n" % line.encode(errors="replace"))

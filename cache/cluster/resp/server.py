@@ -12,7 +12,7 @@ from typing import Final
 
 from cache.cluster.ids import Address, format_address, parse_address
 from cache.cluster.resp.client import Shared
-from cache.cluster.resp.connection import Connection
+from cache.cluster.resp.connection import RespConnection
 from cache.cluster.scope import Scope
 from cache.cluster.transport.inherited import HasDescriptor, let_go
 from cache.forks import watch
@@ -29,7 +29,7 @@ class RespServer:
     def __init__(self, shared: Shared) -> None:
         self._shared = shared
         self._scope = Scope("resp")
-        self._connections: dict[Connection, None] = {}
+        self._connections: dict[RespConnection, None] = {}
         self._numbers = itertools.count(1)
         self._server: asyncio.Server | None = None
 
@@ -53,8 +53,8 @@ class RespServer:
         logger.info("resp.serving address=%s", bound)
         return bound
 
-    def _accept(self) -> Connection:
-        return Connection(self._shared, self._scope, next(self._numbers), self._connections)
+    def _accept(self) -> RespConnection:
+        return RespConnection(self._shared, self._scope, next(self._numbers), self._connections)
 
     async def close(self) -> None:
         """Stop listening and end every connection; idempotent."""

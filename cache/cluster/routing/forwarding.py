@@ -13,7 +13,7 @@ from cache.clock import Clock
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.encoding import decode_request
-from cache.cluster.wire.messages import Forward, Reply
+from cache.cluster.wire.messages import ForwardRequest, Reply
 from cache.errors import RemoteProtocolError, UnavailableError
 
 CONNECT_INTERVAL: Final = 2.0
@@ -93,7 +93,7 @@ def serve_forwarding(
     3. Others write. 4. This member goes on.
     """
 
-    def forward(message: Forward, peer: Peer) -> Awaitable[Reply]:
+    def forward(message: ForwardRequest, peer: Peer) -> Awaitable[Reply]:
         check_current()
         request = decode_request(message.request)
         if type(request) not in kinds:
@@ -103,4 +103,4 @@ def serve_forwarding(
             raise UnavailableError(f"{message.to} is no member")
         return rpc.call(address, request, timeout=message.timeout)
 
-    rpc.register(Forward, forward)
+    rpc.register(ForwardRequest, forward)

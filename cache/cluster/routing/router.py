@@ -28,7 +28,7 @@ from cache.cluster.routing.sets import Sets
 from cache.cluster.routing.site import Site, TableSource
 from cache.cluster.routing.state import SAYING_INTERVAL, OperationIds
 from cache.cluster.wire.encoding import encode_message
-from cache.cluster.wire.messages import Done, Forward, Get, GetNear, Reply, Set, Value
+from cache.cluster.wire.messages import Done, ForwardRequest, Get, GetNear, Reply, Set, Value
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -482,7 +482,7 @@ class Router:
         forwarder = self._detours.forwarder(address, self.site.member)
         if forwarder is not None:
             with suppress(CodecError):  # Which the call itself raises, too.
-                request = Forward(member, timeout, encode_message(request))
+                request = ForwardRequest(member, timeout, encode_message(request))
                 address = forwarder
                 self._forwarded.add()
         return self.site.rpc.call(address, request, timeout=timeout)

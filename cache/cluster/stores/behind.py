@@ -35,7 +35,7 @@ LOOK_INTERVAL: Final = 0.05
 Waiting = tuple[Ownership, bytes, Entry]
 
 
-class Behind:
+class WriteBehind:
     """The queues of one member."""
 
     def __init__(

@@ -48,7 +48,7 @@ class Decided(NamedTuple):
     operations: Sequence[OperationRecord]
 
 
-class Through:
+class WriteThrough:
     """Writes of the partitions owned here, of maps that are written through."""
 
     def __init__(

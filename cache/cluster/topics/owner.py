@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from cache.cluster.owner.answers import Answer, after
-from cache.cluster.owner.changes import Changes
+from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.writes import Writes
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.ownership import Ownership, PendingWrite
@@ -35,8 +35,8 @@ from cache.cluster.topics.stored import (
 )
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import (
-    Append,
     Appended,
+    AppendMessage,
     KeyVersion,
     OperationRecord,
     Place,
@@ -83,7 +83,9 @@ class _Open:
 class TopicOwner:
     """Serves the reliable topics of partitions that this member owns."""
 
-    def __init__(self, replication: ReplicationService, changes: Changes, metrics: Metrics) -> None:
+    def __init__(
+        self, replication: ReplicationService, changes: ChangeFeed, metrics: Metrics
+    ) -> None:
         self._replication = replication
         self._changes = changes
         self._writes = Writes(replication)
@@ -94,7 +96,7 @@ class TopicOwner:
         self._overwritten = metrics.counter("topics.overwritten")
         metrics.gauge("topics.readers", lambda: self._reader_count)
         self.handlers: dict[type, Callable[[Any, Peer | None], Answer]] = {  # Any: by its key
-            Append: self._on_append,
+            AppendMessage: self._on_append,
             ReadTopic: self._on_read,
         }
 
@@ -175,7 +177,7 @@ class TopicOwner:
 
     # -- appending ---------------------------------------------------------------------------------
 
-    def _on_append(self, message: Append, peer: Peer | None) -> Answer:
+    def _on_append(self, message: AppendMessage, peer: Peer | None) -> Answer:
         self._writes.check_size(message.topic.encode(), message.value)
         ownership = self._replication.admit(message.partition)
         opened = self._opened(message.topic, message.partition, ownership)

@@ -17,7 +17,14 @@ from cache.cluster.topics.owner import SLICE_COUNT
 from cache.cluster.topics.ring import Segment
 from cache.cluster.topics.stored import pack_place, partition_for
 from cache.cluster.topics.topic import check_topic
-from cache.cluster.wire.messages import CURSOR_MAX, Append, Appended, Place, ReadTopic, TopicSlice
+from cache.cluster.wire.messages import (
+    CURSOR_MAX,
+    Appended,
+    AppendMessage,
+    Place,
+    ReadTopic,
+    TopicSlice,
+)
 from cache.codec import check_value, decode_value, encode_value
 from cache.errors import ClosedError, ConfigError, IndeterminateError, RejectedError
 
@@ -120,7 +127,7 @@ class ReliableTopic:
         operations = self._router.operations
         operation = operations.begin()
         try:
-            request = Append(
+            request = AppendMessage(
                 topic=self._name,
                 partition=self._partition,
                 operation=operation,

@@ -54,7 +54,7 @@ WARNING_INTERVAL: Final = 1.0
 """Seconds between two warnings about what strangers send; the ones between are logged as debug."""
 
 
-class Surroundings:
+class ConnectionContext:
     """What every connection of an endpoint is given: limits, counters, clock, scope, and a quiet log."""
 
     def __init__(self, limits: LimitsConfig, clock: Clock, scope: Scope, metrics: Metrics) -> None:
@@ -123,7 +123,7 @@ class Connection(asyncio.Protocol):
         high_water: bytes in the transport's buffer from which on `congested` is True.
     """
 
-    def __init__(self, around: Surroundings, handshake: Handshake, high_water: int) -> None:
+    def __init__(self, around: ConnectionContext, handshake: Handshake, high_water: int) -> None:
         self.around = around
         self.loop = asyncio.get_running_loop()
         """To ask for it costs a system call before Python 3.12."""

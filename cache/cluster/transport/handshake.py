@@ -42,7 +42,7 @@ QUOTED_MAX: Final = 128
 """Characters of a peer's text that are repeated in a reason or a log line."""
 
 
-class Role(Enum):
+class Side(Enum):
     """Which side of the stream this is; the value enters the proof."""
 
     INITIATOR = b"initiator"
@@ -91,7 +91,7 @@ class Handshake:
     `refused_by_peer` who refused, and `is_full` that it was for want of a place.
     """
 
-    def __init__(self, role: Role, hello: Hello, key: bytes | tuple[bytes, ...] | None) -> None:
+    def __init__(self, role: Side, hello: Hello, key: bytes | tuple[bytes, ...] | None) -> None:
         self.state = HandshakeState.EXPECT_HELLO
         self.peer: Hello | None = None
         self.reason = ""
@@ -109,7 +109,7 @@ class Handshake:
 
     def start(self) -> list[bytes]:
         """Return the greetings to send as soon as the stream is open."""
-        return [self._hello_body] if self._role is Role.INITIATOR else []
+        return [self._hello_body] if self._role is Side.INITIATOR else []
 
     def receive(self, body: bytes) -> list[bytes]:
         """Take one greeting from the peer and return those to send.
@@ -141,13 +141,13 @@ class Handshake:
         self.peer = hello
         self._peer_body = body
         self.state = HandshakeState.EXPECT_PROOF
-        if self._role is Role.ACCEPTOR:
+        if self._role is Side.ACCEPTOR:
             return [self._hello_body]
-        return [self._encode(Proof(self._proof(Role.INITIATOR, self._keys)))]
+        return [self._encode(Proof(self._proof(Side.INITIATOR, self._keys)))]
 
     def _receive_proof(self, proof: Proof) -> list[bytes]:
-        acceptor = self._role is Role.ACCEPTOR
-        common = self._common_keys(Role.INITIATOR if acceptor else Role.ACCEPTOR, proof.mac)
+        acceptor = self._role is Side.ACCEPTOR
+        common = self._common_keys(Side.INITIATOR if acceptor else Side.ACCEPTOR, proof.mac)
         if common is None:
             return [self._refuse(self._why_unproven(proof.mac))]
         assert self.peer is not None
@@ -157,7 +157,7 @@ class Handshake:
             return [self._encode(NoPlace(reason))]
         self.state = HandshakeState.DONE
         self._common = common[0] if common else None
-        return [self._encode(Proof(self._proof(Role.ACCEPTOR, common)))] if acceptor else []
+        return [self._encode(Proof(self._proof(Side.ACCEPTOR, common)))] if acceptor else []
 
     def stream_keys(self) -> tuple[bytes, bytes] | None:
         """Return the keys of what this side sends and of what it receives, None without a secret.
@@ -167,21 +167,21 @@ class Handshake:
         """
         if self._common is None:
             return None
-        other = Role.INITIATOR if self._role is Role.ACCEPTOR else Role.ACCEPTOR
+        other = Side.INITIATOR if self._role is Side.ACCEPTOR else Side.ACCEPTOR
         return self._stream_key(self._role, self._common), self._stream_key(other, self._common)
 
-    def _stream_key(self, sender: Role, key: bytes) -> bytes:
+    def _stream_key(self, sender: Side, key: bytes) -> bytes:
         digest = hashlib.blake2b(
             self._transcript(sender), key=key, digest_size=32, person=b"cache stream"
         )
         return digest.digest()
 
-    def _common_keys(self, author: Role, proven: bytes) -> tuple[bytes, ...] | None:
+    def _common_keys(self, author: Side, proven: bytes) -> tuple[bytes, ...] | None:
         """Return the first key of ours with which `proven` was made (none without a secret), or None."""
         if not self._keys:
             return None if proven else ()
         # Only an initiator has to prove with several keys: an acceptor knows which one is common.
-        limit = MAC_BYTES * (PROOFS_MAX if author is Role.INITIATOR else 1)
+        limit = MAC_BYTES * (PROOFS_MAX if author is Side.INITIATOR else 1)
         if len(proven) > limit:
             return None
         offered = [proven[i : i + MAC_BYTES] for i in range(0, len(proven), MAC_BYTES)]
@@ -199,16 +199,16 @@ class Handshake:
         ring = "those" if len(self._keys) > 1 else "the one"
         return f"secret differs from {ring} that the refusing member has"
 
-    def _proof(self, author: Role, keys: tuple[bytes, ...]) -> bytes:
+    def _proof(self, author: Side, keys: tuple[bytes, ...]) -> bytes:
         """Return one keyed hash of the transcript per key, one after the other."""
         transcript = self._transcript(author)
         return b"".join(
             hashlib.blake2b(transcript, key=key, digest_size=MAC_BYTES).digest() for key in keys
         )
 
-    def _transcript(self, author: Role) -> bytes:
+    def _transcript(self, author: Side) -> bytes:
         first, second = self._hello_body, self._peer_body
-        if self._role is Role.ACCEPTOR:
+        if self._role is Side.ACCEPTOR:
             first, second = second, first
         return b"".join((author.value, b"\0", len(first).to_bytes(4, "big"), first, second))
 

@@ -18,7 +18,7 @@ import msgspec
 
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.transport.backlog import CLIENT_HIGH_WATER, Backlog
-from cache.cluster.transport.connection import Connection, Ending, Surroundings
+from cache.cluster.transport.connection import Connection, ConnectionContext, Ending
 from cache.cluster.transport.failures import exception_to_failure
 from cache.cluster.transport.handshake import Handshake
 from cache.cluster.wire import frames
@@ -76,7 +76,7 @@ class InboundConnection(Connection):
 
     def __init__(
         self,
-        around: Surroundings,
+        around: ConnectionContext,
         handshake: Handshake,
         handlers: Mapping[type, Handler],
         notice_handlers: Mapping[type, NoticeHandler],

@@ -18,7 +18,7 @@ from typing import Final
 
 from cache.cluster.ids import Address
 from cache.cluster.transport.base import Transport
-from cache.cluster.transport.connection import Connection, Ending, Surroundings
+from cache.cluster.transport.connection import Connection, ConnectionContext, Ending
 from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.transport.handshake import Handshake
 from cache.cluster.wire import frames
@@ -60,7 +60,7 @@ class Link(Connection):
 
     def __init__(
         self,
-        around: Surroundings,
+        around: ConnectionContext,
         handshake: Handshake,
         address: Address,
         on_ended: Callable[[Link], None],

@@ -18,13 +18,13 @@ import msgspec
 
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
-from cache.cluster.home import Home
 from cache.cluster.ids import Address, MemberId
+from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.scope import Scope
 from cache.cluster.transport.backlog import Backlog, within_descriptors
 from cache.cluster.transport.base import Transport
-from cache.cluster.transport.connection import Connection, Ending, Surroundings
-from cache.cluster.transport.handshake import NONCE_BYTES, Handshake, Role, derive_key, new_hello
+from cache.cluster.transport.connection import Connection, ConnectionContext, Ending
+from cache.cluster.transport.handshake import NONCE_BYTES, Handshake, Side, derive_key, new_hello
 from cache.cluster.transport.inbound import Handler, InboundConnection, NoticeHandler, Peer
 from cache.cluster.transport.link import Link
 from cache.cluster.wire.messages import Hello, Notice, Reply, Request
@@ -67,7 +67,7 @@ class RpcEndpoint:
     ) -> None:
         self.address: Address | None = None
         """Advertised address, set by the node once it is bound."""
-        self.home: Home | None = None
+        self.home: LoopGuard | None = None
         """Where calls may come from, set by the node; a client is not so particular."""
         self.on_refused: Callable[[Address], None] | None = None
         """Called with an address when a connection to it is refused by the operating system."""
@@ -81,7 +81,7 @@ class RpcEndpoint:
         self._key = derive_key(config.secret)
         self._clock = clock
         self._rng = rng
-        self._around = Surroundings(config.limits, clock, scope, metrics)
+        self._around = ConnectionContext(config.limits, clock, scope, metrics)
         self._backlog = Backlog(config.limits)
         self._handlers: dict[type, Handler] = {}
         self._notice_handlers: dict[type, NoticeHandler] = {}
@@ -119,7 +119,7 @@ class RpcEndpoint:
 
     def accept(self) -> asyncio.Protocol:
         """Return the protocol for one accepted stream: the factory for `Transport.listen`."""
-        handshake = self._handshake(Role.ACCEPTOR)
+        handshake = self._handshake(Side.ACCEPTOR)
         connection = InboundConnection(
             self._around,
             handshake,
@@ -275,7 +275,7 @@ class RpcEndpoint:
     def _connect(self, to: Address) -> Link:
         if self._closed:
             raise ClosedError("this endpoint was closed")
-        handshake = self._handshake(Role.INITIATOR)
+        handshake = self._handshake(Side.INITIATOR)
         link = Link(self._around, handshake, to, self._forget_link, self._refused)
         try:
             link.start(self._transport)
@@ -284,7 +284,7 @@ class RpcEndpoint:
         self._links[to] = link
         return link
 
-    def _handshake(self, role: Role) -> Handshake:
+    def _handshake(self, role: Side) -> Handshake:
         hello = new_hello(
             cluster_name=self._config.cluster_name,
             partition_count=self._config.partition_count,

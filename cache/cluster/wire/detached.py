@@ -41,7 +41,7 @@ _FIELDS: Final[Mapping[type, str]] = MappingProxyType(
         messages.Many: "values",
         messages.SetMany: "values",
         messages.EntriesPage: "values",
-        messages.Forward: "request",
+        messages.ForwardRequest: "request",
         messages.Pipelined: "requests",
         messages.PipelineReplies: "replies",
         messages.Replicate: "entries",

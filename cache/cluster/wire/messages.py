@@ -267,7 +267,7 @@ class CaughtUp(_Message, frozen=True, tag=33):
     pairs: list[tuple[int, str]]
 
 
-class Release(_Message, frozen=True, tag=34):
+class ReleasePartitions(_Message, frozen=True, tag=34):
     """Coordinator to owner: stop serving these partitions so that another may take over."""
 
     id: TableId
@@ -1066,7 +1066,7 @@ class Deliver(_Message, frozen=True, tag=102):
         _require_equal_lengths(self.topics, self.values)
 
 
-class Append(_Message, frozen=True, tag=103):
+class AppendMessage(_Message, frozen=True, tag=103):
     """Add a message to a reliable topic. Answered by `Appended` when every copy has it."""
 
     topic: str
@@ -1162,7 +1162,7 @@ class EntryChanges(_Message, frozen=True, tag=108):
 
 
 class FetchView(_Message, frozen=True, tag=121):
-    """A client asks which table a member goes by. The reply is a `View`."""
+    """A client asks which table a member goes by. The reply is a `ClusterView`."""
 
     id: TableId
     """What the client goes by; version 0 for nothing yet."""
@@ -1172,7 +1172,7 @@ class FetchView(_Message, frozen=True, tag=121):
     """How long the member may keep the question while it goes by the client's table."""
 
 
-class View(_Message, frozen=True, tag=122):
+class ClusterView(_Message, frozen=True, tag=122):
     """What a client needs to know of the cluster."""
 
     table: TableRecord | None
@@ -1192,7 +1192,7 @@ class Call(_Message, frozen=True, tag=80):
     """MessagePack map of keyword arguments."""
 
 
-class Forward(_Message, frozen=True, tag=123):
+class ForwardRequest(_Message, frozen=True, tag=123):
     """Pass a request of a map on to a member that the caller cannot reach. Answered as by that member."""
 
     to: str
@@ -1381,7 +1381,7 @@ Request = (
     | TableChanges
     | FetchTable
     | CaughtUp
-    | Release
+    | ReleasePartitions
     | Unreachable
     | CheckTable
     | Fenced
@@ -1421,7 +1421,7 @@ Request = (
     | NearPoll
     | TellInterest
     | Deliver
-    | Append
+    | AppendMessage
     | ReadTopic
     | WatchEntries
     | FetchView
@@ -1434,7 +1434,7 @@ Request = (
     | CallGroup
     | QueryGroup
     | Call
-    | Forward
+    | ForwardRequest
     | Inspect
     | Drain
 )
@@ -1475,7 +1475,7 @@ Reply = (
     | Appended
     | TopicSlice
     | EntryChanges
-    | View
+    | ClusterView
     | GroupView
     | Enlisted
     | OfferAnswer

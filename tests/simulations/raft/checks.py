@@ -15,7 +15,7 @@ import zlib
 from dataclasses import dataclass, field
 
 from cache.cluster.raft.consensus import Consensus
-from cache.cluster.raft.messages import Entry
+from cache.cluster.raft.messages import LogEntry
 
 DIGEST_INTERVAL = 8
 """One applied index in so many has its state compared."""
@@ -30,9 +30,9 @@ class Checks:
     """Everything seen in one run."""
 
     leaders: dict[int, str] = field(default_factory=dict)
-    entries: dict[tuple[int, int], tuple[int, Entry]] = field(default_factory=dict)
+    entries: dict[tuple[int, int], tuple[int, LogEntry]] = field(default_factory=dict)
     """By (index, term): the term before, and the entry."""
-    committed: dict[int, Entry] = field(default_factory=dict)
+    committed: dict[int, LogEntry] = field(default_factory=dict)
     digests: dict[int, int] = field(default_factory=dict)
     last_committed: int = 0
     refused: set[bytes] = field(default_factory=set)
@@ -57,7 +57,7 @@ class Checks:
             if entry.term <= term and log.term_at(index) != entry.term:
                 self.fail(f"leader {name} of term {term} lacks the committed entry {index}")
 
-    def persisted(self, name: str, entries: tuple[Entry, ...], machine: Consensus) -> None:
+    def persisted(self, name: str, entries: tuple[LogEntry, ...], machine: Consensus) -> None:
         """Log matching."""
         log = machine._log
         for entry in entries:
@@ -70,7 +70,7 @@ class Checks:
             if known != (before, entry):
                 self.fail(f"{name} has another entry {entry.index} of term {entry.term}")
 
-    def applied(self, name: str, entry: Entry) -> None:
+    def applied(self, name: str, entry: LogEntry) -> None:
         """State-machine safety."""
         known = self.committed.setdefault(entry.index, entry)
         if known != entry:

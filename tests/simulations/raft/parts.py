@@ -7,7 +7,7 @@ import math
 
 import msgspec
 
-from cache.cluster.raft.messages import Entry
+from cache.cluster.raft.messages import LogEntry
 from cache.cluster.raft.outputs import Persist, Persisted
 
 
@@ -17,7 +17,7 @@ class Disk:
     def __init__(self, persisted: Persisted) -> None:
         self.hard_state = persisted.hard_state
         self.snapshot = persisted.snapshot
-        self.entries: dict[int, Entry] = {entry.index: entry for entry in persisted.entries}
+        self.entries: dict[int, LogEntry] = {entry.index: entry for entry in persisted.entries}
         self.write_count = 0
 
     def write(self, persist: Persist) -> None:

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from cache.cluster.config.raft import RaftConfig
-from cache.cluster.raft.messages import Entry
+from cache.cluster.raft.messages import LogEntry
 from cache.cluster.raft.status import bootstrap
 from tests.simulations.raft.campaign import main, run_seed
 from tests.simulations.raft.checks import Checks, Violation
@@ -59,7 +59,7 @@ def test_two_leaders_of_one_term_are_a_violation() -> None:
 def test_a_leader_without_a_committed_entry_is_a_violation() -> None:
     """Leader completeness."""
     world = World("w", RaftConfig(), Links())
-    for entry in (*bootstrap(("a",)).entries, Entry(2, 2)):
+    for entry in (*bootstrap(("a",)).entries, LogEntry(2, 2)):
         world.checks.applied("b", entry)
 
     with pytest.raises(Violation, match="lacks the committed entry"):
@@ -69,10 +69,10 @@ def test_a_leader_without_a_committed_entry_is_a_violation() -> None:
 def test_different_entries_at_one_place_are_a_violation() -> None:
     """State-machine safety."""
     checks = Checks()
-    checks.applied("a", Entry(2, 2))
+    checks.applied("a", LogEntry(2, 2))
 
     with pytest.raises(Violation, match="another entry"):
-        checks.applied("b", Entry(2, 3))
+        checks.applied("b", LogEntry(2, 3))
 
 
 def test_a_read_of_the_past_is_a_violation() -> None:
@@ -86,10 +86,10 @@ def test_what_was_refused_may_not_be_applied() -> None:
     checks = Checks()
     checks.definite(b"x")
     with pytest.raises(Violation, match="not applied"):
-        checks.applied("a", Entry(2, 2, data=b"x"))
+        checks.applied("a", LogEntry(2, 2, data=b"x"))
 
     checks = Checks()
-    checks.applied("a", Entry(2, 2, data=b"x"))
+    checks.applied("a", LogEntry(2, 2, data=b"x"))
     with pytest.raises(Violation, match="not applied"):
         checks.definite(b"x")
 

@@ -61,7 +61,7 @@ INT64_MIN: Final = -(2**63)
 INT64_MAX: Final = 2**63 - 1
 
 
-class Kind(IntEnum):
+class StructureKind(IntEnum):
     """Which structure; the numbers are on disk."""
 
     MAP = 1
@@ -74,7 +74,7 @@ class Kind(IntEnum):
     LOG = 8
 
 
-GRANTED: Final = (Kind.LOCK, Kind.SEMAPHORE, Kind.ELECTION)
+GRANTED: Final = (StructureKind.LOCK, StructureKind.SEMAPHORE, StructureKind.ELECTION)
 """Those that are granted to somebody, in turn."""
 
 
@@ -166,7 +166,7 @@ class Acquire(Command, frozen=True, tag=8):
     Answer: Granted, Queued, or Failure(HELD) when `wait` is False.
     """
 
-    kind: Kind
+    kind: StructureKind
     owner: int
     capacity: int = 1
     permits: int = 1
@@ -180,7 +180,7 @@ class Acquire(Command, frozen=True, tag=8):
 class Release(Command, frozen=True, tag=9):
     """Give back what was granted with a token. Answer: Outcome(it was held, 0)."""
 
-    kind: Kind
+    kind: StructureKind
     owner: int
     token: int
 
@@ -188,14 +188,14 @@ class Release(Command, frozen=True, tag=9):
 class Withdraw(Command, frozen=True, tag=10):
     """End the claim of an owner, whether it holds, waits or has yet to arrive. Answer: Outcome(found, 0)."""
 
-    kind: Kind
+    kind: StructureKind
     owner: int
 
 
 class Renew(Command, frozen=True, tag=11):
     """Begin a lease anew. Answer: Outcome(it was held, 0)."""
 
-    kind: Kind
+    kind: StructureKind
     owner: int
     token: int
 
@@ -213,7 +213,7 @@ class TakeIds(Command, frozen=True, tag=14):
     count: int
 
 
-class Append(Command, frozen=True, tag=15):
+class AppendRecords(Command, frozen=True, tag=15):
     """Append records, and keep as much as these limits say. Answer: Outcome(True, offset of the first)."""
 
     values: list[bytes]
@@ -224,7 +224,7 @@ class Append(Command, frozen=True, tag=15):
 class Destroy(Command, frozen=True, tag=16):
     """Forget an object of a kind that nobody holds. Answer: Outcome(it was there, 0)."""
 
-    kind: Kind
+    kind: StructureKind
 
 
 AnyCommand = (
@@ -241,7 +241,7 @@ AnyCommand = (
     | Renew
     | CountDown
     | TakeIds
-    | Append
+    | AppendRecords
     | Destroy
 )
 
@@ -273,7 +273,7 @@ class CounterGet(Query, frozen=True, tag=3):
 class AwaitGrant(Query, frozen=True, tag=4):
     """Answer: Granted, or Ended when there is no such claim. Held while it waits."""
 
-    kind: Kind
+    kind: StructureKind
     session: int
     owner: int
 
@@ -281,7 +281,7 @@ class AwaitGrant(Query, frozen=True, tag=4):
 class Look(Query, frozen=True, tag=5):
     """Answer: Seats. Held until the latest token is another than `unless`, if that is not negative."""
 
-    kind: Kind
+    kind: StructureKind
     unless: int = -1
 
 
@@ -308,7 +308,7 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     """Base of the answers."""
 
 
-class Failure(Answer, frozen=True, tag=1):
+class CommandFailure(Answer, frozen=True, tag=1):
     """Refused."""
 
     code: int
@@ -317,14 +317,14 @@ class Failure(Answer, frozen=True, tag=1):
     """The limit, or the number that is there already."""
 
 
-class Outcome(Answer, frozen=True, tag=2):
+class CommandResult(Answer, frozen=True, tag=2):
     """What the command or query says."""
 
     done: bool
     number: int = 0
 
 
-class Entry(Answer, frozen=True, tag=3):
+class MapEntry(Answer, frozen=True, tag=3):
     """An entry of a map; version 0 is absent."""
 
     value: bytes | None
@@ -383,7 +383,9 @@ class Records(Answer, frozen=True, tag=9):
     """Index of the entry that created the log; 0 if there is no log."""
 
 
-AnyAnswer = Failure | Outcome | Entry | Page | Granted | Queued | Ended | Seats | Records
+AnyAnswer = (
+    CommandFailure | CommandResult | MapEntry | Page | Granted | Queued | Ended | Seats | Records
+)
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
 _command_of: Final[Callable[[bytes], AnyCommand]] = exact_decoder(

@@ -17,6 +17,7 @@ from typing import Final
 
 from sortedcontainers import SortedDict
 
+from cache.cluster.consistent.state.budget import StateBudget
 from cache.cluster.consistent.state.commands import (
     GRANTED,
     LEASE_MAX,
@@ -29,30 +30,29 @@ from cache.cluster.consistent.state.commands import (
     Answer,
     AwaitGrant,
     Code,
+    CommandFailure,
+    CommandResult,
     Ended,
-    Failure,
     Granted,
-    Kind,
     Look,
-    Outcome,
     Queued,
     Release,
     Renew,
     Seats,
+    StructureKind,
     Withdraw,
 )
-from cache.cluster.consistent.state.room import Room
 
 Holder = tuple[int, int]
 """Session and owner."""
-Place = tuple[Kind, bytes]
+Place = tuple[StructureKind, bytes]
 """What is claimed."""
 Saved = tuple[int, int, int, float, bytes, int, float]
 """A claim: session, owner, permits, lease, value, token, end of its lease (0: none)."""
 State = tuple[
     float,
-    list[tuple[Kind, bytes, int, list[Saved], list[Saved]]],
-    list[tuple[int, list[tuple[Kind, bytes, int]]]],
+    list[tuple[StructureKind, bytes, int, list[Saved], list[Saved]]],
+    list[tuple[int, list[tuple[StructureKind, bytes, int]]]],
 ]
 
 NOBODY: Final = Seats(0, 0, b"", 0, 0)
@@ -94,14 +94,14 @@ class _Object:
 class Grants:
     """All locks, semaphores and offices of a group."""
 
-    def __init__(self, room: Room) -> None:
+    def __init__(self, room: StateBudget) -> None:
         self._room = room
         self._objects: dict[Place, _Object] = {}
-        self._sessions: dict[int, dict[tuple[Kind, bytes, int], None]] = {}
+        self._sessions: dict[int, dict[tuple[StructureKind, bytes, int], None]] = {}
         """The claims of each session; found in the objects, and no part of the state."""
-        self._leases: SortedDict[tuple[float, Kind, bytes, Holder], None] = SortedDict()
+        self._leases: SortedDict[tuple[float, StructureKind, bytes, Holder], None] = SortedDict()
         """The ends of leases; no part of the state either."""
-        self._withdrawn: dict[int, dict[tuple[Kind, bytes, int], None]] = {}
+        self._withdrawn: dict[int, dict[tuple[StructureKind, bytes, int], None]] = {}
         self._time = 0.0
 
     # -- commands --------------------------------------------------------------------------------
@@ -125,19 +125,19 @@ class Grants:
         if failure := _refusal(command, session):
             return failure
         if self._take_withdrawn(session, (command.kind, command.name, command.owner)):
-            return Failure(Code.WITHDRAWN)
+            return CommandFailure(Code.WITHDRAWN)
         place, holder = (command.kind, command.name), (session, command.owner)
         held = self._objects.get(place) or _Object(command.capacity)
         if held.capacity != command.capacity:
-            return Failure(Code.MISMATCH, held.capacity)
+            return CommandFailure(Code.MISMATCH, held.capacity)
         if holder in held.holding or holder in held.waiting:
-            return Failure(Code.CLAIMED)
+            return CommandFailure(Code.CLAIMED)
         if not command.wait and (held.waiting or held.taken + command.permits > held.capacity):
-            return Failure(Code.HELD)
+            return CommandFailure(Code.HELD)
         if len(held.waiting) >= WAITERS_MAX:
-            return Failure(Code.WAITERS, WAITERS_MAX)
+            return CommandFailure(Code.WAITERS, WAITERS_MAX)
         if not self._room.has(_size(command.name, command.value)):
-            return Failure(Code.FULL, self._room.limit)
+            return CommandFailure(Code.FULL, self._room.limit)
         self._objects[place] = held
         claim = _Claim(command.permits, command.lease, command.value)
         self._enter(place, holder, claim)
@@ -151,30 +151,30 @@ class Grants:
         """Give back what has this token."""
         claim = self._held(command, session)
         if claim is None:
-            return Outcome(False)
+            return CommandResult(False)
         self._leave((command.kind, command.name), (session, command.owner), index)
-        return Outcome(True)
+        return CommandResult(True)
 
     def _withdraw(self, command: Withdraw, session: int, index: int) -> Answer:
         """End a claim, also one that comes only later: its caller gave up before it was here."""
         if session == 0:
-            return Failure(Code.NO_SESSION)
+            return CommandFailure(Code.NO_SESSION)
         place, holder = (command.kind, command.name), (session, command.owner)
         if self._leave(place, holder, index):
-            return Outcome(True)
+            return CommandResult(True)
         withdrawn = self._withdrawn.setdefault(session, {})
         withdrawn[(command.kind, command.name, command.owner)] = None
         if len(withdrawn) > WITHDRAWN_MAX:
             del withdrawn[next(iter(withdrawn))]
-        return Outcome(False)
+        return CommandResult(False)
 
     def _renew(self, command: Renew, session: int) -> Answer:
         """Begin a lease anew."""
         claim = self._held(command, session)
         if claim is None:
-            return Outcome(False)
+            return CommandResult(False)
         self._lease((command.kind, command.name), (session, command.owner), claim)
-        return Outcome(True)
+        return CommandResult(True)
 
     # -- what ends by itself ---------------------------------------------------------------------
 
@@ -218,7 +218,7 @@ class Grants:
         seats = self._seats(query.kind, query.name)
         return None if seats.token == query.unless else seats
 
-    def _seats(self, kind: Kind, name: bytes) -> Seats:
+    def _seats(self, kind: StructureKind, name: bytes) -> Seats:
         held = self._objects.get((kind, name))
         if held is None or not held.holding:
             return NOBODY
@@ -268,7 +268,7 @@ class Grants:
         claim = None if held is None else held.holding.get((session, command.owner))
         return claim if claim is not None and claim.token == command.token else None
 
-    def _take_withdrawn(self, session: int, claim: tuple[Kind, bytes, int]) -> bool:
+    def _take_withdrawn(self, session: int, claim: tuple[StructureKind, bytes, int]) -> bool:
         withdrawn = self._withdrawn.get(session)
         if withdrawn is None or claim not in withdrawn:
             return False
@@ -326,19 +326,19 @@ def claim_key(holder: Holder) -> bytes:
     return b"%d/%d" % holder
 
 
-def _refusal(command: Acquire, session: int) -> Failure | None:
+def _refusal(command: Acquire, session: int) -> CommandFailure | None:
     if session == 0:
-        return Failure(Code.NO_SESSION)
+        return CommandFailure(Code.NO_SESSION)
     if command.kind not in GRANTED:
-        return Failure(Code.MALFORMED)
+        return CommandFailure(Code.MALFORMED)
     if not 1 <= command.capacity <= PERMITS_MAX:
-        return Failure(Code.RANGE, PERMITS_MAX)
+        return CommandFailure(Code.RANGE, PERMITS_MAX)
     if not 1 <= command.permits <= command.capacity:
-        return Failure(Code.RANGE, command.capacity)
+        return CommandFailure(Code.RANGE, command.capacity)
     if command.lease != 0 and not LEASE_MIN <= command.lease <= LEASE_MAX:
-        return Failure(Code.RANGE, int(LEASE_MAX))
+        return CommandFailure(Code.RANGE, int(LEASE_MAX))
     if len(command.value) > VALUE_BYTES_MAX:
-        return Failure(Code.TOO_LARGE, VALUE_BYTES_MAX)
+        return CommandFailure(Code.TOO_LARGE, VALUE_BYTES_MAX)
     return None
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from cache.cluster.consistent.state.budget import StateBudget
 from cache.cluster.consistent.state.commands import (
     BATCH_BYTES_MAX,
     BATCH_MAX,
@@ -12,15 +13,14 @@ from cache.cluster.consistent.state.commands import (
     LOG_BYTES_MAX,
     LOG_ENTRIES_MAX,
     VALUE_BYTES_MAX,
-    Append,
+    AppendRecords,
     Code,
-    Failure,
-    Kind,
+    CommandFailure,
+    CommandResult,
     LogRead,
-    Outcome,
     Records,
+    StructureKind,
 )
-from cache.cluster.consistent.state.room import Room
 
 
 class Saved(NamedTuple):
@@ -51,11 +51,11 @@ class _Log:
 class Logs:
     """All logs of a group. One that was created is there until it is destroyed, also when it is empty."""
 
-    def __init__(self, room: Room) -> None:
+    def __init__(self, room: StateBudget) -> None:
         self._room = room
         self._logs: dict[bytes, _Log] = {}
 
-    def append(self, command: Append, index: int) -> Outcome | Failure:
+    def append(self, command: AppendRecords, index: int) -> CommandResult | CommandFailure:
         """Append, and drop what is over the limits of this append, but never what it brings."""
         if failure := _refusal(command):
             return failure
@@ -63,7 +63,7 @@ class Logs:
         added = sum(map(len, command.values))
         own = 0 if log is not None else len(command.name)
         if not self._room.has(added + own + len(command.values) * COST):
-            return Failure(Code.FULL, self._room.limit)
+            return CommandFailure(Code.FULL, self._room.limit)
         if log is None:
             log = self._logs[command.name] = _Log(index)
             self._room.take(len(command.name))
@@ -71,8 +71,8 @@ class Logs:
         for value in command.values:
             self._add(log, value)
         self._retain(log, command, len(command.values))
-        self._room.changed(Kind.LOG, command.name)
-        return Outcome(True, offset)
+        self._room.changed(StructureKind.LOG, command.name)
+        return CommandResult(True, offset)
 
     def read(self, query: LogRead) -> Records | None:
         """Return records from an offset on, or from the oldest one that is kept; None while there is none."""
@@ -98,7 +98,7 @@ class Logs:
         while log.values:
             self._drop(log)
         self._room.give(len(name))
-        self._room.changed(Kind.LOG, name)
+        self._room.changed(StructureKind.LOG, name)
         return True
 
     def state(self) -> State:
@@ -115,7 +115,7 @@ class Logs:
             self._room.take(len(name))
             for value in values:
                 self._add(log, value)
-            self._room.changed(Kind.LOG, name)
+            self._room.changed(StructureKind.LOG, name)
 
     def _add(self, log: _Log, value: bytes) -> None:
         log.values[log.end] = value
@@ -128,22 +128,22 @@ class Logs:
         log.size -= len(value)
         self._room.give(len(value))
 
-    def _retain(self, log: _Log, command: Append, brought: int) -> None:
+    def _retain(self, log: _Log, command: AppendRecords, brought: int) -> None:
         while len(log.values) > brought and (
             len(log.values) > command.entries_max or log.size > command.bytes_max
         ):
             self._drop(log)
 
 
-def _refusal(command: Append) -> Failure | None:
+def _refusal(command: AppendRecords) -> CommandFailure | None:
     if not 1 <= len(command.values) <= BATCH_MAX:
-        return Failure(Code.TOO_LARGE, BATCH_MAX)
+        return CommandFailure(Code.TOO_LARGE, BATCH_MAX)
     if max(map(len, command.values)) > VALUE_BYTES_MAX:
-        return Failure(Code.TOO_LARGE, VALUE_BYTES_MAX)
+        return CommandFailure(Code.TOO_LARGE, VALUE_BYTES_MAX)
     if sum(map(len, command.values)) > BATCH_BYTES_MAX:
-        return Failure(Code.TOO_LARGE, BATCH_BYTES_MAX)
+        return CommandFailure(Code.TOO_LARGE, BATCH_BYTES_MAX)
     if not 1 <= command.entries_max <= LOG_ENTRIES_MAX:
-        return Failure(Code.RANGE, LOG_ENTRIES_MAX)
+        return CommandFailure(Code.RANGE, LOG_ENTRIES_MAX)
     if not 1 <= command.bytes_max <= LOG_BYTES_MAX:
-        return Failure(Code.RANGE, LOG_BYTES_MAX)
+        return CommandFailure(Code.RANGE, LOG_BYTES_MAX)
     return None

@@ -10,28 +10,28 @@ from typing import Final
 import msgspec
 from sortedcontainers import SortedDict
 
+from cache.cluster.consistent.state.budget import StateBudget, encode_array
 from cache.cluster.consistent.state.commands import (
     BATCH_BYTES_MAX,
     BATCH_MAX,
     KEY_BYTES_MAX,
     VALUE_BYTES_MAX,
     Code,
-    Entry,
-    Failure,
-    Kind,
+    CommandFailure,
+    CommandResult,
     MapDelete,
+    MapEntry,
     MapExchange,
     MapExchangeVersion,
     MapGet,
     MapPage,
     MapPutIfAbsent,
     MapSet,
-    Outcome,
     Page,
+    StructureKind,
 )
-from cache.cluster.consistent.state.room import Room, encode_array
 
-ABSENT: Final = Entry(None, 0)
+ABSENT: Final = MapEntry(None, 0)
 
 MapCommand = MapSet | MapDelete | MapPutIfAbsent | MapExchange | MapExchangeVersion
 State = list[tuple[bytes, list[tuple[bytes, bytes, int]]]]
@@ -40,21 +40,21 @@ State = list[tuple[bytes, list[tuple[bytes, bytes, int]]]]
 class Maps:
     """All maps of a group."""
 
-    def __init__(self, room: Room) -> None:
+    def __init__(self, room: StateBudget) -> None:
         self._room = room
-        self._maps: dict[bytes, SortedDict[bytes, Entry]] = {}
+        self._maps: dict[bytes, SortedDict[bytes, MapEntry]] = {}
 
-    def apply(self, command: MapCommand, index: int) -> Outcome | Failure:
+    def apply(self, command: MapCommand, index: int) -> CommandResult | CommandFailure:
         """Apply a command; the answer's number is the version that the key has then, or had when removed."""
         if len(command.key) > KEY_BYTES_MAX:
-            return Failure(Code.TOO_LARGE, KEY_BYTES_MAX)
+            return CommandFailure(Code.TOO_LARGE, KEY_BYTES_MAX)
         held = self._get(command.name, command.key)
         match command:
             case MapSet():
                 return self._put(command.name, command.key, command.value, index)
             case MapDelete():
                 self._remove(command.name, command.key)
-                return Outcome(held.version > 0, held.version)
+                return CommandResult(held.version > 0, held.version)
             case MapPutIfAbsent():
                 replaces = held.version == 0
             case MapExchange(expected=expected):
@@ -62,13 +62,13 @@ class Maps:
             case MapExchangeVersion(expected=version):
                 replaces = held.version == version
         if not replaces:
-            return Outcome(False, held.version)
+            return CommandResult(False, held.version)
         if command.value is None:
             self._remove(command.name, command.key)
-            return Outcome(True, 0)
+            return CommandResult(True, 0)
         return self._put(command.name, command.key, command.value, index)
 
-    def get(self, query: MapGet) -> Entry | None:
+    def get(self, query: MapGet) -> MapEntry | None:
         """Return an entry; None while its version is the one that the caller knows."""
         entry = self._get(query.name, query.key)
         return None if entry.version == query.unless else entry
@@ -121,25 +121,27 @@ class Maps:
         """Add what `state` returned to what is empty."""
         for name, entries in state:
             for key, value, version in entries:
-                self._store(name, key, Entry(value, version))
+                self._store(name, key, MapEntry(value, version))
 
-    def _get(self, name: bytes, key: bytes) -> Entry:
+    def _get(self, name: bytes, key: bytes) -> MapEntry:
         entries = self._maps.get(name)
         return ABSENT if entries is None else entries.get(key, ABSENT)
 
-    def _put(self, name: bytes, key: bytes, value: bytes, index: int) -> Outcome | Failure:
+    def _put(
+        self, name: bytes, key: bytes, value: bytes, index: int
+    ) -> CommandResult | CommandFailure:
         if len(value) > VALUE_BYTES_MAX:
-            return Failure(Code.TOO_LARGE, VALUE_BYTES_MAX)
+            return CommandFailure(Code.TOO_LARGE, VALUE_BYTES_MAX)
         if not self._room.has(_size(name, key, value) - self._size_of(name, key)):
-            return Failure(Code.FULL, self._room.limit)
-        self._store(name, key, Entry(value, index))
-        return Outcome(True, index)
+            return CommandFailure(Code.FULL, self._room.limit)
+        self._store(name, key, MapEntry(value, index))
+        return CommandResult(True, index)
 
     def _size_of(self, name: bytes, key: bytes) -> int:
         held = self._get(name, key)
         return 0 if held.value is None else _size(name, key, held.value)
 
-    def _store(self, name: bytes, key: bytes, entry: Entry) -> None:
+    def _store(self, name: bytes, key: bytes, entry: MapEntry) -> None:
         entries = self._maps.get(name)
         if entries is None:
             entries = self._maps[name] = SortedDict()
@@ -147,7 +149,7 @@ class Maps:
             self._room.give(_size(name, key, held.value or b""))
         entries[key] = entry
         self._room.take(_size(name, key, entry.value or b""))
-        self._room.changed(Kind.MAP, name, key)
+        self._room.changed(StructureKind.MAP, name, key)
 
     def _remove(self, name: bytes, key: bytes) -> None:
         entries = self._maps.get(name)
@@ -157,7 +159,7 @@ class Maps:
         if not entries:
             del self._maps[name]
         self._room.give(_size(name, key, entry.value or b""))
-        self._room.changed(Kind.MAP, name, key)
+        self._room.changed(StructureKind.MAP, name, key)
 
 
 def _size(name: bytes, key: bytes, value: bytes) -> int:

@@ -9,7 +9,7 @@ from cache.cluster.resp.arguments import SYNTAX, integer
 from cache.cluster.resp.client import DATABASES, Client
 from cache.cluster.resp.command import WHILE_SUBSCRIBED, command
 from cache.cluster.resp.numbers import whole_number
-from cache.cluster.resp.replies import OK, RESP2, RESP3, CommandError, Reply, Status, Verbatim
+from cache.cluster.resp.replies import OK, RESP2, RESP3, CommandError, Reply, SimpleString, Verbatim
 
 SERVER_NAME: Final = b"cachegrid"
 
@@ -34,7 +34,7 @@ def ping(client: Client, words: list[bytes]) -> Reply:
         raise CommandError("ERR wrong number of arguments for 'ping' command")
     if client.protocol == RESP2 and client.is_subscribed:
         return [b"pong", words[1] if len(words) == 2 else b""]
-    return words[1] if len(words) == 2 else Status(b"PONG")
+    return words[1] if len(words) == 2 else SimpleString(b"PONG")
 
 
 def echo(client: Client, words: list[bytes]) -> Reply:
@@ -51,7 +51,7 @@ def quit_(client: Client, words: list[bytes]) -> Reply:
 def reset(client: Client, words: list[bytes]) -> Reply:
     """RESET."""
     client.reset()
-    return Status(b"RESET")
+    return SimpleString(b"RESET")
 
 
 def select(client: Client, words: list[bytes]) -> Reply:

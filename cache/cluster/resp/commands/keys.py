@@ -12,7 +12,7 @@ from cache.cluster.resp.command import ALL_KEYS, NO_KEYS, ONE_KEY, Handler, comm
 from cache.cluster.resp.commands.strings import process
 from cache.cluster.resp.cursors import cursor_of, cut, place_of
 from cache.cluster.resp.patterns import literal_prefix, matcher
-from cache.cluster.resp.replies import OK, CommandError, Reply, Status
+from cache.cluster.resp.replies import OK, CommandError, Reply, SimpleString
 from cache.cluster.resp.values import NO_TYPE, from_key, to_key, type_of
 from cache.codec import decode_key
 
@@ -50,7 +50,7 @@ async def exists(client: Client, words: list[bytes]) -> Reply:
 async def type_(client: Client, words: list[bytes]) -> Reply:
     """TYPE key."""
     value = await client.map.get(to_key(words[1]), ABSENT)
-    return Status(NO_TYPE if value is ABSENT else type_of(value))
+    return SimpleString(NO_TYPE if value is ABSENT else type_of(value))
 
 
 # -- time to live --------------------------------------------------------------------------------

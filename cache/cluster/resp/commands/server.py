@@ -9,7 +9,7 @@ from typing import Final
 
 from cache.cluster.resp.arguments import SYNTAX
 from cache.cluster.resp.client import DATABASES, Client
-from cache.cluster.resp.command import Command, command
+from cache.cluster.resp.command import RespCommand, command
 from cache.cluster.resp.commands.connection import REDIS_VERSION
 from cache.cluster.resp.patterns import matcher
 from cache.cluster.resp.replies import CommandError, Reply, Verbatim
@@ -151,7 +151,7 @@ def command_count(client: Client, words: list[bytes]) -> Reply:
     return len(client.shared.table)
 
 
-def _find(client: Client, name: bytes) -> Command | None:
+def _find(client: Client, name: bytes) -> RespCommand | None:
     """Return a command, or by `container|subcommand` a subcommand."""
     first, _, second = name.lower().partition(b"|")
     found = client.shared.table.get(first)

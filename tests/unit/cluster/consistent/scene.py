@@ -12,14 +12,14 @@ from cache.cluster.consistent.state.commands import (
     AwaitGrant,
     Command,
     Granted,
-    Kind,
     Query,
+    StructureKind,
     decode_answer,
     encode,
 )
 
 A = TypeVar("A", bound=Answer)
-LOCK = Kind.LOCK
+LOCK = StructureKind.LOCK
 
 
 class Scene:
@@ -59,11 +59,11 @@ class Scene:
         answer = self.machine.query(encode(query))
         return None if answer is None else decode_answer(answer)
 
-    def acquire(self, session: int, owner: int = 1, *, kind: Kind = LOCK) -> AnyAnswer:
+    def acquire(self, session: int, owner: int = 1, *, kind: StructureKind = LOCK) -> AnyAnswer:
         """Claim the object `x`."""
         return self.tell(Acquire(b"x", kind, owner), session=session)
 
-    def granted(self, session: int, owner: int = 1, *, kind: Kind = LOCK) -> int:
+    def granted(self, session: int, owner: int = 1, *, kind: StructureKind = LOCK) -> int:
         """Return the token of a claim that is granted, 0 of any other."""
         answer = self.ask(AwaitGrant(b"x", kind, session, owner))
         return answer.token if isinstance(answer, Granted) else 0

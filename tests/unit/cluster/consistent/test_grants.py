@@ -14,23 +14,23 @@ from cache.cluster.consistent.state.commands import (
     Acquire,
     AwaitGrant,
     Code,
+    CommandFailure,
+    CommandResult,
     Ended,
-    Failure,
     Granted,
-    Kind,
     Look,
-    Outcome,
     Queued,
     Release,
     Renew,
     Seats,
+    StructureKind,
     Withdraw,
     encode,
 )
 from tests.unit.cluster.consistent.scene import LOCK, Scene
 
-SEMAPHORE = Kind.SEMAPHORE
-ELECTION = Kind.ELECTION
+SEMAPHORE = StructureKind.SEMAPHORE
+ELECTION = StructureKind.ELECTION
 
 
 def permits(owner: int, count: int, *, capacity: int = 3, wait: bool = True) -> Acquire:
@@ -46,7 +46,7 @@ def test_the_longest_waiting_is_next() -> None:
     assert Queued(8, 1) == scene.acquire(8)
     assert scene.ask(AwaitGrant(b"x", LOCK, 9, 1)) is None
 
-    assert Outcome(True) == scene.tell(Release(b"x", LOCK, 1, 1), session=7)
+    assert CommandResult(True) == scene.tell(Release(b"x", LOCK, 1, 1), session=7)
     assert (4, 0) == (scene.granted(9), scene.granted(8))
     assert Ended() == scene.ask(AwaitGrant(b"x", LOCK, 7, 1))
 
@@ -69,8 +69,10 @@ def test_only_the_holder_with_its_token_gives_it_back() -> None:
     scene = Scene()
     scene.acquire(7)
     for session, owner, token in ((8, 1, 1), (7, 2, 1), (7, 1, 2), (0, 1, 1)):
-        assert Outcome(False) == scene.tell(Release(b"x", LOCK, owner, token), session=session)
-        assert Outcome(False) == scene.tell(Renew(b"x", LOCK, owner, token), session=session)
+        assert CommandResult(False) == scene.tell(
+            Release(b"x", LOCK, owner, token), session=session
+        )
+        assert CommandResult(False) == scene.tell(Renew(b"x", LOCK, owner, token), session=session)
 
     assert 1 == scene.granted(7)
 
@@ -115,17 +117,17 @@ def test_who_does_not_want_to_wait_is_told() -> None:
     scene = Scene()
     scene.acquire(7)
 
-    assert Failure(Code.HELD) == scene.tell(Acquire(b"x", LOCK, 1, wait=False), session=8)
+    assert CommandFailure(Code.HELD) == scene.tell(Acquire(b"x", LOCK, 1, wait=False), session=8)
     assert Ended() == scene.ask(AwaitGrant(b"x", LOCK, 8, 1))
-    assert Failure(Code.CLAIMED) == scene.acquire(7)
+    assert CommandFailure(Code.CLAIMED) == scene.acquire(7)
 
 
 def test_without_a_session_nothing_is_held() -> None:
     """There would be nobody whose end gives it back."""
     scene = Scene()
 
-    assert Failure(Code.NO_SESSION) == scene.acquire(0)
-    assert Failure(Code.NO_SESSION) == scene.tell(Withdraw(b"x", LOCK, 1))
+    assert CommandFailure(Code.NO_SESSION) == scene.acquire(0)
+    assert CommandFailure(Code.NO_SESSION) == scene.tell(Withdraw(b"x", LOCK, 1))
 
 
 # -- withdrawals ---------------------------------------------------------------------------------
@@ -137,8 +139,8 @@ def test_a_withdrawal_ends_a_claim_that_waits_or_holds() -> None:
     scene.acquire(7)
     scene.acquire(8)
     scene.acquire(9)
-    assert Outcome(True) == scene.tell(Withdraw(b"x", LOCK, 1), session=8)
-    assert Outcome(True) == scene.tell(Withdraw(b"x", LOCK, 1), session=7)
+    assert CommandResult(True) == scene.tell(Withdraw(b"x", LOCK, 1), session=8)
+    assert CommandResult(True) == scene.tell(Withdraw(b"x", LOCK, 1), session=7)
 
     assert (0, 5) == (scene.granted(8), scene.granted(9))
 
@@ -146,9 +148,9 @@ def test_a_withdrawal_ends_a_claim_that_waits_or_holds() -> None:
 def test_a_claim_that_comes_after_its_withdrawal_is_refused_once() -> None:
     """Messages overtake each other: nobody would give back what it is granted."""
     scene = Scene()
-    assert Outcome(False) == scene.tell(Withdraw(b"x", LOCK, 1), session=7)
+    assert CommandResult(False) == scene.tell(Withdraw(b"x", LOCK, 1), session=7)
 
-    assert Failure(Code.WITHDRAWN) == scene.acquire(7)
+    assert CommandFailure(Code.WITHDRAWN) == scene.acquire(7)
     assert Granted(3, 7) == scene.acquire(7)
 
 
@@ -157,7 +159,7 @@ def test_withdrawals_of_one_session_are_bounded() -> None:
     scene = Scene()
     for owner in range(WITHDRAWN_MAX + 1):
         scene.tell(Withdraw(b"x", LOCK, owner), session=7)
-    assert Failure(Code.WITHDRAWN) == scene.acquire(7, 1)
+    assert CommandFailure(Code.WITHDRAWN) == scene.acquire(7, 1)
     assert isinstance(scene.acquire(7, 0), Granted)
 
     scene.end(7)
@@ -185,7 +187,7 @@ def test_permits_are_granted_in_order() -> None:
     assert Granted(1, 7) == scene.tell(permits(1, 2), session=7)
     assert Queued(8, 0) == scene.tell(permits(1, 2), session=8)
     assert Queued(9, 1) == scene.tell(permits(1, 1), session=9)
-    assert Failure(Code.HELD) == scene.tell(permits(2, 1, wait=False), session=7)
+    assert CommandFailure(Code.HELD) == scene.tell(permits(2, 1, wait=False), session=7)
 
     scene.tell(Release(b"x", SEMAPHORE, 1, 1), session=7)
     assert (5, 5) == (scene.granted(8, kind=SEMAPHORE), scene.granted(9, kind=SEMAPHORE))
@@ -196,7 +198,7 @@ def test_a_semaphore_in_use_keeps_its_number_of_permits() -> None:
     """One that nobody uses can have another."""
     scene = Scene()
     scene.tell(permits(1, 1), session=7)
-    assert Failure(Code.MISMATCH, 3) == scene.tell(permits(1, 1, capacity=4), session=8)
+    assert CommandFailure(Code.MISMATCH, 3) == scene.tell(permits(1, 1, capacity=4), session=8)
 
     scene.end(7)
     assert Granted(4, 8) == scene.tell(permits(1, 4, capacity=4), session=8)
@@ -220,7 +222,7 @@ def test_a_lease_ends_by_the_clock_of_the_group() -> None:
     scene.tick()
     assert 3 == scene.granted(8)
     scene.time = 4.0
-    assert Outcome(False) == scene.tell(Renew(b"x", LOCK, 1, 3), session=8)
+    assert CommandResult(False) == scene.tell(Renew(b"x", LOCK, 1, 3), session=8)
 
 
 def test_a_lease_is_renewed() -> None:
@@ -229,8 +231,8 @@ def test_a_lease_is_renewed() -> None:
     scene.tell(Acquire(b"x", LOCK, 1, lease=2.0), session=7)
     scene.tell(Acquire(b"y", LOCK, 1), session=7)
     scene.time = 1.5
-    assert Outcome(True) == scene.tell(Renew(b"x", LOCK, 1, 1), session=7)
-    assert Outcome(True) == scene.tell(Renew(b"y", LOCK, 1, 2), session=7)
+    assert CommandResult(True) == scene.tell(Renew(b"x", LOCK, 1, 1), session=7)
+    assert CommandResult(True) == scene.tell(Renew(b"y", LOCK, 1, 2), session=7)
     scene.time = 3.4
     scene.tick()
     assert 1 == scene.granted(7)
@@ -259,7 +261,7 @@ def test_a_leader_is_known_by_token_and_value() -> None:
 @pytest.mark.parametrize(
     ("command", "code", "limit"),
     [
-        (Acquire(b"x", Kind.MAP, 1), Code.MALFORMED, 0),
+        (Acquire(b"x", StructureKind.MAP, 1), Code.MALFORMED, 0),
         (permits(1, 1, capacity=0), Code.RANGE, PERMITS_MAX),
         (permits(1, 1, capacity=PERMITS_MAX + 1), Code.RANGE, PERMITS_MAX),
         (permits(1, 0), Code.RANGE, 3),
@@ -278,7 +280,7 @@ def test_a_claim_over_a_limit_is_refused(command: Acquire, code: Code, limit: in
     """With the limit, and without an effect."""
     scene = Scene()
 
-    assert Failure(code, limit) == scene.tell(command, session=7)
+    assert CommandFailure(code, limit) == scene.tell(command, session=7)
     assert 0 == scene.machine.used_bytes
 
 
@@ -288,7 +290,7 @@ def test_a_queue_has_a_limit() -> None:
     for owner in range(WAITERS_MAX + 1):
         scene.acquire(7, owner)
 
-    assert Failure(Code.WAITERS, WAITERS_MAX) == scene.acquire(8)
+    assert CommandFailure(Code.WAITERS, WAITERS_MAX) == scene.acquire(8)
 
 
 def test_a_hand_over_wakes_only_the_next_waiter() -> None:

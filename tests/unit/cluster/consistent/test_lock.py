@@ -8,7 +8,13 @@ import pytest
 
 from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.consistent.election import Leader
-from cache.cluster.consistent.state.commands import Kind, Look, Seats, decode_answer, encode
+from cache.cluster.consistent.state.commands import (
+    Look,
+    Seats,
+    StructureKind,
+    decode_answer,
+    encode,
+)
 from cache.cluster.locks.caller import LockToken
 from cache.cluster.scope import Scope
 from cache.errors import (
@@ -29,7 +35,9 @@ def two(replicas: Ground) -> tuple[Consistent, Consistent]:
     return consistent(replicas, replicas.client()), consistent(replicas, replicas.client())
 
 
-async def until_waiting(client: Client, count: int, kind: Kind = Kind.LOCK) -> None:
+async def until_waiting(
+    client: Client, count: int, kind: StructureKind = StructureKind.LOCK
+) -> None:
     """Return when so many wait for the object `x`."""
     async with asyncio.timeout(10.0):
         while True:
@@ -457,7 +465,7 @@ def test_leaders_follow_each_other_and_all_see_it() -> None:
         with pytest.raises(LockTimeoutError):
             await candidate.campaign("other", wait=0)
         waiting = asyncio.ensure_future(candidate.campaign("other"))
-        await until_waiting(replicas.client(), 1, Kind.ELECTION)
+        await until_waiting(replicas.client(), 1, StructureKind.ELECTION)
         await election.resign()
         second = await waiting
         assert second > first

@@ -10,22 +10,23 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cache.cluster.consistent.machine import ConsistentMachine
+from cache.cluster.consistent.state.budget import encode_array
 from cache.cluster.consistent.state.commands import (
     COST,
     NAME_BYTES_MAX,
     STATE_BYTES_MAX,
     Acquire,
     AnyCommand,
-    Append,
+    AppendRecords,
     AwaitGrant,
     Code,
+    CommandFailure,
+    CommandResult,
     CountDown,
     CounterAdd,
     CounterExchange,
     CounterGet,
     Destroy,
-    Failure,
-    Kind,
     LatchGet,
     LogRead,
     Look,
@@ -36,14 +37,13 @@ from cache.cluster.consistent.state.commands import (
     MapPage,
     MapPutIfAbsent,
     MapSet,
-    Outcome,
     Release,
     Renew,
+    StructureKind,
     TakeIds,
     Withdraw,
     encode,
 )
-from cache.cluster.consistent.state.room import encode_array
 from tests.unit.cluster.consistent.scene import Scene
 
 NAMES = (b"x", b"y")
@@ -52,7 +52,7 @@ NAMES = (b"x", b"y")
 def any_command(rng: Random) -> AnyCommand:
     """Return a sensible command, of any kind."""
     name = rng.choice(NAMES)
-    kind = rng.choice((Kind.LOCK, Kind.SEMAPHORE, Kind.ELECTION))
+    kind = rng.choice((StructureKind.LOCK, StructureKind.SEMAPHORE, StructureKind.ELECTION))
     owner, small, value = rng.randrange(3), rng.randrange(4), bytes([rng.randrange(3)])
     lease = rng.choice((0.0, 0.0, 1.0))
     choices: tuple[AnyCommand, ...] = (
@@ -63,15 +63,17 @@ def any_command(rng: Random) -> AnyCommand:
         MapExchangeVersion(name, value, small, b"v"),
         CounterAdd(name, small),
         CounterExchange(name, small, 1),
-        Acquire(name, kind, owner, 1 + (kind is Kind.SEMAPHORE), 1, small > 0, lease, value),
-        Acquire(name, kind, owner, 1 + (kind is Kind.SEMAPHORE)),
+        Acquire(
+            name, kind, owner, 1 + (kind is StructureKind.SEMAPHORE), 1, small > 0, lease, value
+        ),
+        Acquire(name, kind, owner, 1 + (kind is StructureKind.SEMAPHORE)),
         Release(name, kind, owner, small),
         Withdraw(name, kind, owner),
         Renew(name, kind, owner, small),
         CountDown(name, 3, small),
         TakeIds(name, 1 + small),
-        Append(name, [value] * (1 + small), 5, 100),
-        Destroy(name, rng.choice(list(Kind))),
+        AppendRecords(name, [value] * (1 + small), 5, 100),
+        Destroy(name, rng.choice(list(StructureKind))),
     )
     return rng.choice(choices)
 
@@ -118,7 +120,13 @@ def test_nothing_is_left_of_what_was_ended_and_destroyed(seed: int) -> None:
     for session in range(1, 4):
         scene.end(session)
     for name in NAMES:
-        for kind in (Kind.MAP, Kind.COUNTER, Kind.LATCH, Kind.IDS, Kind.LOG):
+        for kind in (
+            StructureKind.MAP,
+            StructureKind.COUNTER,
+            StructureKind.LATCH,
+            StructureKind.IDS,
+            StructureKind.LOG,
+        ):
             scene.tell(Destroy(name, kind))
 
     empty = Scene()
@@ -158,7 +166,7 @@ def test_what_is_no_command_is_refused_and_changes_nothing(data: bytes) -> None:
     scene = Scene()
     before = scene.machine.snapshot()
 
-    assert Failure(Code.MALFORMED) == scene.tell_bytes(data)
+    assert CommandFailure(Code.MALFORMED) == scene.tell_bytes(data)
     assert before == scene.machine.snapshot()
 
 
@@ -167,8 +175,8 @@ def test_names_have_a_limit(name: bytes) -> None:
     """Empty is no name."""
     scene = Scene()
 
-    assert Failure(Code.NAME, NAME_BYTES_MAX) == scene.tell(CounterAdd(name, 1))
-    assert Outcome(True, 1) == scene.tell(CounterAdd(b"n" * NAME_BYTES_MAX, 1))
+    assert CommandFailure(Code.NAME, NAME_BYTES_MAX) == scene.tell(CounterAdd(name, 1))
+    assert CommandResult(True, 1) == scene.tell(CounterAdd(b"n" * NAME_BYTES_MAX, 1))
 
 
 def test_a_full_state_refuses_and_takes_again_what_was_freed() -> None:
@@ -176,21 +184,21 @@ def test_a_full_state_refuses_and_takes_again_what_was_freed() -> None:
     scene = Scene()
     scene.tell(MapSet(b"x", b"k", b"v" * 1000))
     scene.machine._room.limit = scene.machine.used_bytes + COST  # room for nothing with a name
-    full = Failure(Code.FULL, scene.machine._room.limit)
+    full = CommandFailure(Code.FULL, scene.machine._room.limit)
     commands = (
         MapSet(b"x", b"l", b"v"),
         CounterAdd(b"x", 1),
-        Acquire(b"x", Kind.LOCK, 1),
+        Acquire(b"x", StructureKind.LOCK, 1),
         CountDown(b"x", 3),
         TakeIds(b"x", 1),
-        Append(b"x", [b"r"], 9, 9),
+        AppendRecords(b"x", [b"r"], 9, 9),
     )
     for command in commands:
         assert full == scene.tell(command, session=1)
 
     scene.tell(MapDelete(b"x", b"k"))
     for command in commands:
-        assert not isinstance(scene.tell(command, session=1), Failure)
+        assert not isinstance(scene.tell(command, session=1), CommandFailure)
     assert STATE_BYTES_MAX >= scene.machine.used_bytes > 0
 
 
@@ -222,8 +230,8 @@ def test_a_held_query_changes_its_answer_only_when_its_object_was_named(seed: in
             MapGet(name, b"\1"),
             MapGet(name, b"\2", 0),
             CounterGet(name),
-            Look(name, Kind.LOCK),
-            Look(name, Kind.SEMAPHORE),
+            Look(name, StructureKind.LOCK),
+            Look(name, StructureKind.SEMAPHORE),
             LatchGet(name),
             LogRead(name, 0, 10),
         )
@@ -243,7 +251,7 @@ def test_a_restored_machine_names_what_either_state_had() -> None:
     """What waits for an object that is gone is asked again, too."""
     scene, other = Scene(), Scene()
     scene.tell(CounterAdd(b"x", 1))
-    other.tell(Append(b"y", [b"r"], 9, 9))
+    other.tell(AppendRecords(b"y", [b"r"], 9, 9))
     other.acquire(1)
     other.machine.take_changed()
 
@@ -252,9 +260,9 @@ def test_a_restored_machine_names_what_either_state_had() -> None:
     topic = scene.machine.topic
     names = [
         topic(encode(query))
-        for query in (Look(b"x", Kind.LOCK), LogRead(b"y", 0, 1), CounterGet(b"x"))
+        for query in (Look(b"x", StructureKind.LOCK), LogRead(b"y", 0, 1), CounterGet(b"x"))
     ]
-    names.insert(1, other.machine.topic(encode(AwaitGrant(b"x", Kind.LOCK, 1, 1))))
+    names.insert(1, other.machine.topic(encode(AwaitGrant(b"x", StructureKind.LOCK, 1, 1))))
     assert names == other.machine.take_changed()
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from cache.cluster.consistent.access import WAIT_MAX, Wait, error_of, seconds_of
 from cache.cluster.consistent.map import Versioned
-from cache.cluster.consistent.state.commands import Code, Failure
+from cache.cluster.consistent.state.commands import Code, CommandFailure
 from cache.errors import CacheError, CodecError, ConfigError, NoQuorumError, WrongTypeError
 from cache.serializers import SignedPickle
 from tests.unit.cluster.consistent.groups import Ground, Replicas, consistent, play
@@ -183,7 +183,7 @@ def test_bad_names_are_refused_at_once(name: str) -> None:
 @pytest.mark.parametrize("code", list(Code))
 def test_every_refusal_names_the_object(code: Code) -> None:
     """And is an error of this library."""
-    assert "lock 'x'" in str(error_of("lock 'x'", Failure(code, 7)))
+    assert "lock 'x'" in str(error_of("lock 'x'", CommandFailure(code, 7)))
 
 
 def test_times_to_wait_are_read_as_elsewhere() -> None:

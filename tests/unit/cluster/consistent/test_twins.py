@@ -11,24 +11,24 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.consistent.state.commands import (
     Acquire,
-    Append,
+    AppendRecords,
     AwaitGrant,
-    Entry,
+    CommandResult,
     Granted,
-    Kind,
     LogRead,
     Look,
     MapDelete,
+    MapEntry,
     MapExchange,
     MapExchangeVersion,
     MapGet,
     MapPutIfAbsent,
     MapSet,
-    Outcome,
     Records,
     Release,
     Renew,
     Seats,
+    StructureKind,
     Withdraw,
 )
 from tests.unit.cluster.consistent.scene import Scene
@@ -37,7 +37,9 @@ KEYS = st.sampled_from([b"a", b"b"])
 VALUES = st.sampled_from([b"1", b"2", b"3"])
 SESSIONS = st.integers(1, 3)
 OWNERS = st.integers(1, 3)
-SHAPES = st.sampled_from([(Kind.LOCK, 1), (Kind.SEMAPHORE, 3), (Kind.ELECTION, 1)])
+SHAPES = st.sampled_from(
+    [(StructureKind.LOCK, 1), (StructureKind.SEMAPHORE, 3), (StructureKind.ELECTION, 1)]
+)
 
 
 class Base(RuleBasedStateMachine):
@@ -74,13 +76,15 @@ class Registers(Base):
 
     @rule(key=KEYS, value=VALUES)
     def set(self, key: bytes, value: bytes) -> None:
-        assert Outcome(True, self.scene.index + 1) == self.scene.tell(MapSet(b"x", key, value))
+        assert CommandResult(True, self.scene.index + 1) == self.scene.tell(
+            MapSet(b"x", key, value)
+        )
         self.store(key, value)
 
     @rule(key=KEYS)
     def delete(self, key: bytes) -> None:
         _, version = self.twin.get(key, (b"", 0))
-        assert Outcome(version > 0, version) == self.scene.tell(MapDelete(b"x", key))
+        assert CommandResult(version > 0, version) == self.scene.tell(MapDelete(b"x", key))
         self.store(key, None)
 
     @rule(key=KEYS, value=VALUES)
@@ -106,14 +110,14 @@ class Registers(Base):
         if done:
             self.store(key, value)
         _, version = self.twin.get(key, (None, 0))
-        assert Outcome(done, version) == answer
+        assert CommandResult(done, version) == answer
 
     @invariant()
     def reads_agree(self) -> None:
         """Also those that are held."""
         for key in (b"a", b"b"):
             value, version = self.twin.get(key, (None, 0))
-            assert Entry(value, version) == self.scene.ask(MapGet(b"x", key))
+            assert MapEntry(value, version) == self.scene.ask(MapGet(b"x", key))
             assert self.scene.ask(MapGet(b"x", key, version)) is None
 
 
@@ -161,12 +165,16 @@ class Grants(Base):
         super().__init__()
         self.twins = {
             kind: Twin(capacity)
-            for kind, capacity in ((Kind.LOCK, 1), (Kind.SEMAPHORE, 3), (Kind.ELECTION, 1))
+            for kind, capacity in (
+                (StructureKind.LOCK, 1),
+                (StructureKind.SEMAPHORE, 3),
+                (StructureKind.ELECTION, 1),
+            )
         }
-        self.withdrawn: dict[tuple[Kind, tuple[int, int]], None] = {}
-        self.seen: dict[Kind, int] = {}
+        self.withdrawn: dict[tuple[StructureKind, tuple[int, int]], None] = {}
+        self.seen: dict[StructureKind, int] = {}
         """The highest token of each."""
-        self.held: dict[Kind, dict[tuple[tuple[int, int], int], None]] = {}
+        self.held: dict[StructureKind, dict[tuple[tuple[int, int], int], None]] = {}
 
     def expire(self) -> None:
         """End leases of the twins, for the command that was just told; the earliest first."""
@@ -177,7 +185,7 @@ class Grants(Base):
             ):
                 twin.drop(self.scene.index, self.scene.time, due[:1])
 
-    def find(self, kind: Kind, holder: tuple[int, int]) -> Claim | None:
+    def find(self, kind: StructureKind, holder: tuple[int, int]) -> Claim | None:
         claims = self.twins[kind].claims
         return next((claim for claim in claims if claim.holder == holder), None)
 
@@ -199,7 +207,7 @@ class Grants(Base):
         self,
         session: int,
         owner: int,
-        shape: tuple[Kind, int],
+        shape: tuple[StructureKind, int],
         permits: int,
         wait: bool,
         lease: float,
@@ -225,7 +233,7 @@ class Grants(Base):
 
     @rule(session=SESSIONS, owner=OWNERS, shape=SHAPES, stale=st.booleans(), renew=st.booleans())
     def release_or_renew(
-        self, session: int, owner: int, shape: tuple[Kind, int], stale: bool, renew: bool
+        self, session: int, owner: int, shape: tuple[StructureKind, int], stale: bool, renew: bool
     ) -> None:
         kind, _ = shape
         before = self.find(kind, (session, owner))
@@ -235,19 +243,19 @@ class Grants(Base):
         self.expire()
         claim = self.find(kind, (session, owner))
         done = claim is not None and claim.token > 0 and claim.token == token
-        assert Outcome(done) == answer
+        assert CommandResult(done) == answer
         if claim is not None and done and renew and claim.lease:
             claim.ends_at = self.scene.time + claim.lease
         elif claim is not None and done and not renew:
             self.twins[kind].drop(self.scene.index, self.scene.time, [claim])
 
     @rule(session=SESSIONS, owner=OWNERS, shape=SHAPES)
-    def withdraw(self, session: int, owner: int, shape: tuple[Kind, int]) -> None:
+    def withdraw(self, session: int, owner: int, shape: tuple[StructureKind, int]) -> None:
         kind, _ = shape
         answer = self.scene.tell(Withdraw(b"x", kind, owner), session=session)
         self.expire()
         claim = self.find(kind, (session, owner))
-        assert Outcome(claim is not None) == answer
+        assert CommandResult(claim is not None) == answer
         if claim is None:
             self.withdrawn[kind, (session, owner)] = None
         else:
@@ -301,8 +309,8 @@ class Logs(Base):
     )
     def append(self, values: list[bytes], entries_max: int, bytes_max: int) -> None:
         offset = len(self.records)
-        assert Outcome(True, offset) == self.scene.tell(
-            Append(b"x", values, entries_max, bytes_max)
+        assert CommandResult(True, offset) == self.scene.tell(
+            AppendRecords(b"x", values, entries_max, bytes_max)
         )
         self.records += values
         kept = self.records[self.first :]

@@ -10,7 +10,7 @@ import pytest
 from cache.cluster.dumps.rules import (
     UNSETTLED,
     Memory,
-    Progress,
+    StartState,
     is_merging,
     may_open,
     reach_at_start,
@@ -18,13 +18,13 @@ from cache.cluster.dumps.rules import (
 
 HOUR = 3600.0
 LIFETIME = 600.0
-IDLE = Progress(is_open=False, is_loading=False, whole=None)
-OPEN = Progress(is_open=True, is_loading=False, whole=None)
-LOADING = Progress(is_open=False, is_loading=True, whole=None)
+IDLE = StartState(is_open=False, is_loading=False, whole=None)
+OPEN = StartState(is_open=True, is_loading=False, whole=None)
+LOADING = StartState(is_open=False, is_loading=True, whole=None)
 
 
-def loaded(*partitions: int) -> Progress:
-    return Progress(is_open=False, is_loading=False, whole=frozenset(partitions))
+def loaded(*partitions: int) -> StartState:
+    return StartState(is_open=False, is_loading=False, whole=frozenset(partitions))
 
 
 def test_a_cluster_that_began_with_nothing_forgot_nothing_until_deletes_expire() -> None:
@@ -80,7 +80,7 @@ def test_what_a_short_run_leaves_behind_does_not_outdate_what_it_loaded() -> Non
         ([loaded(0, 1), OPEN], True),
     ],
 )
-def test_members_wait_for_what_others_load(members: list[Progress], may: bool) -> None:
+def test_members_wait_for_what_others_load(members: list[StartState], may: bool) -> None:
     """And for hosts that have the rest, unless somebody serves already."""
     assert may == may_open(members, partition_count=4)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 from typing import Final
 
-from cache.cluster.raft.messages import Entry, Kind, Members, Snapshot
+from cache.cluster.raft.messages import Kind, LogEntry, Members, Snapshot
 from cache.cluster.raft.outputs import HardState, Persist, Persisted
 from tests.simulations.raft.parts import Disk
 
@@ -47,9 +47,9 @@ class History:
     def _hard_state(self, vote: str = "") -> HardState:
         return HardState(self.term, vote)
 
-    def _append(self, size: int) -> tuple[Entry, ...]:
+    def _append(self, size: int) -> tuple[LogEntry, ...]:
         new = tuple(
-            Entry(
+            LogEntry(
                 index,
                 self.term,
                 time=index / 8,

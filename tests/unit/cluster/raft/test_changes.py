@@ -11,14 +11,14 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from cache.cluster.raft.changes import (
     Changes,
-    Outcome,
+    VoteResult,
     agreed,
     count,
     everyone,
     joint,
     settled,
 )
-from cache.cluster.raft.messages import Entry, Kind, Members, ReplicaId, Snapshot, encode
+from cache.cluster.raft.messages import Kind, LogEntry, Members, ReplicaId, Snapshot, encode
 
 NAMES = tuple("abcdefg")
 some_names = st.lists(st.sampled_from(NAMES), unique=True, max_size=7).map(tuple)
@@ -59,7 +59,7 @@ def test_votes_are_counted_in_each_half(members: Members, votes: dict[str, bool]
     possible = {name for name in NAMES if votes.get(name, True)}
     won = all(majority_by_counting(half, granted) for half in halves)
     can_win = all(majority_by_counting(half, possible) for half in halves)
-    expected = Outcome.WON if won else Outcome.OPEN if can_win else Outcome.LOST
+    expected = VoteResult.WON if won else VoteResult.OPEN if can_win else VoteResult.LOST
     assert outcome is expected
 
 
@@ -82,15 +82,15 @@ def have_disjoint_majorities(one: Members, other: Members) -> bool:
     for size in range(len(names) + 1):
         for side in combinations(names, size):
             rest = {name: name not in side for name in names}
-            if count(one, {name: not rest[name] for name in names}) is Outcome.WON:
-                if count(other, rest) is Outcome.WON:
+            if count(one, {name: not rest[name] for name in names}) is VoteResult.WON:
+                if count(other, rest) is VoteResult.WON:
                     return True
     return False
 
 
 def test_without_voters_nothing_is_decided() -> None:
     """A replica with an empty log must not elect itself."""
-    assert count(Members(), {ReplicaId("a"): True}) is Outcome.LOST
+    assert count(Members(), {ReplicaId("a"): True}) is VoteResult.LOST
     assert agreed(Members(), lambda _: 9) < 0
 
 
@@ -99,11 +99,11 @@ def test_a_majority_is_more_than_half(size: int, needed: int) -> None:
     """Paper §5.2."""
     members = Members(NAMES[:size])
 
-    def outcome(votes: int) -> Outcome:
+    def outcome(votes: int) -> VoteResult:
         return count(members, {ReplicaId(name): True for name in NAMES[:votes]})
 
-    assert outcome(needed) is Outcome.WON
-    assert outcome(needed - 1) is Outcome.OPEN
+    assert outcome(needed) is VoteResult.WON
+    assert outcome(needed - 1) is VoteResult.OPEN
 
 
 class ChangesMachine(RuleBasedStateMachine):
@@ -125,7 +125,7 @@ class ChangesMachine(RuleBasedStateMachine):
         self.log.append(members)
         kind = Kind.NOOP if members is None else Kind.MEMBERS
         data = b"" if members is None else encode(members)
-        self.changes.take(Entry(len(self.log), 1, kind=kind, data=data))
+        self.changes.take(LogEntry(len(self.log), 1, kind=kind, data=data))
 
     @precondition(lambda self: len(self.log) > self.base)
     @rule(part=st.floats(0, 1))

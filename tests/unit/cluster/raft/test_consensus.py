@@ -14,11 +14,11 @@ from cache.cluster.raft.messages import (
     AnyMessage,
     Append,
     AppendReply,
-    Entry,
     GroupId,
     Heartbeat,
     HeartbeatReply,
     Kind,
+    LogEntry,
     Members,
     ReplicaId,
     TimeoutNow,
@@ -53,7 +53,7 @@ OutputT = TypeVar("OutputT")
 def machine(*terms: int, term: int = 1, vote: str = "") -> Consensus:
     """Return a follower of three with a log of these terms; the first entry names the voters."""
     first = bootstrap((ME, OTHER, THIRD)).entries
-    rest = tuple(Entry(index, term) for index, term in enumerate(terms, 2))
+    rest = tuple(LogEntry(index, term) for index, term in enumerate(terms, 2))
     persisted = Persisted(HardState(term, vote), entries=first + rest)
     return Consensus(GROUP, ME, RaftConfig(), persisted, rng=Random(1), now=0.0)
 
@@ -80,7 +80,7 @@ def lead(consensus: Consensus) -> list[Output]:
     return outputs
 
 
-def append(prev: tuple[int, int], entries: tuple[Entry, ...] = (), *, commit: int = 0) -> Append:
+def append(prev: tuple[int, int], entries: tuple[LogEntry, ...] = (), *, commit: int = 0) -> Append:
     """Return an Append of b, leader of term 5."""
     return Append(GROUP, OTHER, 5, *prev, commit, entries)
 
@@ -94,7 +94,7 @@ def test_starts_as_a_follower_of_its_saved_term() -> None:
 
 def test_reports_only_what_the_message_proved_equal() -> None:
     """Paper §5.3: entries after those of the message may be another leader's (seed A6)."""
-    outputs = step(machine(2, 2, 2), append((1, 1), (Entry(2, 2),)))
+    outputs = step(machine(2, 2, 2), append((1, 1), (LogEntry(2, 2),)))
 
     assert AppendReply(GROUP, ME, 5, True, 2) == only(outputs, Send).message
 
@@ -103,21 +103,21 @@ def test_commits_no_further_than_the_message_proved() -> None:
     """Paper §5.3, Figure 2: min(leaderCommit, index of last new entry)."""
     consensus = machine(2, 2, 2)
 
-    step(consensus, append((1, 1), (Entry(2, 2),), commit=4))
+    step(consensus, append((1, 1), (LogEntry(2, 2),), commit=4))
 
     assert 2 == consensus.status().commit
 
 
 def test_refuses_entries_after_a_gap() -> None:
     """Paper §5.3, Figure 2, rule 2; and says where to go on."""
-    outputs = step(machine(2), append((7, 5), (Entry(8, 5),)))
+    outputs = step(machine(2), append((7, 5), (LogEntry(8, 5),)))
 
     assert AppendReply(GROUP, ME, 5, False, 7, 2, 2) == only(outputs, Send).message
 
 
 def test_answers_a_leader_of_the_past_with_the_present_term() -> None:
     """Paper §5.1, Figure 2, rule 1."""
-    outputs = step(machine(term=9), append((1, 1), (Entry(2, 5),)))
+    outputs = step(machine(term=9), append((1, 1), (LogEntry(2, 5),)))
 
     assert AppendReply(GROUP, ME, 9, False, 0) == only(outputs, Send).message
 
@@ -184,7 +184,7 @@ def test_a_request_of_an_earlier_life_resolves_nothing() -> None:
     after = Consensus(
         GROUP, ME, RaftConfig(), bootstrap((ME, OTHER, THIRD)), rng=Random(2), now=0.0
     )
-    step(after, append((1, 1), (Entry(2, 2),)))
+    step(after, append((1, 1), (LogEntry(2, 2),)))
     after.handle(Propose(request=1, data=b"new"), LATER)
 
     outputs = step(after, append((2, 2), (old,), commit=3))
@@ -299,7 +299,7 @@ def test_a_replica_that_loses_its_vote_is_told() -> None:
     """Term and leader are as they were: without it, nobody would ask whether it may go."""
     consensus = machine()
     before = step(consensus, Append(GROUP, OTHER, 2, 1, 1, 1))
-    without_it = Entry(2, 2, kind=Kind.MEMBERS, data=encode(Members((OTHER, THIRD))))
+    without_it = LogEntry(2, 2, kind=Kind.MEMBERS, data=encode(Members((OTHER, THIRD))))
 
     outputs = step(consensus, Append(GROUP, OTHER, 2, 1, 1, 1, (without_it,)))
 

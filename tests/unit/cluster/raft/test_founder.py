@@ -13,11 +13,11 @@ from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.members import Member
+from cache.cluster.raft.directory import MemberDirectory
 from cache.cluster.raft.founder import RESERVED_FOR, Founder
 from cache.cluster.raft.founding import NO_GROUP, Reply
-from cache.cluster.raft.hosted import Hosted, Surroundings
+from cache.cluster.raft.group_replica import GroupReplica, HostContext
 from cache.cluster.raft.messages import GroupId, ReplicaId
-from cache.cluster.raft.people import People
 from cache.cluster.scope import Scope
 from cache.cluster.wire.messages import Enlisted, GroupView, OfferAnswer, OfferGroup, ReserveMember
 from cache.metrics import Metrics
@@ -66,7 +66,7 @@ async def found(seconds: float) -> Willing:
     """Found a group; return what the others were told."""
     clock, config = FrozenClock(), ConsistentConfig.local()
     people = Willing(clock, seconds)
-    around = Surroundings(
+    around = HostContext(
         member_name="m0",
         store=lambda: "00000000",
         config=config,
@@ -79,13 +79,13 @@ async def found(seconds: float) -> Willing:
     )
 
     async def accept(
-        hosted: Hosted, uuid: bytes, replica: str, voters: tuple[ReplicaId, ...]
+        hosted: GroupReplica, uuid: bytes, replica: str, voters: tuple[ReplicaId, ...]
     ) -> Reply:
         return hosted.offered(uuid, replica)
 
     counter = Metrics().counter("foundings")
-    founder = Founder(config, cast(People, people), clock, Random(2), accept, counter)
-    await founder.found(Hosted(GroupId("main"), around))
+    founder = Founder(config, cast(MemberDirectory, people), clock, Random(2), accept, counter)
+    await founder.found(GroupReplica(GroupId("main"), around))
     return people
 
 

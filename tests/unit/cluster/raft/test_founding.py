@@ -11,8 +11,8 @@ from cache.cluster.raft.founding import (
     GIVEN_UP_MAX,
     NO_GROUP,
     Birth,
-    Found,
     Known,
+    Proceed,
     Reply,
     Wait,
     Witness,
@@ -92,7 +92,7 @@ def test_a_founding_takes_the_expected_members_of_all_that_agree() -> None:
     """All are asked, also those that would not be needed."""
     answers = dict.fromkeys((A, B, C, D), UNKNOWN)
 
-    assert Found((A, B, C)) == decide(A, (D, C, B, A), answers, 3)
+    assert Proceed((A, B, C)) == decide(A, (D, C, B, A), answers, 3)
 
 
 @pytest.mark.parametrize("odd", [Known(ONE, 3), Known(NO_GROUP, 5), None])

@@ -8,7 +8,7 @@ from random import Random
 from cache.clock import SystemClock
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.consistent.machine import ConsistentMachine
-from cache.cluster.raft.hosted import Hosted, Surroundings
+from cache.cluster.raft.group_replica import GroupReplica, HostContext
 from cache.cluster.raft.messages import GroupId, ReplicaId
 from cache.cluster.raft.status import bootstrap
 from cache.cluster.scope import Scope
@@ -16,8 +16,8 @@ from cache.cluster.scope import Scope
 OLD, NEW = ReplicaId("a/1"), ReplicaId("b/1")
 
 
-def hosted() -> Hosted:
-    around = Surroundings(
+def hosted() -> GroupReplica:
+    around = HostContext(
         member_name="m",
         store=lambda: "00000000",
         config=ConsistentConfig.local(),
@@ -28,7 +28,7 @@ def hosted() -> Hosted:
         send=lambda uuid, to, message: None,
         wake=lambda name: None,
     )
-    return Hosted(GroupId("main"), around)
+    return GroupReplica(GroupId("main"), around)
 
 
 async def test_news_of_a_later_leader_ends_the_waiting() -> None:

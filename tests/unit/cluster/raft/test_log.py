@@ -8,14 +8,14 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from cache.cluster.raft.log import Log
-from cache.cluster.raft.messages import Entry, Snapshot
+from cache.cluster.raft.messages import LogEntry, Snapshot
 from cache.cluster.raft.outputs import Persist, Persisted
 from tests.simulations.raft.parts import Disk
 
 
-def entries(*terms: int, after: int = 0) -> tuple[Entry, ...]:
+def entries(*terms: int, after: int = 0) -> tuple[LogEntry, ...]:
     """Return entries of these terms."""
-    return tuple(Entry(index, term) for index, term in enumerate(terms, after + 1))
+    return tuple(LogEntry(index, term) for index, term in enumerate(terms, after + 1))
 
 
 def log_of(*terms: int) -> Log:
@@ -77,7 +77,7 @@ def test_a_conflict_skips_whole_terms(index: int, term: int, expected: tuple[int
 
 def test_a_slice_has_one_entry_at_least() -> None:
     """An entry above the limit travels alone; else nothing would ever follow it."""
-    log = Log(Snapshot(), (Entry(1, 1, data=b"x" * 500), Entry(2, 1)))
+    log = Log(Snapshot(), (LogEntry(1, 1, data=b"x" * 500), LogEntry(2, 1)))
 
     assert [1] == [entry.index for entry in log.slice(1, 100)]
     assert [1, 2] == [entry.index for entry in log.slice(1, 1_000)]
@@ -99,7 +99,7 @@ def test_compaction_keeps_the_term_of_the_last_compacted_entry() -> None:
 def test_a_log_with_a_gap_is_refused() -> None:
     """Storage that lost a part of the log must not be voted with."""
     with pytest.raises(AssertionError, match="gap"):
-        Log(Snapshot(), (Entry(1, 1), Entry(3, 1)))
+        Log(Snapshot(), (LogEntry(1, 1), LogEntry(3, 1)))
 
 
 class LogMachine(RuleBasedStateMachine):
@@ -121,7 +121,7 @@ class LogMachine(RuleBasedStateMachine):
     def append(self, count: int) -> None:
         for _ in range(count):
             self.terms.append(self.term)
-            self.log.append(Entry(len(self.terms), self.term))
+            self.log.append(LogEntry(len(self.terms), self.term))
 
     @rule(back=st.integers(0, 5), terms=st.lists(st.integers(0, 2), max_size=4))
     def merge(self, back: int, terms: list[int]) -> None:

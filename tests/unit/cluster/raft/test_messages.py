@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from cache.cluster.raft.messages import (
     AnyMessage,
     Append,
-    Entry,
     GroupId,
     Kind,
+    LogEntry,
     Members,
     ReplicaId,
     decode_members,
@@ -33,7 +33,7 @@ def test_tags_are_unique_and_in_their_range() -> None:
 @given(
     st.lists(
         st.builds(
-            Entry,
+            LogEntry,
             st.integers(1, 2**63),
             st.integers(0, 2**63),
             st.floats(allow_nan=False),
@@ -44,7 +44,7 @@ def test_tags_are_unique_and_in_their_range() -> None:
         max_size=3,
     )
 )
-def test_entries_survive_the_wire(entries: list[Entry]) -> None:
+def test_entries_survive_the_wire(entries: list[LogEntry]) -> None:
     """All fields."""
     message = Append(GroupId("g"), ReplicaId("a"), 1, 0, 0, 0, tuple(entries))
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from cache.cluster.raft import sessions
-from cache.cluster.raft.messages import Entry, Kind
+from cache.cluster.raft.messages import Kind, LogEntry
 from cache.cluster.raft.sessions import LIFETIME_MAX, AppliedState, Effect
 from tests.simulations.raft.parts import Registers
 
@@ -22,9 +22,9 @@ class Scene:
         self.time = 0.0
 
     def entry(self, kind: Kind = Kind.COMMAND, *, session: int = 0, sequence: int = 0,
-              answered: int = 0, data: bytes = b"x=1") -> Entry:  # fmt: skip
+              answered: int = 0, data: bytes = b"x=1") -> LogEntry:  # fmt: skip
         """Return the next entry."""
-        return Entry(self.state.index + 1, 1, self.time, kind, data, session, sequence, answered)
+        return LogEntry(self.state.index + 1, 1, self.time, kind, data, session, sequence, answered)
 
     def open(self, lifetime: float = 10.0) -> int:
         """Return a new session."""
@@ -166,7 +166,7 @@ class SessionsMachine(RuleBasedStateMachine):
         self.x = ""
         self.value = 0
 
-    def apply(self, entry: Entry) -> Effect:
+    def apply(self, entry: LogEntry) -> Effect:
         self.ends = {one: ends for one, ends in self.ends.items() if ends > entry.time}
         applied = self.scene.state.apply(entry)
         assert applied == self.other.apply(entry)

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cache.cluster.raft import stored
-from cache.cluster.raft.messages import Entry, GroupId, Kind, Members, Snapshot
+from cache.cluster.raft.messages import GroupId, Kind, LogEntry, Members, Snapshot
 from cache.cluster.raft.outputs import HardState, Persist, Persisted
 from cache.cluster.raft.status import bootstrap
 from cache.cluster.raft.stored import NAMESPACE, StoredLog, StoredLogs
@@ -147,7 +147,7 @@ async def test_a_log_is_begun_with_a_snapshot(tmp_path: Path) -> None:
     whole = Persisted(
         HardState(4, "m1/abc"),
         Snapshot(7, 3, 1.5, Members(("m1/abc",)), b"x" * (stored.CHUNK_BYTES + 1)),
-        (Entry(8, 4, kind=Kind.NOOP),),
+        (LogEntry(8, 4, kind=Kind.NOOP),),
     )
 
     await StoredLogs(storage).create(MAIN, whole, uuid=UUID, log_id="abc")
@@ -165,7 +165,7 @@ async def test_a_write_that_leaves_a_gap_is_refused(tmp_path: Path) -> None:
     await logs.create(MAIN, bootstrap(("m1/abc",)), uuid=UUID, log_id="abc")
 
     with pytest.raises(ValueError, match="entry 3 cannot follow 1"):
-        await logs.write(MAIN, Persist(hard_state=HardState(9, "me"), entries=(Entry(3, 9),)))
+        await logs.write(MAIN, Persist(hard_state=HardState(9, "me"), entries=(LogEntry(3, 9),)))
 
     assert bootstrap(("m1/abc",)) == await loaded(storage)
 
@@ -178,14 +178,14 @@ async def test_groups_wait_for_each_other_when_much_is_under_way(tmp_path: Path)
     names = [GroupId(f"main-{n}") for n in range(8)]
     for name in names:
         await logs.create(name, Persisted(), uuid=UUID, log_id="abc")
-    entries = tuple(Entry(n, 1, data=b"x" * 700) for n in range(1, 4))
+    entries = tuple(LogEntry(n, 1, data=b"x" * 700) for n in range(1, 4))
 
     await asyncio.gather(*(logs.write(name, Persist(entries=entries)) for name in names))
 
     assert [entries] * 8 == [(await loaded(storage, name)).entries for name in names]
     storage.commit(Put("another feature", b"k", b"v" * 900))
     with pytest.raises(OverloadedError, match="pending_bytes_max"):
-        await logs.write(names[0], Persist(entries=(Entry(4, 1, data=b"x" * 700),)))
+        await logs.write(names[0], Persist(entries=(LogEntry(4, 1, data=b"x" * 700),)))
     await storage.close()
 
 
@@ -301,7 +301,7 @@ async def test_a_store_that_stopped_acknowledges_nothing(tmp_path: Path) -> None
     await logs.create(MAIN, bootstrap(("m1/abc",)), uuid=UUID, log_id="abc")
 
     with pytest.raises(StorageFullError):
-        await logs.write(MAIN, Persist(entries=(Entry(2, 1, data=b"x" * 100_000),)))
+        await logs.write(MAIN, Persist(entries=(LogEntry(2, 1, data=b"x" * 100_000),)))
     with pytest.raises(StorageFullError):
         await logs.write(MAIN, Persist(hard_state=HardState(2, "m1/abc")))
     await storage.close()
@@ -321,8 +321,8 @@ async def _kept() -> SortedRecords:
     logs = StoredLogs(await opened(content), chunk_bytes=200)
     data = bytes(range(256))
     snapshot = Snapshot(3, 2, 0.5, Members(("m1/abc",)), data)
-    entries = tuple(Entry(n, 2, data=b"%d" % n) for n in range(2, 6))
-    persisted = Persisted(HardState(3, "m2/def"), Snapshot(), (Entry(1, 1), *entries))
+    entries = tuple(LogEntry(n, 2, data=b"%d" % n) for n in range(2, 6))
+    persisted = Persisted(HardState(3, "m2/def"), Snapshot(), (LogEntry(1, 1), *entries))
     await logs.create(MAIN, persisted, uuid=UUID, log_id="abc")
     await logs.write(MAIN, Persist(snapshot=snapshot, delete_below=2))
     return content
@@ -370,7 +370,7 @@ async def test_an_entry_in_the_place_of_another_is_noticed() -> None:
     """Its record is whole, what it says is not."""
     content = await _kept()
     storage = await opened(content)
-    wrong = msgspec.msgpack.encode(Entry(9, 2))
+    wrong = msgspec.msgpack.encode(LogEntry(9, 2))
 
     await storage.commit(Append(MAIN, [Kept(6, 2, wrong)]))
 

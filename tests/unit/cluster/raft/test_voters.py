@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from cache.cluster.raft.messages import ReplicaId
 from cache.cluster.raft.voters import (
     VOTERS_KEPT,
-    Candidate,
     Fate,
-    Plan,
     Voter,
+    VoterCandidate,
+    VoterPlan,
     choose,
     target_size,
 )
@@ -28,14 +28,14 @@ def voter(name: str, fate: Fate = Fate.LIVE) -> Voter:
     return Voter(ReplicaId(f"{name}/1"), name, fate)
 
 
-def members(*names: str) -> list[Candidate]:
+def members(*names: str) -> list[VoterCandidate]:
     """Return candidates without a zone."""
-    return [Candidate(name) for name in names]
+    return [VoterCandidate(name) for name in names]
 
 
-def plan(keep: Sequence[str], add: Sequence[str] = ()) -> Plan:
+def plan(keep: Sequence[str], add: Sequence[str] = ()) -> VoterPlan:
     """Return a plan by the names of members."""
-    return Plan(tuple(ReplicaId(f"{name}/1") for name in keep), tuple(add))
+    return VoterPlan(tuple(ReplicaId(f"{name}/1") for name in keep), tuple(add))
 
 
 @pytest.mark.parametrize(
@@ -56,17 +56,19 @@ def test_a_number_that_is_asked_for_is_had_when_there_are_members(count: int, si
 def test_a_lone_voter_gets_two_more() -> None:
     """When the third member is there."""
     assert plan("a") == choose([voter("a")], members("a", "b"))
-    assert Plan((ReplicaId("a/1"),), ("b", "c")) == choose([voter("a")], members("a", "b", "c"))
+    assert VoterPlan((ReplicaId("a/1"),), ("b", "c")) == choose(
+        [voter("a")], members("a", "b", "c")
+    )
 
 
 def test_free_seats_go_to_other_zones_then_other_hosts() -> None:
     """One zone or one host that fails takes as few voters with it as can be."""
     candidates = [
-        Candidate("a", "east", "h1"),
-        Candidate("b", "east", "h2"),
-        Candidate("c", "west", "h3"),
-        Candidate("d", "west", "h3"),
-        Candidate("e", "west", "h4"),
+        VoterCandidate("a", "east", "h1"),
+        VoterCandidate("b", "east", "h2"),
+        VoterCandidate("c", "west", "h3"),
+        VoterCandidate("d", "west", "h3"),
+        VoterCandidate("e", "west", "h4"),
     ]
 
     assert plan("a", ["c", "b"]) == choose([voter("a")], candidates, 3)
@@ -75,7 +77,7 @@ def test_free_seats_go_to_other_zones_then_other_hosts() -> None:
 
 def test_one_that_has_the_log_comes_first() -> None:
     """Another one would have to be sent it."""
-    candidates = [*members("a", "b", "c"), Candidate("d", learns=True)]
+    candidates = [*members("a", "b", "c"), VoterCandidate("d", learns=True)]
 
     assert "d" in choose([voter("a")], candidates).add
 
@@ -139,7 +141,7 @@ def test_voters_that_are_dead_go_when_there_are_too_many() -> None:
 
 
 @st.composite
-def clusters(draw: st.DrawFn) -> tuple[list[Voter], list[Candidate]]:
+def clusters(draw: st.DrawFn) -> tuple[list[Voter], list[VoterCandidate]]:
     """Return voters of any fate, and candidates that fit them."""
     fates = draw(st.dictionaries(st.sampled_from(NAMES), st.sampled_from(Fate), max_size=7))
     others = [name for name in NAMES if name not in fates]
@@ -147,7 +149,7 @@ def clusters(draw: st.DrawFn) -> tuple[list[Voter], list[Candidate]]:
     here |= {n for n, fate in fates.items() if fate is Fate.GONE and draw(st.booleans())}
     here |= set(draw(st.lists(st.sampled_from(others), unique=True))) if others else set()
     zones, hosts = st.sampled_from((None, "z1", "z2")), st.sampled_from((None, "h1", "h2", "h3"))
-    candidates = [Candidate(name, draw(zones), draw(hosts)) for name in sorted(here)]
+    candidates = [VoterCandidate(name, draw(zones), draw(hosts)) for name in sorted(here)]
     return [voter(name, fate) for name, fate in fates.items()], candidates
 
 
@@ -159,7 +161,7 @@ def is_agreeable(voters: Sequence[Voter]) -> bool:
 
 @given(clusters(), st.sampled_from(("auto", 1, 3, 5, 7)))
 def test_nobody_who_stays_loses_its_vote(
-    cluster: tuple[list[Voter], list[Candidate]], wanted: object
+    cluster: tuple[list[Voter], list[VoterCandidate]], wanted: object
 ) -> None:
     """A change of voters is never made for its own sake."""
     voters, candidates = cluster
@@ -171,7 +173,7 @@ def test_nobody_who_stays_loses_its_vote(
 
 @given(clusters())
 def test_those_that_live_are_a_majority_of_the_voters_to_be(
-    cluster: tuple[list[Voter], list[Candidate]],
+    cluster: tuple[list[Voter], list[VoterCandidate]],
 ) -> None:
     """The change must not stop the group; unless it has stopped already, or nobody stays."""
     voters, candidates = cluster
@@ -185,7 +187,7 @@ def test_those_that_live_are_a_majority_of_the_voters_to_be(
 
 @given(clusters())
 def test_there_are_as_many_voters_as_there_should_be(
-    cluster: tuple[list[Voter], list[Candidate]],
+    cluster: tuple[list[Voter], list[VoterCandidate]],
 ) -> None:
     """At least, where the members are there; and no seat is given beyond that."""
     voters, candidates = cluster
@@ -202,14 +204,14 @@ def test_the_seat_of_a_missing_voter_that_has_to_go_is_given_away_at_once() -> N
     fates = (Fate.LIVE, Fate.MISSING, Fate.MISSING, Fate.LEAVING, Fate.LEAVING)
     voters = [Voter(ReplicaId(f"m{n}/1"), f"m{n}", fate) for n, fate in enumerate(fates)]
 
-    chosen = choose(voters, [Candidate("m0"), Candidate("m5"), Candidate("m6")])
+    chosen = choose(voters, [VoterCandidate("m0"), VoterCandidate("m5"), VoterCandidate("m6")])
 
-    assert Plan((ReplicaId("m0/1"), ReplicaId("m1/1")), ("m5",)) == chosen
+    assert VoterPlan((ReplicaId("m0/1"), ReplicaId("m1/1")), ("m5",)) == chosen
 
 
 @given(clusters())
 def test_a_plan_that_was_carried_out_is_followed_by_none(
-    cluster: tuple[list[Voter], list[Candidate]],
+    cluster: tuple[list[Voter], list[VoterCandidate]],
 ) -> None:
     """Else voters would change for ever."""
     voters, candidates = cluster
@@ -217,12 +219,12 @@ def test_a_plan_that_was_carried_out_is_followed_by_none(
     after = [one for one in voters if one.replica in chosen.keep]
     after += [Voter(ReplicaId(f"{name}/2"), name, Fate.LIVE) for name in chosen.add]
 
-    assert Plan(tuple(one.replica for one in after)) == choose(after, candidates)
+    assert VoterPlan(tuple(one.replica for one in after)) == choose(after, candidates)
 
 
 @given(clusters())
 def test_each_new_voter_is_in_the_emptiest_zone(
-    cluster: tuple[list[Voter], list[Candidate]],
+    cluster: tuple[list[Voter], list[VoterCandidate]],
 ) -> None:
     """Compared with every candidate that was passed over."""
     _, candidates = cluster

@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cache.cluster.config.maps import MapPolicy, Policies
+from cache.cluster.replication.budget import MemoryBudget
 from cache.cluster.replication.entries import ENTRY_BYTES, Entry
 from cache.cluster.replication.replica import PartitionReplica
-from cache.cluster.replication.room import Room
 from cache.cluster.replication.usage import Usage
 
 IDLE = 8.0
@@ -111,7 +111,7 @@ def test_idle_ends_are_those_of_a_dumb_twin(steps: Sequence[tuple[int, bool, int
 
 
 def full(copy: PartitionReplica, written: bytes) -> list[bytes]:
-    room = Room(None)
+    room = MemoryBudget(None)
     return [victim.key for victim in room.make(copy, [("m", written)])]
 
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Row, Table, TableVersion, empty_table
-from cache.cluster.replication.room import Room
+from cache.cluster.replication.budget import MemoryBudget
 
 MEMBERS = [MemberId(f"n{number}#1") for number in range(3)]
 PARTITIONS = 4
@@ -29,7 +29,7 @@ def test_the_share_is_that_of_the_member_with_the_most_copies(
     changes: list[dict[int, Row]],
 ) -> None:
     """Only rows that changed are counted again; that gives what counting all of them would."""
-    room, table = Room(LIMIT), empty_table(PARTITIONS)
+    room, table = MemoryBudget(LIMIT), empty_table(PARTITIONS)
 
     for version, changed in enumerate(changes, 1):
         rows = tuple(changed.get(partition, row) for partition, row in enumerate(table.rows))
@@ -43,7 +43,7 @@ def test_the_share_is_that_of_the_member_with_the_most_copies(
 
 def test_without_a_limit_a_share_has_no_end() -> None:
     """Nothing is given up."""
-    room = Room(None)
+    room = MemoryBudget(None)
     table = Table(TableVersion(1, MEMBERS[0]), (), (Row(1, (MEMBERS[0],), ()),), {})
 
     room.follow(empty_table(1), table)

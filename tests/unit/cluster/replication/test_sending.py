@@ -17,7 +17,7 @@ from cache.cluster.replication.operations import Callers
 from cache.cluster.replication.ownership import BATCH_MAX, Ownership, PendingBatch, PendingWrite
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.sending import TRANSIT_MAX, Sender
-from cache.cluster.replication.transit import Late, Ways
+from cache.cluster.replication.transit import DelayedTtls, Ways
 from cache.cluster.transport.failures import exception_to_failure
 from cache.cluster.wire.messages import (
     NEVER,
@@ -55,7 +55,7 @@ class Scene:
         self.calls: list[tuple[Any, asyncio.Future[Reply]]] = []  # Any: a request
         self.address: Address | None = ADDRESS
         self.struck: list[MemberId] = []
-        self.late, self.doubtful = Late(), dict[int, None]()
+        self.late, self.doubtful = DelayedTtls(), dict[int, None]()
         self.owned: dict[int, Ownership] = {}
         for partition in range(partitions):
             replica = PartitionReplica(tombstone_lifetime=60.0)

@@ -10,7 +10,7 @@ from cache.clock import FrozenClock
 from cache.cluster.config import ClusterConfig, LimitsConfig
 from cache.cluster.ids import MemberId
 from cache.cluster.resp.client import Shared
-from cache.cluster.resp.connection import Connection
+from cache.cluster.resp.connection import RespConnection
 from cache.cluster.resp.dispatch import TABLE
 from cache.cluster.scope import Scope
 from cache.cluster.topics.service import TopicCounts
@@ -110,7 +110,7 @@ class Setting:
             table=TABLE,
         )
         self.shared = shared
-        self.connection = Connection(shared, self.scope, 1, {})
+        self.connection = RespConnection(shared, self.scope, 1, {})
         self.wire = Wire()
         self.connection.connection_made(self.wire)
 

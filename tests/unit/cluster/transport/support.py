@@ -12,7 +12,7 @@ from cache.clock import SystemClock
 from cache.cluster.config import ClusterConfig, LimitsConfig
 from cache.cluster.ids import Address, MemberId, parse_address
 from cache.cluster.scope import Scope
-from cache.cluster.transport.handshake import Handshake, HandshakeState, Role, derive_key, new_hello
+from cache.cluster.transport.handshake import Handshake, HandshakeState, Side, derive_key, new_hello
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.transport.seals import Sealer
 from cache.cluster.transport.sockets import SocketTransport
@@ -135,7 +135,7 @@ class RawPeer(asyncio.Protocol):
 
     async def greet(
         self,
-        role: Role,
+        role: Side,
         *,
         cluster_name: str = "cache",
         secret: str | None = None,

@@ -9,7 +9,7 @@ import pytest
 from cache.cluster.transport.handshake import (
     Handshake,
     HandshakeState,
-    Role,
+    Side,
     derive_key,
     new_hello,
 )
@@ -45,22 +45,22 @@ def _pair(
     keys: tuple[bytes | None, bytes | None] = (None, None),
 ) -> tuple[Handshake, Handshake]:
     return (
-        Handshake(Role.INITIATOR, initiator or _hello(1), keys[0]),
-        Handshake(Role.ACCEPTOR, acceptor or _hello(2), keys[1]),
+        Handshake(Side.INITIATOR, initiator or _hello(1), keys[0]),
+        Handshake(Side.ACCEPTOR, acceptor or _hello(2), keys[1]),
     )
 
 
 def _run(initiator: Handshake, acceptor: Handshake) -> list[bytes]:
     """Carry greetings to and fro until nobody sends; return all of them."""
-    sides = {Role.INITIATOR: initiator, Role.ACCEPTOR: acceptor}
+    sides = {Side.INITIATOR: initiator, Side.ACCEPTOR: acceptor}
     carried: list[bytes] = []
-    outgoing, receiver = initiator.start(), Role.ACCEPTOR
+    outgoing, receiver = initiator.start(), Side.ACCEPTOR
     assert acceptor.start() == []
     while outgoing:
         carried += outgoing
         answers = [answer for body in outgoing for answer in sides[receiver].receive(body)]
         outgoing = answers
-        receiver = Role.INITIATOR if receiver is Role.ACCEPTOR else Role.ACCEPTOR
+        receiver = Side.INITIATOR if receiver is Side.ACCEPTOR else Side.ACCEPTOR
     return carried
 
 
@@ -186,7 +186,7 @@ def test_proof_of_another_handshake_is_refused() -> None:
     """Each hello has a fresh nonce, so a recorded proof is worth nothing later."""
     initiator, acceptor = _pair(keys=(KEY, KEY))
     recorded = _run(initiator, acceptor)
-    later = Handshake(Role.ACCEPTOR, _hello(2, nonce=b"z" * 16), KEY)
+    later = Handshake(Side.ACCEPTOR, _hello(2, nonce=b"z" * 16), KEY)
 
     later.receive(recorded[0])
     later.receive(recorded[2])

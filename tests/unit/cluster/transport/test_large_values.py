@@ -14,7 +14,7 @@ import trustme
 
 from cache.cluster.config import TlsConfig
 from cache.cluster.transport.connection import LOOKED_AT, Connection, write_apart
-from cache.cluster.transport.handshake import Role
+from cache.cluster.transport.handshake import Side
 from cache.cluster.transport.link import Link
 from cache.cluster.wire import frames
 from cache.cluster.wire.detached import DETACHED_BYTES, DETACHED_BYTES_MIN
@@ -80,7 +80,7 @@ async def raw() -> AsyncIterator[RawServer]:
 async def _greeted(endpoints: Endpoints, server: Endpoint) -> tuple[RawPeer, Connection]:
     """Return a client that speaks raw bytes, and the server's end of its stream."""
     peer = await endpoints.connect_raw(server.address)
-    await peer.greet(Role.INITIATOR)
+    await peer.greet(Side.INITIATOR)
     (connection,) = server.rpc._inbound
     return peer, connection
 

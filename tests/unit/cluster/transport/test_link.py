@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from cache.cluster.ids import Address
-from cache.cluster.transport.handshake import Role
+from cache.cluster.transport.handshake import Side
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.transport.sockets import SocketTransport
 from cache.cluster.wire import frames
@@ -51,7 +51,7 @@ class RawServer:
     async def greeted(self) -> RawPeer:
         """Wait for a caller and complete the handshake with it."""
         await eventually(lambda: bool(self.peers) and self.peers[-1].stream is not None)
-        await self.peers[-1].greet(Role.ACCEPTOR)
+        await self.peers[-1].greet(Side.ACCEPTOR)
         return self.peers[-1]
 
     async def close(self) -> None:
@@ -396,7 +396,7 @@ async def test_garbage_after_the_handshake_closes_only_that_stream(
     server = await endpoints.member()
     server.rpc.register(Get, _echo)
     peer = await endpoints.connect_raw(server.address)
-    await peer.greet(Role.INITIATOR)
+    await peer.greet(Side.INITIATOR)
 
     peer.write(data)
     await eventually(lambda: peer.lost)
@@ -410,7 +410,7 @@ async def test_truncated_frame_is_not_an_error(endpoints: Endpoints) -> None:
     server = await endpoints.member()
     server.rpc.register(Get, _echo)
     peer = await endpoints.connect_raw(server.address)
-    await peer.greet(Role.INITIATOR)
+    await peer.greet(Side.INITIATOR)
 
     peer.write(encode_frame(frames.REQUEST, 1, encode_message(GET))[:-3])
     assert peer.stream is not None
@@ -440,7 +440,7 @@ async def test_greeted_stream_may_stay_idle(endpoints: Endpoints) -> None:
     server = await endpoints.member({"handshake_timeout": 0.5})
     server.rpc.register(Get, _echo)
     peer = await endpoints.connect_raw(server.address)
-    await peer.greet(Role.INITIATOR)
+    await peer.greet(Side.INITIATOR)
     stranger = await endpoints.connect_raw(server.address)
     await eventually(lambda: stranger.lost)
 

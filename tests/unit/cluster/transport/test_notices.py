@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from cache.cluster.ids import Address
-from cache.cluster.transport.handshake import Role
+from cache.cluster.transport.handshake import Side
 from cache.cluster.transport.link import SILENCE_AFTER_PING, SILENCE_BEFORE_PING
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire import frames
@@ -287,7 +287,7 @@ async def test_a_malformed_notice_ends_the_stream(
     hearer = await endpoints.member()
     heard = Heard(hearer)
     peer = await endpoints.connect_raw(hearer.address)
-    await peer.greet(Role.INITIATOR)
+    await peer.greet(Side.INITIATOR)
 
     good = encode_frame(frames.NOTICE, 0, encode_message(notice()))
     peer.write(encode_frame(frames.NOTICE, request_id, body) + good)
@@ -358,7 +358,7 @@ async def test_notices_are_not_read_while_answers_are_not(endpoints: Endpoints) 
     heard = Heard(hearer)
     hearer.rpc.register(Get, lambda request, peer: Value(b"v" * 8_000_000))
     peer = await endpoints.connect_raw(hearer.address)
-    await peer.greet(Role.INITIATOR)
+    await peer.greet(Side.INITIATOR)
     assert peer.stream is not None
     peer.stream.pause_reading()
 

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cache.cluster.ids import Address, parse_address
-from cache.cluster.transport.handshake import Role
+from cache.cluster.transport.handshake import Side
 from cache.cluster.transport.inbound import Peer
 from cache.cluster.transport.seals import HEADER_BYTES, PAYLOAD_BYTES_MAX, Opener, Sealer
 from cache.cluster.wire import frames
@@ -164,7 +164,7 @@ async def test_nothing_may_come_together_with_the_last_greeting(endpoints: Endpo
     peer = await endpoints.connect_raw(server.address)
     request = encode_frame(frames.REQUEST, 9, encode_message(GET))
 
-    await peer.greet(Role.INITIATOR, secret=SECRET, added=request)
+    await peer.greet(Side.INITIATOR, secret=SECRET, added=request)
 
     await eventually(lambda: server.count("malformed") == 1)
     assert not served

@@ -10,7 +10,7 @@ from cache.cluster.transport.handshake import (
     MAC_BYTES,
     Handshake,
     HandshakeState,
-    Role,
+    Side,
     derive_key,
     new_hello,
 )
@@ -31,13 +31,13 @@ def _hello(number: int) -> Hello:
     )
 
 
-def _side(role: Role, ring: Ring, number: int) -> Handshake:
+def _side(role: Side, ring: Ring, number: int) -> Handshake:
     return Handshake(role, _hello(number), None if ring is None else derive_key(ring))
 
 
 def _run(caller: Ring, called: Ring) -> tuple[Handshake, Handshake, list[bytes]]:
     """Carry greetings to and fro; return both sides and what travelled."""
-    initiator, acceptor = _side(Role.INITIATOR, caller, 1), _side(Role.ACCEPTOR, called, 2)
+    initiator, acceptor = _side(Side.INITIATOR, caller, 1), _side(Side.ACCEPTOR, called, 2)
     carried = initiator.start()
     for receiver in (acceptor, initiator, acceptor, initiator):
         if len(carried) and receiver.state is not HandshakeState.REFUSED:
@@ -113,7 +113,7 @@ def test_one_secret_travels_as_it_always_did() -> None:
 def test_proof_of_one_handshake_is_no_proof_in_another() -> None:
     """Nonces keep recorded proofs out, for each secret of a ring."""
     _, _, carried = _run(("new", "old"), ("old", "new"))
-    later = _side(Role.ACCEPTOR, ("old", "new"), 3)
+    later = _side(Side.ACCEPTOR, ("old", "new"), 3)
 
     later.receive(carried[0])
     later.receive(carried[2])
@@ -127,7 +127,7 @@ def test_proof_with_bytes_too_many_proves_nothing(extra: bytes) -> None:
     initiator, acceptor, carried = _run("old", "old")
     proof = decode_greeting(carried[2])
     assert isinstance(proof, Proof)
-    acceptor = _side(Role.ACCEPTOR, "old", 2)
+    acceptor = _side(Side.ACCEPTOR, "old", 2)
     acceptor.receive(carried[0])
 
     acceptor.receive(encode_message(Proof(extra + proof.mac)))

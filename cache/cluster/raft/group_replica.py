@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from cache.clock import Clock
 from cache.cluster.config.consistent import ConsistentConfig
-from cache.cluster.raft.calls import CALLABLE, OUTCOMES, Machine, Outcome, replica_id
+from cache.cluster.raft.calls import CALLABLE, OUTCOMES, Outcome, QueryMachine, replica_id
 from cache.cluster.raft.founding import NO_GROUP, Birth, Reply, Witness, index_offset
 from cache.cluster.raft.messages import AnyMessage, GroupId, Kind, ReplicaId, decode_members
 from cache.cluster.raft.outputs import Persisted, Role, RoleChanged
@@ -44,7 +44,7 @@ LOG_ID_BITS: Final = 64
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Surroundings:
+class HostContext:
     """What the groups of a node have in common."""
 
     member_name: str
@@ -54,17 +54,17 @@ class Surroundings:
     clock: Clock
     rng: Random
     scope: Scope
-    make_machine: Callable[[], Machine]
+    make_machine: Callable[[], QueryMachine]
     send: Callable[[bytes, ReplicaId, AnyMessage], None]
     """Of the group with that uuid, best effort."""
     wake: Callable[[GroupId], None]
     """Something changed in a group: look after it."""
 
 
-class Hosted:
+class GroupReplica:
     """A group, as this node knows it."""
 
-    def __init__(self, name: GroupId, around: Surroundings) -> None:
+    def __init__(self, name: GroupId, around: HostContext) -> None:
         self._around = around
         self.name = name
         self.me = self.new_log()
@@ -87,7 +87,7 @@ class Hosted:
         self.changing = asyncio.Lock()
         """Guards what is stored while a replica begins or ends."""
         self.leaderless_since: float | None = None
-        self._machine: Machine | None = None
+        self._machine: QueryMachine | None = None
         self._awaiting_leader: dict[asyncio.Future[bool], None] = {}
         self._asked: dict[asyncio.Future[messages.Reply], ReplicaId] = {}
         """Calls under way to other members, and whom each takes for the leader."""
@@ -379,7 +379,7 @@ class Hosted:
             return GroupAnswer(Outcome.NOTHING)
         return await self._hold(message, machine)
 
-    async def _hold(self, message: QueryGroup, machine: Machine) -> GroupAnswer:
+    async def _hold(self, message: QueryGroup, machine: QueryMachine) -> GroupAnswer:
         """Ask again whenever the object changes.
 
         What was applied here after the barrier is committed, and contains all that was acknowledged

@@ -24,7 +24,7 @@ REFERENCES_MIN: Final = 64
 """References to idle ends beyond so many per entry, and so many in all, are made anew."""
 
 
-class Kept:
+class MapBookkeeping:
     """The books of one map in one copy."""
 
     __slots__ = (

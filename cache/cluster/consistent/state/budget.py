@@ -1,4 +1,4 @@
-"""`Room`: the bytes that the state of a group may use, and what was changed. Pure."""
+"""`StateBudget`: the bytes that the state of a group may use, and what was changed. Pure."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from cache.cluster.consistent.state.commands import COST, STATE_BYTES_MAX, Kind
+from cache.cluster.consistent.state.commands import COST, STATE_BYTES_MAX, StructureKind
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
 
@@ -37,12 +37,12 @@ def _array_head(count: int) -> bytes:
     return b"\xdd" + count.to_bytes(4, "big")
 
 
-def topic_of(kind: Kind, name: bytes, key: bytes = b"") -> bytes:
+def topic_of(kind: StructureKind, name: bytes, key: bytes = b"") -> bytes:
     """Return what names an object, or a key of a map, in held queries."""
     return _ENCODER.encode((int(kind), name, key))
 
 
-class Room:
+class StateBudget:
     """Counts what is used, and remembers what was changed until somebody asks."""
 
     def __init__(self, limit: int = STATE_BYTES_MAX) -> None:
@@ -62,7 +62,7 @@ class Room:
         """Something of `size` bytes was removed."""
         self.used -= COST + size
 
-    def changed(self, kind: Kind, name: bytes, key: bytes = b"") -> None:
+    def changed(self, kind: StructureKind, name: bytes, key: bytes = b"") -> None:
         """Queries about it have to be asked again."""
         self._changed[topic_of(kind, name, key)] = None
 

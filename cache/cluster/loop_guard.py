@@ -8,7 +8,7 @@ from threading import get_ident
 from cache.errors import ForkedProcessError, WrongLoopError
 
 
-class Home:
+class LoopGuard:
     """The loop that ran when it was made; without one, every place will do."""
 
     __slots__ = ("_is_closed", "_loop", "_name", "_thread")

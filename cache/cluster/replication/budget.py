@@ -15,7 +15,7 @@ from typing import Final
 from cache.cluster.config.maps import Policies
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Table
-from cache.cluster.replication.kept import Kept
+from cache.cluster.replication.bookkeeping import MapBookkeeping
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.usage import Usage
 from cache.cluster.wire.messages import KeyVersion
@@ -27,7 +27,7 @@ FULL_FACTOR: Final = 1.5
 """Above this multiple of the limit evictions do not keep up: writes are refused."""
 
 
-class Room:
+class MemoryBudget:
     """Watches the memory of all copies of one member.
 
     Args:
@@ -88,7 +88,7 @@ class Room:
         while self.make(replica, bounded):
             pass
 
-    def _crowded(self, name: str, books: Kept) -> str | None:
+    def _crowded(self, name: str, books: MapBookkeeping) -> str | None:
         """Return the name of a map that is over its share."""
         over = books.live > max(1.0, books.rules.max_entries / self.copies)
         return name if over or books.size_bytes > books.rules.max_bytes / self.copies else None

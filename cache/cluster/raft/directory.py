@@ -25,7 +25,7 @@ ASK_TIMEOUT_MIN: Final = 1.0
 """Seconds for a question to a member, at least; longer where elections take longer."""
 
 
-class People:
+class MemberDirectory:
     """The members, and how to ask them."""
 
     def __init__(

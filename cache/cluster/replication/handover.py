@@ -41,7 +41,7 @@ class Owned(Protocol):
         """Say what is served now."""
 
 
-class Yielding:
+class Handover:
     """Stops serving partitions, and begins again where nobody else took over."""
 
     def __init__(self, replication: Owned) -> None:
