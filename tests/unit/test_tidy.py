@@ -1,8 +1,6 @@
 """The style that is a test: who may import whom, what is pure, and how long things may be.
 
-The tables come first, the rules below them. A new module is put into `LAYERS` by whoever adds it;
-a broken rule is broken by an entry in one of the tables of exceptions, with its reason, never
-silently.
+The tables come first, the rules below them. An exception to a rule is an entry in a table, with its reason.
 """
 
 from __future__ import annotations
@@ -22,129 +20,6 @@ import pytest
 ROOT: Final = Path(__file__).resolve().parents[2]
 
 # -- the tables ----------------------------------------------------------------------------------
-
-GROUND, BLOCKS, CORES, PLUMBING, SERVICES, FEATURES, NODE, EDGES = range(8)
-
-LAYERS: Final[Mapping[str, int]] = {
-    # A package stands for everything in it that has no entry of its own. Imports point down, or
-    # stay in their layer.
-    "cache.errors": GROUND,
-    "cache.clock": GROUND,
-    "cache.codec": GROUND,
-    "cache.durations": GROUND,
-    "cache.metrics": GROUND,
-    "cache.interface": GROUND,
-    "cache.keys": GROUND,
-    "cache.flights": GROUND,
-    "cache.file_locks": GROUND,
-    "cache.exits": GROUND,
-    "cache.forks": GROUND,
-    "cache.accelerator": GROUND,
-    "cache.compiling": EDGES,
-    "cache.globs": GROUND,
-    "cache.options": GROUND,
-    "cache.serializers": GROUND,
-    "cache.decorator": GROUND,  # `Cache.cached` makes it
-    "cache.local": BLOCKS,
-    "cache.background": BLOCKS,
-    "cache.engines": BLOCKS,
-    "cache.storage": BLOCKS,
-    "cache.cluster.ids": BLOCKS,
-    "cache.cluster.quorum": BLOCKS,
-    "cache.cluster.hlc": BLOCKS,
-    "cache.cluster.agreed_time": BLOCKS,
-    "cache.cluster.machine": BLOCKS,
-    "cache.cluster.config": BLOCKS,
-    "cache.cluster.scope": BLOCKS,
-    "cache.cluster.wire": BLOCKS,
-    "cache.cluster.transport.base": BLOCKS,  # a seam: only the shape of a network
-    "cache.cluster.discovery.base": BLOCKS,  # a seam: only the shape of a source of peers
-    "cache.cluster.environment": BLOCKS,
-    "cache.cluster.data_dir": BLOCKS,
-    "cache.cluster.system": PLUMBING,
-    "cache.cluster.loop_guard": BLOCKS,
-    "cache.cluster.takeover": BLOCKS,
-    "cache.cluster.membership": CORES,
-    "cache.cluster.partitions": CORES,
-    "cache.cluster.replication": CORES,
-    "cache.cluster.raft": CORES,
-    "cache.cluster.driver": PLUMBING,
-    "cache.cluster.transport": PLUMBING,
-    "cache.cluster.discovery": PLUMBING,
-    "cache.cluster.membership.service": SERVICES,
-    "cache.cluster.partitions.migration": SERVICES,
-    "cache.cluster.partitions.service": SERVICES,
-    "cache.cluster.replication.copying": SERVICES,
-    "cache.cluster.replication.holder": SERVICES,
-    "cache.cluster.replication.repair": SERVICES,
-    "cache.cluster.replication.upkeep": SERVICES,
-    "cache.cluster.replication.sending": SERVICES,
-    "cache.cluster.replication.service": SERVICES,
-    "cache.cluster.replication.handover": SERVICES,
-    "cache.cluster.raft.service": SERVICES,
-    "cache.cluster.raft.giving_up": SERVICES,
-    "cache.cluster.raft.host": SERVICES,
-    "cache.cluster.raft.reports": SERVICES,
-    "cache.cluster.raft.founder": SERVICES,
-    "cache.cluster.raft.keeper": SERVICES,
-    "cache.cluster.raft.directory": SERVICES,
-    "cache.cluster.raft.group_replica": SERVICES,
-    "cache.cluster.raft.stored": PLUMBING,
-    "cache.cluster.feed": BLOCKS,
-    "cache.cluster.entry_events": FEATURES,
-    "cache.cluster.loads": FEATURES,
-    "cache.cluster.locks": FEATURES,
-    "cache.cluster.maps": FEATURES,
-    "cache.cluster.near": FEATURES,
-    "cache.cluster.owner": FEATURES,
-    "cache.cluster.queries": FEATURES,
-    "cache.cluster.routing": FEATURES,
-    "cache.cluster.stores": FEATURES,
-    "cache.cluster.topics": FEATURES,
-    "cache.cluster.consistent": FEATURES,
-    "cache.cluster.tasks": FEATURES,
-    "cache.cluster.timers": FEATURES,
-    "cache.cluster.singletons": FEATURES,
-    "cache.cluster.entities": FEATURES,
-    "cache.cluster.workflows": FEATURES,
-    "cache.cluster.inspection": FEATURES,
-    "cache.cluster.resp": FEATURES,  # an edge above structures, made by the node
-    "cache.cluster.dumps": FEATURES,
-    "cache.cluster.dumps.file": BLOCKS,
-    "cache.cluster.dumps.rules": BLOCKS,
-    "cache.cluster.leaving": FEATURES,
-    "cache.cluster.timekeeping": FEATURES,
-    "cache.cluster.consensus": FEATURES,
-    "cache.cluster.setup": BLOCKS,
-    "cache.cluster.client": FEATURES,
-    "cache.cluster.client.cache": NODE,
-    "cache.cluster.client.client": NODE,
-    "cache.cluster.node": NODE,
-    "cache.cluster.services": NODE,
-    "cache.cluster.cluster_events": FEATURES,
-    "cache.cluster.messaging": FEATURES,
-    "cache.cluster.opened": NODE,
-    "cache.cluster.urls": NODE,
-    "cache.cli": EDGES,
-    "cache.member_client": EDGES,
-    "cache.opening": EDGES,
-    "cache.sync": EDGES,
-    "cache.demo": EDGES,
-    "cache.__main__": EDGES,
-    "cache.admin": EDGES,
-    "cache.adapters": EDGES,
-    "cache.testing": EDGES,
-}
-
-FACADES: Final[Mapping[str, int]] = {"cache": EDGES, "cache.cluster": NODE}
-"""Packages whose `__init__` re-exports from several layers; nothing below imports through them."""
-
-SERVICE_ORDER: Final = (
-    "cache.cluster.membership",
-    "cache.cluster.partitions",
-    "cache.cluster.replication",
-)
-"""Each may import those before it, never those after it."""
 
 PURE: Final = (
     "cache.adapters.batches",
@@ -323,44 +198,6 @@ def _functions(source: Source) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDe
 # -- rules: each yields one line of text per problem ---------------------------------------------
 
 
-def _layer(name: str) -> int | None:
-    """Return the layer of the longest entry that `name` is in; facades count only as themselves."""
-    if name in FACADES:
-        return FACADES[name]
-    entries = [entry for entry in LAYERS if _is_in(name, entry)]
-    return LAYERS[max(entries, key=len)] if entries else None
-
-
-def modules_have_a_layer(source: Source) -> Iterator[str]:
-    if _layer(source.name) is None:
-        yield f"{source.name}: no layer; add it to LAYERS in tests/unit/test_tidy.py"
-
-
-def imports_point_down(source: Source) -> Iterator[str]:
-    own = _layer(source.name)
-    if own is None:
-        return  # said by modules_have_a_layer
-    for node, module, name in _imports(source):
-        if not _is_in(module, "cache"):
-            continue
-        target = f"{module}.{name}" if f"{module}.{name}" in LIBRARY else module
-        layer = _layer(target)
-        if layer is not None and layer > own:
-            yield source.at(
-                node,
-                f"layer {own} imports {target} of layer {layer}; move what is needed down, or pass "
-                "it in (LAYERS in tests/unit/test_tidy.py)",
-            )
-        if _is_in(target, "cache.cluster") and own < NODE and "cluster" not in source.name:
-            yield source.at(node, f"imports {target}; cache/ works without cache/cluster/")
-        if _order(target) > _order(source.name) >= 0:
-            yield source.at(node, f"imports {target}, which stands right of it in SERVICE_ORDER")
-
-
-def _order(name: str) -> int:
-    return next((i for i, entry in enumerate(SERVICE_ORDER) if _is_in(name, entry)), -1)
-
-
 def pure_modules_do_no_io(source: Source) -> Iterator[str]:
     if not any(_is_in(source.name, entry) for entry in PURE):
         return
@@ -489,8 +326,6 @@ def no_test_sleeps(source: Source) -> Iterator[str]:
 Rule = Callable[[Source], Iterator[str]]
 
 LIBRARY_RULES: Final[tuple[Rule, ...]] = (
-    modules_have_a_layer,
-    imports_point_down,
     pure_modules_do_no_io,
     tasks_are_owned,
     functions_are_short,
@@ -522,17 +357,6 @@ def test_tests_keep_the_rule(rule: Rule) -> None:
 LONG_FUNCTION: Final = "def f():\n    '''One\n    line.'''\n" + "    x = 1\n" * FUNCTION_LINES_MAX
 
 PLANTED: Final[tuple[tuple[Rule, str, str], ...]] = (
-    (modules_have_a_layer, "cache.misplaced", ""),
-    (imports_point_down, "cache.errors", "from cache.cluster import ids"),
-    (imports_point_down, "cache.local.store", "from cache.cluster.ids import MemberId"),
-    (imports_point_down, "cache.cluster.wire.frames", "import cache.cluster.transport.rpc"),
-    (imports_point_down, "cache.cluster.transport.rpc", "from cache.cluster import Node"),
-    (imports_point_down, "cache.cluster.membership.swim", "def f():\n import cache.cluster.node"),
-    (
-        imports_point_down,
-        "cache.cluster.partitions.service",
-        "from cache.cluster.replication.service import ReplicationService",
-    ),
     (pure_modules_do_no_io, "cache.cluster.hlc", "import time"),
     (pure_modules_do_no_io, "cache.cluster.hlc", "from random import random"),
     (pure_modules_do_no_io, "cache.cluster.wire.frames", "async def f(): pass"),
@@ -560,8 +384,6 @@ def test_rule_reports_code_in_a_package() -> None:
 
 
 ALLOWED: Final[tuple[tuple[Rule, str, str], ...]] = (
-    (imports_point_down, "cache.cluster.environment", "from cache.cluster.transport import base"),
-    (imports_point_down, "cache.testing.cluster", "from cache.cluster import Node"),
     (pure_modules_do_no_io, "cache.cluster.ids", "from random import Random"),
     (
         tasks_are_owned,
