@@ -102,6 +102,10 @@ tasks:
     desc: Every small schedule of two operations and a fault, some hours (SHARE=250 - every 250th only, as in CI); arguments after --
     cmds: ['{{.PYTHON}} -m tests.simulations.small_worlds --jobs {{.JOBS}} --share {{.SHARE | default "1"}} {{.CLI_ARGS}}']
 
+  walk:
+    desc: Count the files and functions that a get, a set and a Raft commit pass; arguments after --
+    cmds: ["{{.PYTHON}} -m tests.walk {{.CLI_ARGS}}"]
+
   reloads:
     desc: Random reloads of real workers on one to three hosts (ten minutes); arguments after --
     cmds: ["{{.PYTHON}} -m tests.simulations.reloads {{.CLI_ARGS}}"]
