@@ -43,6 +43,24 @@ from tests.mutations.writes import WRITE_MUTATIONS
 from tests.simulations.campaign.features import NAMES as FEATURE_LOADS
 from tests.simulations.campaign.groups.schedule import CONSISTENT
 
+ALL: Final = (
+    *MUTATIONS,
+    *CALL_MUTATIONS,
+    *CLIENT_MUTATIONS,
+    *STRANGER_MUTATIONS,
+    *COPYING_MUTATIONS,
+    *FEATURE_MUTATIONS,
+    *RAFT_MUTATIONS,
+    *WRITE_MUTATIONS,
+    *QUORUM_MUTATIONS,
+    *NODE_MUTATIONS,
+    *DUMP_MUTATIONS,
+    *CONSISTENT_MUTATIONS,
+    *HOST_MUTATIONS,
+    *GROUP_MUTATIONS,
+    *LARGE_MUTATIONS,
+)
+
 FEATURES: Final = "features"
 ROOT: Final = Path(__file__).resolve().parents[2]
 SEEDS: Final = 400
@@ -129,24 +147,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--missing", type=Path, help="judge what that table lacks")
     options = parser.parse_args(arguments)
     known = {} if options.missing is None else _rows(options.missing.read_text())
-    every = (
-        *MUTATIONS,
-        *CALL_MUTATIONS,
-        *CLIENT_MUTATIONS,
-        *STRANGER_MUTATIONS,
-        *COPYING_MUTATIONS,
-        *FEATURE_MUTATIONS,
-        *RAFT_MUTATIONS,
-        *WRITE_MUTATIONS,
-        *QUORUM_MUTATIONS,
-        *NODE_MUTATIONS,
-        *DUMP_MUTATIONS,
-        *CONSISTENT_MUTATIONS,
-        *HOST_MUTATIONS,
-        *GROUP_MUTATIONS,
-        *LARGE_MUTATIONS,
-    )
-    chosen = [mutation for mutation in every if options.only in mutation.name]
+    chosen = [mutation for mutation in ALL if options.only in mutation.name]
     chosen = [mutation for mutation in chosen if _place(mutation) not in known]
     chosen = chosen[:: options.share]
     verdicts = []
@@ -158,7 +159,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     survivors = [verdict for verdict in verdicts if not verdict.caught_by]
     print(f"{len(verdicts)} mutations, {len(survivors)} survived")
     rows = known | {_place(verdict.mutation): _row(verdict) for verdict in verdicts}
-    listed = [rows[_place(mutation)] for mutation in every if _place(mutation) in rows]
+    listed = [rows[_place(mutation)] for mutation in ALL if _place(mutation) in rows]
     if (path := options.missing or options.table) is not None:
         path.write_text(_table(listed))
     return 1 if survivors else 0

@@ -6,39 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.mutations.calls import CALL_MUTATIONS
-from tests.mutations.catalogue import MUTATIONS, Mutation
-from tests.mutations.clients import CLIENT_MUTATIONS
-from tests.mutations.consistent import CONSISTENT_MUTATIONS
-from tests.mutations.copying import COPYING_MUTATIONS
-from tests.mutations.dumps import DUMP_MUTATIONS
-from tests.mutations.features import FEATURE_MUTATIONS
-from tests.mutations.groups import GROUP_MUTATIONS
-from tests.mutations.host import HOST_MUTATIONS
-from tests.mutations.large import LARGE_MUTATIONS
-from tests.mutations.node import NODE_MUTATIONS
-from tests.mutations.quorums import QUORUM_MUTATIONS
-from tests.mutations.raft import RAFT_MUTATIONS
-from tests.mutations.strangers import STRANGER_MUTATIONS
-from tests.mutations.writes import WRITE_MUTATIONS
-
-ALL = (
-    *MUTATIONS,
-    *CALL_MUTATIONS,
-    *CLIENT_MUTATIONS,
-    *STRANGER_MUTATIONS,
-    *COPYING_MUTATIONS,
-    *FEATURE_MUTATIONS,
-    *RAFT_MUTATIONS,
-    *WRITE_MUTATIONS,
-    *QUORUM_MUTATIONS,
-    *NODE_MUTATIONS,
-    *DUMP_MUTATIONS,
-    *CONSISTENT_MUTATIONS,
-    *HOST_MUTATIONS,
-    *GROUP_MUTATIONS,
-    *LARGE_MUTATIONS,
-)
+from tests.mutations.catalogue import Mutation
+from tests.mutations.run import ALL
 
 PACKAGE = Path(__file__).parents[2] / "cache"
 
