@@ -29,7 +29,7 @@ DIGEST_CHARACTERS: Final = 16
 
 TOO_NEW: Final = (3, 12)
 """From this Python on nothing compiled is used: awaited reads would be slower than Python's own, and their
-coroutines raise a `DeprecationWarning` when they are cancelled (docs/decisions/0013)."""
+coroutines raise a `DeprecationWarning` when they are cancelled (docs/internals/decisions/0013)."""
 
 
 class Choice(NamedTuple):

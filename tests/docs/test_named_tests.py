@@ -19,7 +19,11 @@ CARD: Final = re.compile(r"Tested by: (.+)")
 FILE: Final = re.compile(r"\btest_\w+")
 TESTS: Final = tuple((ROOT / "tests").rglob("test_*.py"))
 
-PAGES: Final = {"olric-comparison.md": 40, "consensus-rows.md": 40, "guarantees.md": 60}
+PAGES: Final = {
+    "internals/olric-comparison.md": 40,
+    "internals/consensus-rows.md": 40,
+    "guarantees.md": 60,
+}
 """How many different tests each page names, at least."""
 
 
@@ -85,7 +89,9 @@ def test_a_page_names_tests(name: str) -> None:
 
 def test_no_row_of_the_comparison_is_without_a_test() -> None:
     """Each table begins with a line of names and a line of dashes."""
-    rows = [line for line in page("olric-comparison.md").splitlines() if line.startswith("| ")]
+    rows = [
+        line for line in page("internals/olric-comparison.md").splitlines() if line.startswith("| ")
+    ]
     heads = [line for line in rows if line.endswith("shown by |") or line.startswith("| ---")]
 
     assert 2 * 5 == len(heads)
@@ -103,7 +109,7 @@ def test_no_promise_is_without_evidence() -> None:
 
 def test_the_transcripts_that_are_named_exist() -> None:
     """By the names of their files."""
-    names = set(TRANSCRIPT.findall(page("consensus-rows.md")))
+    names = set(TRANSCRIPT.findall(page("internals/consensus-rows.md")))
 
     assert len(names) > 20
     assert names <= {path.name for path in TRANSCRIPTS.iterdir()}
@@ -111,7 +117,9 @@ def test_the_transcripts_that_are_named_exist() -> None:
 
 def test_each_row_of_consensus_is_there_with_a_test() -> None:
     """A1 to A13, C1 to C27, and those of reliability that are about consensus."""
-    lines = [line for line in page("consensus-rows.md").splitlines() if line.startswith("| ")]
+    lines = [
+        line for line in page("internals/consensus-rows.md").splitlines() if line.startswith("| ")
+    ]
     rows = [re.match(r"\| ([AC]?\d+) ", line) for line in lines]
     found = {row.group(1): line for row, line in zip(rows, lines, strict=True) if row}
     reliability = [*range(10, 21), 22, 23, 24]

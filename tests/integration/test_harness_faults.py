@@ -1,4 +1,4 @@
-"""Consensus on a network that is cut, slow or lossy: rows C11 to C20 of docs/consensus-rows.md."""
+"""Consensus on a network that is cut, slow or lossy: rows C11 to C20 of docs/internals/consensus-rows.md."""
 
 from __future__ import annotations
 

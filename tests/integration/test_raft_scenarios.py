@@ -1,4 +1,4 @@
-"""Raft scenarios on whole nodes: rows A1 to A13 of docs/consensus-rows.md."""
+"""Raft scenarios on whole nodes: rows A1 to A13 of docs/internals/consensus-rows.md."""
 
 from __future__ import annotations
 

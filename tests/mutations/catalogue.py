@@ -2,7 +2,7 @@
 
 A mutation is a text that stands exactly once in a file, and what to put there instead, so that a mutation
 whose safeguard was rewritten fails loudly (`test_catalogue.py`). `task mutants` applies each one to a copy of
-the package and runs its killer there, which must fail; the table it makes is docs/mutations.md.
+the package and runs its killer there, which must fail; the table it makes is docs/internals/mutations.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A process that stalls now and then (a long garbage collection, a blocking call, a busy host) does so again.
 Its awareness score forgets a stall within seconds, and the others learn of one only by suspecting it. So each
 member remembers its longest stall for some minutes, and says so; whoever probes it waits that much longer.
-See docs/decisions/0005-lag-is-gossiped.md.
+See docs/internals/decisions/0005-lag-is-gossiped.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Rows of the conformance list (docs/membership.md) that no other test shows, one machine at a time."""
+"""Rows of docs/internals/membership.md that no other test shows, one machine at a time."""
 
 from __future__ import annotations
 

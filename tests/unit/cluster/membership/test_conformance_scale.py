@@ -1,4 +1,4 @@
-"""Rows of the conformance list (docs/membership.md) that need many machines and a faulty network."""
+"""Rows of docs/internals/membership.md that need many machines and a faulty network."""
 
 from __future__ import annotations
 
