@@ -192,7 +192,8 @@ async def test_an_owner_that_was_stalled_confirms_nothing(cluster: TestCluster) 
         kept = near.handlers[NearPoll](poll, Peer(node_of(cluster, first).id, None))
         node._replication.validity.until = 0.0
         near._wake_soon()
-        near._answer(node_of(cluster, first).id, next(iter(near._waiting.values())))
+        ((waiting, _),) = near._waiting.values()
+        waiting.respond()
         answer: object
         (answer,) = await asyncio.gather(kept, return_exceptions=True)
         for kind, message in ((NearPoll, poll), (GetNear, read)):

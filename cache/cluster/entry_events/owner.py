@@ -5,19 +5,20 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from functools import partial
 from random import Random
 from typing import Any, Final
 
 from cache.cluster.entry_events.log import EVENT_BEGINS, EventLog, LoggedChange, changes_of
 from cache.cluster.owner.answers import Answer
 from cache.cluster.owner.changes import ChangeFeed
+from cache.cluster.owner.long_poll import LongPoll
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import EntryChanges, Reply, WatchEntries
-from cache.errors import CacheError, OverloadedError
+from cache.errors import OverloadedError
 from cache.metrics import Metrics
 
 WAIT_MAX: Final = 20.0
@@ -34,18 +35,11 @@ BATCH_BYTES: Final = 1024 * 1024
 """Changes looked through, and bytes of values given, by one answer."""
 
 
-@dataclass(slots=True, eq=False)
-class _Waiting:
-    poll: WatchEntries
-    answer: asyncio.Future[Reply]
-    timer: asyncio.TimerHandle | None = None
-
-
 class _Watched:
     def __init__(self, log: EventLog) -> None:
         self.log = log
         self.used_at = 0.0
-        self.waiting: dict[_Waiting, None] = {}
+        self.waiting: dict[LongPoll, WatchEntries] = {}
         self.is_waking = False
 
 
@@ -119,8 +113,8 @@ class EventOwner:
 
     def _forget(self, map_name: str) -> None:
         watched = self._maps.pop(map_name)
-        for waiting in list(watched.waiting):
-            self._answer(watched, waiting)
+        for poll in list(watched.waiting):
+            poll.respond()
         if not self._maps:
             self._is_following = False
             self._changes.leave(self)
@@ -154,44 +148,31 @@ class EventOwner:
             return found
         if self._waiting_count >= WAITING_MAX:
             raise OverloadedError(f"{WAITING_MAX} listeners wait here")
-        loop = asyncio.get_running_loop()
-        waiting = _Waiting(message, loop.create_future())
-        wait = min(message.wait, WAIT_MAX)
-        waiting.timer = loop.call_later(wait, self._answer, watched, waiting)
-        waiting.answer.add_done_callback(lambda _: self._leave(watched, waiting))
-        watched.waiting[waiting] = None
+        poll = LongPoll(
+            min(message.wait, WAIT_MAX),
+            reply=partial(self._reply, watched, message),
+            on_end=partial(self._leave, watched),
+        )
+        watched.waiting[poll] = message
         self._waiting_count += 1
-        return waiting.answer
+        return poll.future
 
-    def _leave(self, watched: _Watched, waiting: _Waiting) -> None:
-        if waiting.timer is not None:
-            waiting.timer.cancel()
-        if watched.waiting.pop(waiting, self) is not self:
-            self._waiting_count -= 1
+    def _leave(self, watched: _Watched, poll: LongPoll) -> None:
+        del watched.waiting[poll]
+        self._waiting_count -= 1
 
     def _wake(self, watched: _Watched) -> None:
         watched.is_waking = False
-        for waiting in list(watched.waiting):
-            found = self._found(watched, waiting.poll)
+        for poll, message in list(watched.waiting.items()):
+            found = self._found(watched, message)
             # What was looked through in vain is not looked through again by every wake.
-            if (
-                found.kinds
-                or found.missed
-                or found.sequence - waiting.poll.sequence > BATCH_COUNT // 2
-            ):
-                self._answer(watched, waiting)
+            if found.kinds or found.missed or found.sequence - message.sequence > BATCH_COUNT // 2:
+                poll.respond()
 
-    def _answer(self, watched: _Watched, waiting: _Waiting) -> None:
-        self._leave(watched, waiting)
-        if waiting.answer.done():
-            return
-        try:
-            self._replication.check_current()
-        except CacheError as error:
-            waiting.answer.set_exception(error)
-            return
+    def _reply(self, watched: _Watched, message: WatchEntries) -> Reply:
+        self._replication.check_current()
         watched.used_at = self._clock.monotonic()
-        waiting.answer.set_result(self._found(watched, waiting.poll))
+        return self._found(watched, message)
 
     def _found(self, watched: _Watched, poll: WatchEntries) -> EntryChanges:
         log = watched.log

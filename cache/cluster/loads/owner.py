@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
@@ -10,6 +9,7 @@ from typing import Any, Final
 from cache.cluster.ids import MemberId
 from cache.cluster.loads.leases import Lease, LeaseKey, Leases
 from cache.cluster.owner.answers import Answer, after
+from cache.cluster.owner.long_poll import LongPoll
 from cache.cluster.owner.writes import Writes
 from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.service import ReplicationService
@@ -141,18 +141,14 @@ class LoadService:
 
 def _wait(lease: Lease) -> Awaitable[Reply]:
     """Return a future that tells what to do when the lease ends, or to ask again after a while."""
-    loop = asyncio.get_running_loop()
-    answer: asyncio.Future[Reply] = loop.create_future()
 
     def wake(turn: int, value: bytes) -> None:
-        if not answer.done():
-            answer.set_result(LoadTurn(turn, value))
+        poll.resolve(LoadTurn(turn, value))
 
-    def leave(_: object) -> None:
-        timer.cancel()
-        lease.waiters.pop(wake, None)
-
-    timer = loop.call_later(WAIT_SECONDS, wake, LOAD_BUSY, b"")
+    poll = LongPoll(
+        WAIT_SECONDS,
+        reply=lambda: LoadTurn(LOAD_BUSY, b""),
+        on_end=lambda _: lease.waiters.pop(wake, None),
+    )
     lease.waiters[wake] = None
-    answer.add_done_callback(leave)
-    return answer
+    return poll.future

@@ -18,13 +18,14 @@ The fencing number of a lock is the version stamp of the entry that gave it. Why
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Any, Final
 
 from cache.cluster.config.maps import HIDDEN
 from cache.cluster.ids import MemberId
 from cache.cluster.locks.queues import PLACE_SECONDS, LockKey, LockQueues, Waiter
 from cache.cluster.owner.answers import Answer
+from cache.cluster.owner.long_poll import LongPoll
 from cache.cluster.owner.writes import Writes
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.entries import Entry
@@ -66,6 +67,8 @@ BUSY: Final = LockTurn(LOCK_BUSY, 0, 0.0)
 LOST: Final = LockTurn(LOCK_LOST, 0, 0.0)
 FREE: Final = LockTurn(LOCK_FREE, 0, 0.0)
 
+_Verdict = Reply | asyncio.Future[Reply]
+
 
 class LockService:
     """Gives locks of the keys this member owns."""
@@ -75,7 +78,8 @@ class LockService:
         self._writes = writes
         self._clock = replication.clock
         self._queues = LockQueues(replication.config.limits.lock_waiters_max)
-        self._asking: dict[bytes, _Asking] = {}
+        self._polls: dict[bytes, tuple[LongPoll, float]] = {}
+        """The waiting request of each attempt, and the instant of its arrival."""
         self._timers: dict[LockKey, asyncio.TimerHandle] = {}
         self._given = metrics.counter("locks.given")
         self._refused = metrics.counter("locks.refused")
@@ -129,9 +133,9 @@ class LockService:
         if not self._queues.join(lock, waiter):
             self._refused.add()
             return LockTurn(LOCK_FULL, 0, 0.0)
-        asking = self._ask(message.attempt, now, keep)
+        poll = self._hold(message.attempt, now, keep)
         self._advance(lock)
-        return asking.answer
+        return poll.future
 
     def _on_renew(self, message: RenewLock, peer: Peer | None) -> Answer:
         ownership = self._replication.admit(message.partition)
@@ -141,7 +145,7 @@ class LockService:
             return LOST
         entry = self._writes.stamper(lock[1]).live(message.attempt, now + _kept(message.lease))
 
-        def verdict() -> Answer:
+        def verdict() -> _Verdict:
             after = self._held(ownership, lock)
             is_ours = after is not None and after.value == message.attempt
             return LockTurn(LOCK_HELD, 0, 0.0) if is_ours else LOST
@@ -172,12 +176,12 @@ class LockService:
 
     def _give(
         self, ownership: Ownership, lock: LockKey, attempt: bytes, lease: float, arrived_at: float
-    ) -> Answer:
+    ) -> _Verdict:
         """Let an attempt hold a lock that is free, or its own."""
         now = self._clock.monotonic()
         given = self._writes.stamper(lock[1]).live(attempt, now + _kept(lease))
 
-        def verdict() -> Answer:
+        def verdict() -> _Verdict:
             held = ownership.replica.entry(lock[1], lock[2])
             if held is not None and held.version == given.version and held.value == given.value:
                 self._given.add()
@@ -199,8 +203,8 @@ class LockService:
         ownership: Ownership,
         change: Change,
         operations: list[OperationRecord],
-        verdict: Callable[[], Answer],
-    ) -> Answer:
+        verdict: Callable[[], _Verdict],
+    ) -> _Verdict:
         """Write an entry; once copies have it, `verdict` looks at what stands and answers.
 
         A later version on a copy is not overwritten: it may be somebody's lock.
@@ -224,12 +228,11 @@ class LockService:
             waiter = self._queues.next(lock, now, self._is_alive)
             if waiter is None:
                 return
-            asking = self._asking.get(waiter.attempt)
             # One that is not there at this moment is about to ask again, and finds that it holds the lock.
-            arrived_at = now if asking is None else asking.arrived_at
+            poll, arrived_at = self._polls.get(waiter.attempt, (None, now))
             answer = self._give(ownership, lock, waiter.attempt, waiter.lease, arrived_at)
-            if asking is not None:
-                asking.follow(answer)
+            if poll is not None:
+                poll.follow(answer)
             elif isinstance(answer, asyncio.Future):
                 answer.add_done_callback(_forget)
         held = self._held(ownership, lock)
@@ -240,71 +243,27 @@ class LockService:
 
     # -- waiting -----------------------------------------------------------------------------
 
-    def _ask(self, attempt: bytes, now: float, keep: float) -> _Asking:
+    def _hold(self, attempt: bytes, now: float, keep: float) -> LongPoll:
         """Keep a request for a while; an earlier one of the same attempt is answered."""
-        earlier = self._asking.get(attempt)
-        if earlier is not None:
-            earlier.settle(BUSY)
-        asking = self._asking[attempt] = _Asking(now, keep)
-
-        def forget(_: object) -> None:
-            if self._asking.get(attempt) is asking:
-                del self._asking[attempt]
-
-        asking.answer.add_done_callback(forget)
-        return asking
+        if attempt in self._polls:
+            earlier, _ = self._polls[attempt]
+            earlier.respond()
+        poll = LongPoll(keep, reply=lambda: BUSY, on_end=lambda _: self._polls.pop(attempt))
+        self._polls[attempt] = (poll, now)
+        return poll
 
     def _on_table(self, old: Table, new: Table) -> None:
         """Whoever waits for a lock whose key is another member's now asks that one."""
         for lock in self._queues.locks():
             if lock[0] not in self._replication.owned:
                 while (waiter := self._queues.next(lock, 0.0, self._is_alive)) is not None:
-                    asking = self._asking.get(waiter.attempt)
-                    if asking is not None:
-                        asking.fail(NotOwnerError("the key's partition moved"))
-
-
-class _Asking:
-    """A request of somebody who waits; answered at the latest after `keep` seconds."""
-
-    def __init__(self, arrived_at: float, keep: float) -> None:
-        loop = asyncio.get_running_loop()
-        self.arrived_at = arrived_at
-        self.answer: asyncio.Future[Reply] = loop.create_future()
-        timer = loop.call_later(keep, self.settle, BUSY)
-        self.answer.add_done_callback(lambda _: timer.cancel())
-        self._timer = timer
-
-    def settle(self, reply: Reply) -> None:
-        """Answer, if nothing did before."""
-        if not self.answer.done():
-            self.answer.set_result(reply)
-
-    def fail(self, error: BaseException) -> None:
-        """Answer with an error, if nothing did before."""
-        if not self.answer.done():
-            self.answer.set_exception(error)
-
-    def follow(self, answer: Answer) -> None:
-        """Answer what the lock's owner answers, when it does."""
-        self._timer.cancel()
-        if not isinstance(answer, Awaitable):
-            self.settle(answer)
-            return
-        assert isinstance(answer, asyncio.Future), "made by _decided"
-
-        def finish(done: asyncio.Future[Reply]) -> None:
-            error = done.exception()
-            if error is None:
-                self.settle(done.result())
-            else:
-                self.fail(error)
-
-        answer.add_done_callback(finish)
+                    if waiter.attempt in self._polls:
+                        poll, _ = self._polls[waiter.attempt]
+                        poll.fail(NotOwnerError("the key's partition moved"))
 
 
 def _decided(
-    confirmed: asyncio.Future[None], verdict: Callable[[], Answer]
+    confirmed: asyncio.Future[None], verdict: Callable[[], _Verdict]
 ) -> asyncio.Future[Reply]:
     """Return a future of what `verdict` answers once `confirmed` has resolved."""
     answer: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 from random import Random
 from typing import Any, Final
@@ -16,12 +15,13 @@ from typing import Any, Final
 from cache.cluster.near.journal import LENGTH, Journal
 from cache.cluster.owner.answers import Answer
 from cache.cluster.owner.changes import ChangeFeed
+from cache.cluster.owner.long_poll import LongPoll
 from cache.cluster.replication.entries import EXPIRED, Entry
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import NEVER, GetNear, NearChanges, NearPoll, NearValue, Reply
-from cache.errors import CacheError, NotOwnerError
+from cache.errors import NotOwnerError
 from cache.metrics import Metrics
 
 WAKE_DELAY: Final = 0.01
@@ -37,16 +37,6 @@ IDLE_CHECK: Final = 1024
 """Changes between two looks at whether somebody still reads."""
 
 
-@dataclass(slots=True, eq=False)
-class _Waiting:
-    """A poll that is kept until there is something to say."""
-
-    poll: NearPoll
-    arrived_at: float
-    answer: asyncio.Future[Reply]
-    timer: asyncio.TimerHandle | None = None
-
-
 class NearOwner:
     """Keeps this member's journal and tells it to readers, one poll of each at a time."""
 
@@ -60,7 +50,7 @@ class NearOwner:
         self._rng = rng
         self._journal: Journal | None = None
         self._used_at = 0.0
-        self._waiting: dict[str, _Waiting] = {}
+        self._waiting: dict[str, tuple[LongPoll, NearPoll]] = {}
         self._waking = False
         self._noted = metrics.counter("near.noted")
         metrics.gauge("near.readers", lambda: len(self._waiting))
@@ -94,32 +84,23 @@ class NearOwner:
         self._replication.check_current()
         journal = self._open()
         reader = "" if peer is None else peer.key
-        previous = self._waiting.get(reader)
-        if previous is not None:
-            self._answer(reader, previous)
+        if reader in self._waiting:
+            previous, _ = self._waiting[reader]
+            previous.respond()
         now = self._clock.monotonic()
         if message.wait <= 0 or journal.since(message.journal, message.sequence) is None:
             return self._news(journal, message, 0.0)
-        loop = asyncio.get_running_loop()
-        waiting = _Waiting(
-            poll=message,
-            arrived_at=now,
-            answer=loop.create_future(),
+        poll = LongPoll(
+            min(message.wait, WAIT_MAX),
+            reply=partial(self._reply, message, now),
+            on_end=lambda _: self._waiting.pop(reader),
         )
-        waiting.timer = loop.call_later(min(message.wait, WAIT_MAX), self._answer, reader, waiting)
-        waiting.answer.add_done_callback(partial(self._leave, reader, waiting))
-        self._waiting[reader] = waiting
+        self._waiting[reader] = (poll, message)
         if message.sequence != journal.sequence:
             self._wake_soon()
-        return waiting.answer
+        return poll.future
 
     # -- answers -----------------------------------------------------------------------------
-
-    def _leave(self, reader: str, waiting: _Waiting, _: object = None) -> None:
-        if waiting.timer is not None:
-            waiting.timer.cancel()
-        if self._waiting.get(reader) is waiting:
-            del self._waiting[reader]
 
     def _wake_soon(self) -> None:
         if self._waiting and not self._waking:
@@ -128,21 +109,14 @@ class NearOwner:
 
     def _wake(self) -> None:
         self._waking = False
-        for reader, waiting in list(self._waiting.items()):
-            if self._journal is None or waiting.poll.sequence != self._journal.sequence:
-                self._answer(reader, waiting)
+        for poll, message in list(self._waiting.values()):
+            if self._journal is None or message.sequence != self._journal.sequence:
+                poll.respond()
 
-    def _answer(self, reader: str, waiting: _Waiting) -> None:
-        self._leave(reader, waiting)
-        if waiting.answer.done():
-            return
-        try:
-            self._replication.check_current()
-        except CacheError as error:
-            waiting.answer.set_exception(error)
-            return
-        kept = self._clock.monotonic() - waiting.arrived_at
-        waiting.answer.set_result(self._news(self._open(), waiting.poll, kept))
+    def _reply(self, message: NearPoll, arrived_at: float) -> Reply:
+        self._replication.check_current()
+        kept = self._clock.monotonic() - arrived_at
+        return self._news(self._open(), message, kept)
 
     def _news(self, journal: Journal, poll: NearPoll, kept: float) -> NearChanges:
         changes = journal.since(poll.journal, poll.sequence)

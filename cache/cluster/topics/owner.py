@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from cache.cluster.owner.answers import Answer, after
 from cache.cluster.owner.changes import ChangeFeed
+from cache.cluster.owner.long_poll import LongPoll
 from cache.cluster.owner.writes import Writes
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.ownership import Ownership, PendingWrite
@@ -62,21 +63,13 @@ CONFIRM_INTERVAL: Final = 0.2
 
 
 @dataclass(slots=True, eq=False)
-class _Reader:
-    request: ReadTopic
-    answer: asyncio.Future[Reply]
-    timer: asyncio.TimerHandle | None = None
-    is_at_hole: bool = False
-
-
-@dataclass(slots=True, eq=False)
 class _Open:
     """A topic whose partition is served here."""
 
     topic: str
     ownership: Ownership
     ring: Ring = field(default_factory=Ring)
-    readers: dict[_Reader, None] = field(default_factory=dict)
+    readers: dict[LongPoll, ReadTopic] = field(default_factory=dict)
     is_waking: bool = False
 
 
@@ -168,10 +161,7 @@ class TopicOwner:
         if not topics:
             del self._open[partition]
         for reader in list(opened.readers):
-            self._leave(opened, reader)
-            if not reader.answer.done():
-                error = NotOwnerError(f"topic {opened.topic!r} is not served here any more")
-                reader.answer.set_exception(error)
+            reader.fail(NotOwnerError(f"topic {opened.topic!r} is not served here any more"))
         if not self._open:
             self._changes.leave(self)
 
@@ -253,16 +243,16 @@ class TopicOwner:
             return self._slice(opened, found)
         if self._reader_count >= READERS_MAX:
             raise OverloadedError(f"{READERS_MAX} readers of reliable topics wait here")
-        loop = asyncio.get_running_loop()
-        reader = _Reader(message, loop.create_future())
-        wait = min(message.wait, WAIT_MAX)
-        reader.timer = loop.call_later(wait, self._answer, opened, reader)
-        reader.answer.add_done_callback(lambda _: self._leave(opened, reader))
+        reader = LongPoll(
+            min(message.wait, WAIT_MAX),
+            reply=partial(self._reply, opened, message),
+            on_end=partial(self._leave, opened),
+        )
         if found.waits:
-            self._wait_at_hole(opened, reader)
-        opened.readers[reader] = None
+            reader.respond_within(HOLE_PATIENCE)
+        opened.readers[reader] = message
         self._reader_count += 1
-        return reader.answer
+        return reader.future
 
     def _read(self, opened: _Open, message: ReadTopic) -> Slice:
         if message.cursor is None:
@@ -285,11 +275,9 @@ class TopicOwner:
             missed_after=found.missed_after,
         )
 
-    def _leave(self, opened: _Open, reader: _Reader) -> None:
-        if reader.timer is not None:
-            reader.timer.cancel()
-        if opened.readers.pop(reader, self) is not self:
-            self._reader_count -= 1
+    def _leave(self, opened: _Open, reader: LongPoll) -> None:
+        del opened.readers[reader]
+        self._reader_count -= 1
 
     def _wake_soon(self, opened: _Open) -> None:
         if opened.readers and not opened.is_waking:
@@ -298,32 +286,16 @@ class TopicOwner:
 
     def _wake(self, opened: _Open) -> None:
         opened.is_waking = False
-        for reader in list(opened.readers):
-            found = self._read(opened, reader.request)
+        for reader, message in list(opened.readers.items()):
+            found = self._read(opened, message)
             if found:
-                self._answer(opened, reader)
-            elif found.waits and not reader.is_at_hole:
-                self._wait_at_hole(opened, reader)
+                reader.respond()
+            elif found.waits:
+                reader.respond_within(HOLE_PATIENCE)
 
-    def _wait_at_hole(self, opened: _Open, reader: _Reader) -> None:
-        """A message is missing: answer when it was waited for long enough, if not before."""
-        assert reader.timer is not None, "every reader has one"
-        reader.is_at_hole = True
-        loop = asyncio.get_running_loop()
-        if reader.timer.when() - loop.time() > HOLE_PATIENCE:
-            reader.timer.cancel()
-            reader.timer = loop.call_later(HOLE_PATIENCE, self._answer, opened, reader)
-
-    def _answer(self, opened: _Open, reader: _Reader) -> None:
-        self._leave(opened, reader)
-        if reader.answer.done():
-            return
-        try:
-            self._replication.serve(opened.ownership.partition)
-        except CacheError as error:
-            reader.answer.set_exception(error)
-            return
-        reader.answer.set_result(self._slice(opened, self._read(opened, reader.request)))
+    def _reply(self, opened: _Open, message: ReadTopic) -> Reply:
+        self._replication.serve(opened.ownership.partition)
+        return self._slice(opened, self._read(opened, message))
 
 
 def _versions(
