@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from random import Random
-from typing import Any, Final
+from typing import Final
 
 from cache.cluster.entry_events.log import EVENT_BEGINS, EventLog, LoggedChange, changes_of
-from cache.cluster.owner.answers import Answer
+from cache.cluster.owner.answers import Answer, Handler
 from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.long_poll import LongPoll
 from cache.cluster.replication.entries import Entry
@@ -59,7 +59,7 @@ class EventOwner:
         self._is_following = False
         self._noted = metrics.counter("events.noted")
         metrics.gauge("events.listeners", lambda: self._waiting_count)
-        self.handlers: dict[type, Callable[[Any, Peer | None], Answer]] = {  # Any: by its key
+        self.handlers: dict[type, Handler] = {
             WatchEntries: self._on_watch,
         }
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from collections.abc import Awaitable
+from typing import Final
 
 from cache.cluster.ids import MemberId
 from cache.cluster.loads.leases import Lease, LeaseKey, Leases
-from cache.cluster.owner.answers import Answer, after
+from cache.cluster.owner.answers import Answer, Handler, after
 from cache.cluster.owner.long_poll import LongPoll
 from cache.cluster.owner.writes import Writes
 from cache.cluster.replication.ownership import Ownership
@@ -47,7 +47,7 @@ class LoadService:
         self._outdated = metrics.counter("loads.outdated")
         self.leases = Leases()
         metrics.gauge("loads.running", lambda: len(self.leases))
-        self.handlers: dict[type, Callable[[Any, Peer | None], Answer]] = {  # Any: by its key
+        self.handlers: dict[type, Handler] = {
             BeginLoad: self._on_begin,
             RenewLoad: self._on_renew,
             EndLoad: self._on_end,

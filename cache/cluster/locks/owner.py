@@ -24,7 +24,7 @@ from typing import Any, Final
 from cache.cluster.config.maps import HIDDEN
 from cache.cluster.ids import MemberId
 from cache.cluster.locks.queues import PLACE_SECONDS, LockKey, LockQueues, Waiter
-from cache.cluster.owner.answers import Answer
+from cache.cluster.owner.answers import Answer, Handler
 from cache.cluster.owner.long_poll import LongPoll
 from cache.cluster.owner.writes import Writes
 from cache.cluster.partitions.table import Table
@@ -85,7 +85,7 @@ class LockService:
         self._refused = metrics.counter("locks.refused")
         metrics.gauge("locks.waiting", lambda: len(self._queues))
         replication.on_table(self._on_table)
-        self.handlers: dict[type, Callable[[Any, Peer | None], Answer]] = {  # Any: by its key
+        self.handlers: dict[type, Handler] = {
             AcquireLock: self._on_acquire,
             RenewLock: self._on_renew,
             ReleaseLock: self._on_release,

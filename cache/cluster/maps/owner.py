@@ -20,6 +20,7 @@ from cache.cluster.maps.removals import Removals
 from cache.cluster.near.owner import NearOwner
 from cache.cluster.owner.answers import (
     Answer,
+    Handler,
     after,
     after_each,
     outcome,
@@ -126,7 +127,7 @@ class MapOwner:
         self._now = replication.clock.monotonic
         self._backups_read = not replication.has_lower_quorum
         self._serving = replication.serving
-        self._handlers: dict[type, Callable[[Any, Peer | None], Answer]] = {  # Any: by its key
+        self._handlers: dict[type, Handler] = {
             Get: self._on_get,
             GetMany: self._on_get_many,
             Set: self._on_set,
@@ -163,9 +164,8 @@ class MapOwner:
         self.behind.start()
         self.through.start()
 
-    def serve(self, handlers: Mapping[type, Callable[[Any, Peer | None], Answer]]) -> None:
+    def serve(self, handlers: Mapping[type, Handler]) -> None:
         """Answer further requests, made here or elsewhere."""
-        # Any: by its key
         for message_type, handler in handlers.items():
             self._handlers[message_type] = handler
             self._replication.rpc.register(message_type, handler)

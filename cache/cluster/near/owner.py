@@ -7,13 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
 from functools import partial
 from random import Random
-from typing import Any, Final
+from typing import Final
 
 from cache.cluster.near.journal import LENGTH, Journal
-from cache.cluster.owner.answers import Answer
+from cache.cluster.owner.answers import Answer, Handler
 from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.long_poll import LongPoll
 from cache.cluster.replication.entries import EXPIRED, Entry
@@ -54,7 +53,7 @@ class NearOwner:
         self._waking = False
         self._noted = metrics.counter("near.noted")
         metrics.gauge("near.readers", lambda: len(self._waiting))
-        self.handlers: dict[type, Callable[[Any, Peer | None], Answer]] = {  # Any: by its key
+        self.handlers: dict[type, Handler] = {
             GetNear: self._on_get,
             NearPoll: self._on_poll,
         }

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
 
 from cache.cluster.replication.ownership import Pending, PendingWrite
 from cache.cluster.replication.service import Written
 from cache.cluster.transport.failures import exception_to_failure
+from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import Failure, Outcomes, Reply, Value
 from cache.errors import CacheError, OperationTimeoutError
 
 Answer = Reply | Awaitable[Reply]
 """What a handler returns: the reply, or a future of it."""
+
+Handler = Callable[[Any, Peer | None], Answer]  # Any: the request type that it is registered for
+"""Handles one type of request on the owner. The peer is None for this member's own requests."""
 
 
 def after(reply: Reply, *writes: Pending) -> asyncio.Future[Reply]:

@@ -7,11 +7,11 @@ existed. This applies to reads, and to conditional writes that change nothing, s
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
-from cache.cluster.owner.answers import Answer, after
+from cache.cluster.owner.answers import Answer, Handler, after
 from cache.cluster.replication.ownership import Pending
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
@@ -26,8 +26,6 @@ from cache.cluster.wire.messages import (
     TimeToLive,
 )
 from cache.errors import UnavailableError, WrongTypeError
-
-Handler = Callable[[Any, Peer | None], Answer]  # Any: the request that it is registered for
 
 Reading = Get | GetMany | GetEntry | TimeToLive | BeginLoad | Modify | Execute
 READING: Final = (Get, GetMany, GetEntry, TimeToLive, BeginLoad, Modify, Execute)

@@ -11,9 +11,9 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
-from cache.cluster.owner.answers import Answer
+from cache.cluster.owner.answers import Handler
 from cache.cluster.queries.index import IDLE_SECONDS as INDEX_IDLE
 from cache.cluster.queries.index import Condition, MapIndex, decoded
 from cache.cluster.queries.key_order import IDLE_SECONDS as ORDER_IDLE
@@ -128,7 +128,7 @@ class QueryService:
         self._sorted = metrics.counter("queries.sorted")
         self._indexed = metrics.counter("queries.indexed")
         metrics.gauge("queries.bytes", self._count_bytes)
-        self.handlers: dict[type, Callable[[Any, Peer | None], Answer]] = {  # Any: by its key
+        self.handlers: dict[type, Handler] = {
             ScanKeys: self._on_scan_keys,
             ScanEntries: self._on_scan,
             FindEntries: self._on_find,

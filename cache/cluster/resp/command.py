@@ -11,7 +11,9 @@ from cache.cluster.resp.replies import Reply, SetReply, SimpleString
 if TYPE_CHECKING:
     from cache.cluster.resp.client import Client
 
-Handler = Callable[["Client", list[bytes]], "Reply | Coroutine[Any, Any, Reply]"]  # Any: as of all
+CommandHandler = Callable[
+    ["Client", list[bytes]], "Reply | Coroutine[Any, Any, Reply]"
+]  # Any: as of all
 """Takes the client and its command, name included; a reply that needs the cluster comes later."""
 
 NO_KEYS: Final = (0, 0, 0)
@@ -38,7 +40,7 @@ class RespCommand:
     since: str
     """The version of Redis that has it first."""
 
-    handler: Handler | None
+    handler: CommandHandler | None
     """None for a container that does nothing without a subcommand."""
 
     flags: tuple[str, ...] = ()
@@ -109,7 +111,7 @@ _GROUPS: Final = {"generic": "keyspace", "server": "admin"}
 def command(
     name: str,
     arity: int,
-    handler: Handler | None,
+    handler: CommandHandler | None,
     since: str,
     summary: str,
     *flags: str,

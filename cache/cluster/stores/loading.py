@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from functools import partial
 from typing import Any, Final
 
-from cache.cluster.owner.answers import Answer
+from cache.cluster.owner.answers import Answer, Handler
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.stores import Stores
 from cache.cluster.transport.rpc import Peer
@@ -26,9 +26,6 @@ from cache.errors import UnavailableError
 
 LOADING: Final = (Get, GetNear, GetEntry, Modify, Execute)
 """Requests that look at one key."""
-
-Handler = Callable[[Any, Peer | None], Answer]
-"""Any: the request it is registered for."""
 
 
 class Loading:

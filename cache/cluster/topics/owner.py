@@ -7,12 +7,12 @@ be served here, and forgotten when it is not any more; readers that wait then as
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
-from cache.cluster.owner.answers import Answer, after
+from cache.cluster.owner.answers import Answer, Handler, after
 from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.long_poll import LongPoll
 from cache.cluster.owner.writes import Writes
@@ -88,7 +88,7 @@ class TopicOwner:
         self._appended = metrics.counter("topics.appended")
         self._overwritten = metrics.counter("topics.overwritten")
         metrics.gauge("topics.readers", lambda: self._reader_count)
-        self.handlers: dict[type, Callable[[Any, Peer | None], Answer]] = {  # Any: by its key
+        self.handlers: dict[type, Handler] = {
             AppendMessage: self._on_append,
             ReadTopic: self._on_read,
         }

@@ -8,7 +8,7 @@ from typing import Final
 
 from cache.cluster.resp.arguments import SYNTAX, expire_condition, expiry_of, scan_options
 from cache.cluster.resp.client import DATABASES, Client
-from cache.cluster.resp.command import ALL_KEYS, NO_KEYS, ONE_KEY, Handler, command
+from cache.cluster.resp.command import ALL_KEYS, NO_KEYS, ONE_KEY, CommandHandler, command
 from cache.cluster.resp.commands.strings import process
 from cache.cluster.resp.cursors import cursor_of, cut, place_of
 from cache.cluster.resp.patterns import literal_prefix, matcher
@@ -91,7 +91,7 @@ def _in_seconds(milliseconds: int) -> int:
     return milliseconds if milliseconds < 0 else (milliseconds + 500) // 1000
 
 
-def _expiring(name: str, unit: bytes) -> Handler:
+def _expiring(name: str, unit: bytes) -> CommandHandler:
     async def handler(client: Client, words: list[bytes]) -> Reply:
         condition = expire_condition(words[3:])
         seconds = expiry_of(unit, words[2], client.shared.clock.wall(), name)
