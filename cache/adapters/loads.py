@@ -26,7 +26,7 @@ import msgpack
 from cache.adapters.connection import Word
 from cache.adapters.life import Life
 from cache.adapters.scripts import BEGIN_LOAD, END_LOAD, RENEW_LOAD, Script
-from cache.cluster.owner.raised import pack_error, unpack_error
+from cache.cluster.owner.remote_errors import pack_error, unpack_error
 from cache.errors import CacheError, LoaderError
 from cache.flights import Factory, Loaded, load_value
 

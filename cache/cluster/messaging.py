@@ -13,8 +13,8 @@ from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.routing.router import Router
 from cache.cluster.scope import Scope
+from cache.cluster.topics.caller import CAPACITY, CAPACITY_BYTES, ReliableTopic
 from cache.cluster.topics.owner import TopicOwner
-from cache.cluster.topics.reliable import CAPACITY, CAPACITY_BYTES, ReliableTopic
 from cache.cluster.topics.service import TopicCounts, TopicService
 from cache.cluster.topics.topic import Topic, TopicPattern
 from cache.metrics import Metrics

@@ -16,7 +16,7 @@ EVENTS: Final = "cluster/entry_events/caller.py"
 BEHIND: Final = "cluster/stores/behind.py"
 TOPIC_OWNER: Final = "cluster/topics/owner.py"
 RING: Final = "cluster/topics/ring.py"
-RELIABLE: Final = "cluster/topics/reliable.py"
+RELIABLE: Final = "cluster/topics/caller.py"
 
 FEATURE_MUTATIONS: Final = (
     Mutation(

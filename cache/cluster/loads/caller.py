@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from cache.cluster.loads.owner import WAIT_SECONDS
 from cache.cluster.owner.operations import wire_ttl
-from cache.cluster.owner.raised import pack_error, unpack_error
+from cache.cluster.owner.remote_errors import pack_error, unpack_error
 from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.router import READ_PATIENCE, Router
 from cache.cluster.routing.state import MapState

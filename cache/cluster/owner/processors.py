@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from cache.cluster.owner.operations import Outcome, Stamper
-from cache.cluster.owner.raised import pack_error
+from cache.cluster.owner.remote_errors import pack_error
 from cache.cluster.replication.entries import Entry
 from cache.codec import (
     check_value,

@@ -16,7 +16,7 @@ from cache.cluster.owner.builtin import (
     IF_VERSION,
     SET,
 )
-from cache.cluster.owner.raised import unpack_error
+from cache.cluster.owner.remote_errors import unpack_error
 from cache.cluster.routing.access import MapAccess
 from cache.cluster.wire.messages import Execute, Raised, Value
 from cache.codec import decode_value, encode_value

@@ -1,6 +1,6 @@
 """Topics: values published to whoever listens."""
 
-from cache.cluster.topics.reliable import (
+from cache.cluster.topics.caller import (
     BEGINNING,
     ReliableMessage,
     ReliableSubscription,

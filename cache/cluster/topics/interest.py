@@ -6,12 +6,13 @@ sent everything*, so that not knowing costs traffic, never messages.
 
 from __future__ import annotations
 
+import re
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from cache.cluster.ids import MemberId
-from cache.cluster.topics.patterns import Matcher, compile_pattern
+from cache.globs import expression
 
 NAMES_MAX: Final = 65_536
 """Topics and patterns that one member may have subscribers of."""
@@ -21,6 +22,14 @@ ROUTES_MAX: Final = 4096
 
 Name = tuple[bool, str]
 """(whether it is a pattern, topic or pattern)."""
+
+Matcher = Callable[[str], object]
+"""Returns something true for names that fit."""
+
+
+def compile_pattern(pattern: str) -> Matcher:
+    """Return what tells whether a name fits a pattern."""
+    return re.compile(expression(pattern), re.DOTALL).fullmatch
 
 
 class Interest:

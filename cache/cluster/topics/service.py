@@ -23,9 +23,8 @@ from typing import Final
 from cache.cluster.ids import MemberId
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.scope import Scope
-from cache.cluster.topics.interest import NAMES_MAX, Interest, Name
+from cache.cluster.topics.interest import NAMES_MAX, Interest, Matcher, Name, compile_pattern
 from cache.cluster.topics.outbox import Inbox, Outbox
-from cache.cluster.topics.patterns import Matcher, compile_pattern
 from cache.cluster.topics.subscription import Subscription
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.messages import (

@@ -759,7 +759,7 @@ class Raised(_Message, frozen=True, tag=95):
     """The function raised, and nothing was changed."""
 
     error: bytes
-    """As owner/raised.py packs it."""
+    """As owner/remote_errors.py packs it."""
 
 
 class Pipelined(_Message, frozen=True, tag=96):

@@ -22,7 +22,7 @@ from typing import Final
 
 from cache.cluster import BEGINNING
 from cache.cluster.node import Node
-from cache.cluster.topics.reliable import ReliableTopic
+from cache.cluster.topics.caller import ReliableTopic
 from cache.cluster.topics.stored import partition_for
 from cache.errors import CacheError
 from cache.testing.cluster import TestCluster

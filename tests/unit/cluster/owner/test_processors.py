@@ -11,7 +11,7 @@ import pytest
 from cache.cluster.owner.builtin import BUILTIN, SET, is_same
 from cache.cluster.owner.operations import Stamper
 from cache.cluster.owner.processors import ExecutionError, MutableEntry, Processors
-from cache.cluster.owner.raised import unpack_error
+from cache.cluster.owner.remote_errors import unpack_error
 from cache.cluster.replication.entries import Entry
 from cache.codec import encode_key, encode_value, tags_of, with_tags
 from cache.durations import DEFAULT

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cache.cluster.topics.patterns import compile_pattern
+from cache.cluster.topics.interest import compile_pattern
 
 
 @pytest.mark.parametrize(
