@@ -35,7 +35,6 @@ from cache.cluster.owner.processors import Processor, Processors
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.merges import MergeReport
 from cache.cluster.resp.client import Shared
-from cache.cluster.resp.dispatch import TABLE
 from cache.cluster.resp.port import GAUGE, SharedPort
 from cache.cluster.resp.processors import PROCESSORS
 from cache.cluster.resp.server import RespServer
@@ -339,7 +338,6 @@ class Node(Messaging):
             map_of=self.map,
             stats=self.stats,
             topics=self._messaging.topics,
-            table=TABLE,
         )
         self._resp = RespServer(shared)
         bind, patience = self.config.resp_bind, self.config.join_timeout

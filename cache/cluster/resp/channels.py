@@ -5,19 +5,24 @@ Text is a channel's name as it is; there are no channels whose names are not val
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Mapping
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Protocol
 
 from cache.cluster.ids import MemberId
 from cache.cluster.resp.patterns import matcher
-from cache.cluster.resp.replies import CommandError, Push
+from cache.cluster.resp.replies import CommandError, Push, Reply
 from cache.cluster.resp.values import as_text
 from cache.cluster.topics.subscription import Subscription
 from cache.cluster.topics.topic import TOPIC_NAME_MAX
 from cache.codec import decode_value, encode_value
 
-if TYPE_CHECKING:
-    from cache.cluster.resp.client import Client
+
+class Subscriber(Protocol):
+    """The part of a client that `Channels` uses: its subscriptions, and a way to push messages to it."""
+
+    channels: dict[bytes, Listening]
+    patterns: dict[bytes, Listening]
+    push: Callable[[Reply], None]
 
 
 class SubscriberCounts(Protocol):
@@ -57,7 +62,9 @@ class Topics(Protocol):
 class Listening(Subscription):
     """A channel or pattern that one client listens to: what is delivered is pushed to it at once."""
 
-    def __init__(self, topics: Topics, client: Client, name: bytes, *, is_pattern: bool) -> None:
+    def __init__(
+        self, topics: Topics, client: Subscriber, name: bytes, *, is_pattern: bool
+    ) -> None:
         super().__init__((is_pattern, to_topic(name)), add=topics.add, remove=topics.remove)
         self._client = client
         self._is_pattern = is_pattern
@@ -82,16 +89,16 @@ class Channels:
     def __init__(self, topics: Topics) -> None:
         self._topics = topics
 
-    async def subscribe(self, client: Client, channel: bytes) -> None:
+    async def subscribe(self, client: Subscriber, channel: bytes) -> None:
         """Let a client listen to a channel, from now on wherever it is published."""
         await self._begin(client, client.channels, channel, is_pattern=False)
 
-    async def subscribe_pattern(self, client: Client, pattern: bytes) -> None:
+    async def subscribe_pattern(self, client: Subscriber, pattern: bytes) -> None:
         """Let a client listen to every channel that matches."""
         await self._begin(client, client.patterns, pattern, is_pattern=True)
 
     async def _begin(
-        self, client: Client, held: dict[bytes, Listening], name: bytes, *, is_pattern: bool
+        self, client: Subscriber, held: dict[bytes, Listening], name: bytes, *, is_pattern: bool
     ) -> None:
         if name in held:
             return
@@ -105,11 +112,11 @@ class Channels:
             self._topics.remove(listening)
         listening.is_confirmed = True
 
-    async def unsubscribe(self, client: Client, channel: bytes) -> None:
+    async def unsubscribe(self, client: Subscriber, channel: bytes) -> None:
         """End it."""
         self._end(client.channels, channel)
 
-    async def unsubscribe_pattern(self, client: Client, pattern: bytes) -> None:
+    async def unsubscribe_pattern(self, client: Subscriber, pattern: bytes) -> None:
         """End it."""
         self._end(client.patterns, pattern)
 
@@ -117,7 +124,7 @@ class Channels:
         if (listening := held.pop(name, None)) is not None:
             self._topics.remove(listening)
 
-    def forget(self, client: Client) -> None:
+    def forget(self, client: Subscriber) -> None:
         """End everything that a client listens to."""
         for held in (client.channels, client.patterns):
             for name in list(held):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hmac
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any, Final
 
 from cache.clock import Clock
@@ -11,7 +11,6 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.inspection import NodeStats
 from cache.cluster.maps.map import DistributedMap
 from cache.cluster.resp.channels import Channels, Listening, Topics
-from cache.cluster.resp.command import RespCommand
 from cache.cluster.resp.parser import RequestLimits
 from cache.cluster.resp.replies import RESP2, Reply
 from cache.cluster.transport.backlog import Backlog
@@ -47,7 +46,6 @@ class Shared:
         map_of: returns the cluster's map of a name.
         stats: returns a snapshot of the node.
         topics: carries the messages of channels.
-        table: commands by name.
     """
 
     def __init__(
@@ -59,12 +57,10 @@ class Shared:
         map_of: Callable[[str], DistributedMap[Any]],  # Any: values of all types
         stats: Callable[[], NodeStats],
         topics: Topics,
-        table: Mapping[bytes, RespCommand],
     ) -> None:
         self.config = config
         self.clock = clock
         self.stats = stats
-        self.table = table
         self.counts = RespCounters(metrics)
         self.channels = Channels(topics)
         self.backlog = Backlog(config.limits)

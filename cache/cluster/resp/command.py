@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from cache.cluster.resp.client import Client
 from cache.cluster.resp.replies import Reply, SetReply, SimpleString
-
-if TYPE_CHECKING:
-    from cache.cluster.resp.client import Client
 
 CommandHandler = Callable[
     ["Client", list[bytes]], "Reply | Coroutine[Any, Any, Reply]"

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Coroutine, Mapping
+from collections.abc import Coroutine
 from typing import Any, Final
 
 from cache.cluster.resp.client import Client
 from cache.cluster.resp.command import RespCommand
-from cache.cluster.resp.commands import connection, keys, pubsub, server, strings
+from cache.cluster.resp.commands.table import TABLE
 from cache.cluster.resp.replies import OK, RESP2, CommandError, ErrorReply, Reply, SimpleString
 from cache.cluster.resp.values import WRONG_TYPE
 from cache.errors import (
@@ -22,21 +22,6 @@ from cache.errors import (
 )
 
 logger = logging.getLogger(__name__)
-
-TABLE: Final[Mapping[bytes, RespCommand]] = {
-    command.name.encode(): command
-    for command in sorted(
-        (
-            *connection.COMMANDS,
-            *keys.COMMANDS,
-            *pubsub.COMMANDS,
-            *server.COMMANDS,
-            *strings.COMMANDS,
-        ),
-        key=lambda command: command.name,
-    )
-}
-"""Every command by name."""
 
 SHOWN_BYTES_MAX: Final = 128
 """Bytes of an unknown command that its error repeats, as in Redis."""

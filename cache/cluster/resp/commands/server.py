@@ -7,12 +7,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from cache.cluster.resp.arguments import SYNTAX
 from cache.cluster.resp.client import DATABASES, Client
-from cache.cluster.resp.command import RespCommand, command
+from cache.cluster.resp.command import command
 from cache.cluster.resp.commands.connection import REDIS_VERSION
 from cache.cluster.resp.patterns import matcher
-from cache.cluster.resp.replies import CommandError, Reply, Verbatim
+from cache.cluster.resp.replies import Reply, Verbatim
 from cache.errors import RejectedError
 
 DEFAULT_SECTIONS: Final = ("server", "clients", "memory", "stats", "replication", "keyspace")
@@ -138,63 +137,11 @@ def config_get(client: Client, words: list[bytes]) -> Reply:
     }
 
 
-# -- COMMAND -------------------------------------------------------------------------------------
-
-
-def command_all(client: Client, words: list[bytes]) -> Reply:
-    """COMMAND."""
-    return [one.row() for one in client.shared.table.values()]
-
-
-def command_count(client: Client, words: list[bytes]) -> Reply:
-    """COMMAND COUNT."""
-    return len(client.shared.table)
-
-
-def _find(client: Client, name: bytes) -> RespCommand | None:
-    """Return a command, or by `container|subcommand` a subcommand."""
-    first, _, second = name.lower().partition(b"|")
-    found = client.shared.table.get(first)
-    return found if found is None or not second else found.subcommands.get(second)
-
-
-def command_info(client: Client, words: list[bytes]) -> Reply:
-    """COMMAND INFO [name…]."""
-    names = words[2:] or list(client.shared.table)
-    return [None if (one := _find(client, name)) is None else one.row() for name in names]
-
-
-def command_docs(client: Client, words: list[bytes]) -> Reply:
-    """COMMAND DOCS [name…]."""
-    found = [_find(client, name) for name in words[2:] or list(client.shared.table)]
-    return {one.name.encode(): one.documentation() for one in found if one is not None}
-
-
-def command_list(client: Client, words: list[bytes]) -> Reply:
-    """COMMAND LIST [FILTERBY PATTERN pattern]."""
-    match [*(word.upper() for word in words[2:4]), *words[4:]]:
-        case []:
-            pattern = b"*"
-        case [b"FILTERBY", b"PATTERN", given]:
-            pattern = given.lower()
-        case _:
-            raise CommandError(SYNTAX)
-    matches = matcher(pattern)
-    return [name for name in client.shared.table if matches(name)]
-
-
 _row = partial(command, group="server")
 
-_COMMAND: Final = (
-    _row("command|count", 2, command_count, "2.8.13", "Count the commands."),
-    _row("command|docs", -2, command_docs, "7.0.0", "Say what commands are for."),
-    _row("command|info", -2, command_info, "2.8.13", "Describe commands."),
-    _row("command|list", -2, command_list, "7.0.0", "Return the names of commands."),
-)
 _CONFIG: Final = (_row("config|get", -3, config_get, "2.0.0", "Return settings.", "admin"),)
 
 COMMANDS: Final = (
-    _row("command", -1, command_all, "2.8.13", "Describe commands.", subcommands=_COMMAND),
     _row("config", -2, None, "2.0.0", "Commands on settings.", subcommands=_CONFIG),
     _row("info", -1, info, "1.0.0", "Describe this member."),
     _row("time", 1, time, "2.6.0", "Return the member's wall clock.", "fast"),

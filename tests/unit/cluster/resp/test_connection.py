@@ -11,7 +11,6 @@ from cache.cluster.config import ClusterConfig, LimitsConfig
 from cache.cluster.ids import MemberId
 from cache.cluster.resp.client import Shared
 from cache.cluster.resp.connection import RespConnection
-from cache.cluster.resp.dispatch import TABLE
 from cache.cluster.scope import Scope
 from cache.cluster.topics.service import TopicCounts
 from cache.cluster.topics.subscription import Subscription
@@ -107,7 +106,6 @@ class Setting:
             map_of=lambda name: self.map,  # type: ignore[arg-type, return-value]  # what it uses of it
             stats=lambda: None,  # type: ignore[arg-type, return-value]
             topics=Hub(),
-            table=TABLE,
         )
         self.shared = shared
         self.connection = RespConnection(shared, self.scope, 1, {})

@@ -1,0 +1,82 @@
+"""The table of all commands, and `COMMAND`, which describes them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Final
+
+from cache.cluster.resp.arguments import SYNTAX
+from cache.cluster.resp.client import Client
+from cache.cluster.resp.command import RespCommand, command
+from cache.cluster.resp.commands import connection, keys, pubsub, server, strings
+from cache.cluster.resp.patterns import matcher
+from cache.cluster.resp.replies import CommandError, Reply
+
+
+def command_all(client: Client, words: list[bytes]) -> Reply:
+    """COMMAND."""
+    return [one.row() for one in TABLE.values()]
+
+
+def command_count(client: Client, words: list[bytes]) -> Reply:
+    """COMMAND COUNT."""
+    return len(TABLE)
+
+
+def _find(name: bytes) -> RespCommand | None:
+    """Return a command, or by `container|subcommand` a subcommand."""
+    first, _, second = name.lower().partition(b"|")
+    found = TABLE.get(first)
+    return found if found is None or not second else found.subcommands.get(second)
+
+
+def command_info(client: Client, words: list[bytes]) -> Reply:
+    """COMMAND INFO [name…]."""
+    names = words[2:] or list(TABLE)
+    return [None if (one := _find(name)) is None else one.row() for name in names]
+
+
+def command_docs(client: Client, words: list[bytes]) -> Reply:
+    """COMMAND DOCS [name…]."""
+    found = [_find(name) for name in words[2:] or list(TABLE)]
+    return {one.name.encode(): one.documentation() for one in found if one is not None}
+
+
+def command_list(client: Client, words: list[bytes]) -> Reply:
+    """COMMAND LIST [FILTERBY PATTERN pattern]."""
+    match [*(word.upper() for word in words[2:4]), *words[4:]]:
+        case []:
+            pattern = b"*"
+        case [b"FILTERBY", b"PATTERN", given]:
+            pattern = given.lower()
+        case _:
+            raise CommandError(SYNTAX)
+    matches = matcher(pattern)
+    return [name for name in TABLE if matches(name)]
+
+
+_row = partial(command, group="server")
+
+_COMMAND: Final = (
+    _row("command|count", 2, command_count, "2.8.13", "Count the commands."),
+    _row("command|docs", -2, command_docs, "7.0.0", "Say what commands are for."),
+    _row("command|info", -2, command_info, "2.8.13", "Describe commands."),
+    _row("command|list", -2, command_list, "7.0.0", "Return the names of commands."),
+)
+
+TABLE: Final[Mapping[bytes, RespCommand]] = {
+    row.name.encode(): row
+    for row in sorted(
+        (
+            _row("command", -1, command_all, "2.8.13", "Describe commands.", subcommands=_COMMAND),
+            *connection.COMMANDS,
+            *keys.COMMANDS,
+            *pubsub.COMMANDS,
+            *server.COMMANDS,
+            *strings.COMMANDS,
+        ),
+        key=lambda row: row.name,
+    )
+}
+"""Every command by name."""
