@@ -9,9 +9,7 @@ from typing import Any, Final
 from cache.cluster.resp.client import Client
 from cache.cluster.resp.replies import Reply, SetReply, SimpleString
 
-CommandHandler = Callable[
-    ["Client", list[bytes]], "Reply | Coroutine[Any, Any, Reply]"
-]  # Any: as of all
+CommandHandler = Callable[[Client, list[bytes]], Reply | Coroutine[Any, Any, Reply]]
 """Takes the client and its command, name included; a reply that needs the cluster comes later."""
 
 NO_KEYS: Final = (0, 0, 0)
