@@ -9,6 +9,7 @@ from cache.cluster.feed import COUNT_MAX
 from cache.cluster.maps.owner import MapOwner
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.service import PartitionService
+from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.routing.router import Router
@@ -30,6 +31,7 @@ class MessagingService:
         partitions: PartitionService,
         repair: Repair,
         replication: ReplicationService,
+        commits: Commits,
         router: Router,
         structures: MapOwner,
         scope: Scope,
@@ -39,7 +41,7 @@ class MessagingService:
         self.topics = TopicService(
             membership=membership, rpc=replication.rpc, scope=scope, metrics=metrics
         )
-        self.owner = TopicOwner(replication, structures.changes, metrics)
+        self.owner = TopicOwner(replication, commits, structures.changes, metrics)
         structures.serve(self.owner.handlers)
         self.events = ClusterEventSource(membership, partitions, repair)
 

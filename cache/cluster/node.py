@@ -200,7 +200,7 @@ class Node(Messaging):
             if has_begun and await self._dumps.load():
                 self._partitions.found()
             self._partitions.start()
-            self._replication.start()
+            self._services.upkeep.start()
             self._repair.start()
             self._structures.start()
             await self._partitions.wait_ready()
@@ -288,7 +288,7 @@ class Node(Messaging):
             self._membership.receive_packet(source, payload)
 
     def _build(self) -> None:
-        services = build_services(
+        services = self._services = build_services(
             NodeContext(
                 config=self.config,
                 environment=self._environment,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from cache.clock import Clock
 from cache.cluster.agreed_time import AgreedClock
@@ -29,8 +29,13 @@ from cache.cluster.messaging import MessagingService
 from cache.cluster.near.caller import NearReader
 from cache.cluster.owner.processors import Processors
 from cache.cluster.partitions.service import PartitionService
+from cache.cluster.replication.commits import Commits
+from cache.cluster.replication.handover import Handover
+from cache.cluster.replication.holder import Holder
 from cache.cluster.replication.repair import Repair
+from cache.cluster.replication.sending import Sender
 from cache.cluster.replication.service import ReplicationService
+from cache.cluster.replication.upkeep import Upkeep
 from cache.cluster.routing.router import Router
 from cache.cluster.routing.state import OperationIds
 from cache.cluster.scope import Scope
@@ -73,6 +78,9 @@ class Services:
     partitions: PartitionService
     timekeeping: Timekeeping
     replication: ReplicationService
+    commits: Commits
+    handover: Handover
+    upkeep: Upkeep
     repair: Repair
     structures: MapOwner
     consensus: ConsensusService
@@ -105,17 +113,8 @@ def build_services(around: NodeContext) -> Services:
     )
     agreed = AgreedClock(clock)
     timekeeping = _timekeeping(around, agreed, membership, partitions)
-    replication = ReplicationService(
-        config=config,
-        member=around.member,
-        partitions=partitions,
-        rpc=rpc,
-        clock=agreed,
-        metrics=metrics,
-        scope=scope,
-    )
-    replication.home = around.home
-    repair = Repair(replication=replication, rng=seed("repair"), metrics=metrics)
+    replicating = _replicating(around, partitions, agreed)
+    replication, repair = replicating.service, replicating.repair
     consensus = ConsensusService(
         config=config,
         environment=replace(around.environment, clock=agreed),  # Tokens begin at its time.
@@ -137,8 +136,35 @@ def build_services(around: NodeContext) -> Services:
         metrics=metrics,
     )
     return _build_structures(
-        around, membership, partitions, timekeeping, replication, repair, consensus, inspection
+        around, membership, partitions, timekeeping, replicating, consensus, inspection
     )
+
+
+class _Replicating(NamedTuple):
+    service: ReplicationService
+    commits: Commits
+    handover: Handover
+    upkeep: Upkeep
+    repair: Repair
+
+
+def _replicating(around: NodeContext, partitions: PartitionService, clock: Clock) -> _Replicating:
+    metrics, rng = around.metrics, around.environment.seed("repair")
+    service = ReplicationService(
+        config=around.config,
+        member=around.member,
+        partitions=partitions,
+        rpc=around.rpc,
+        clock=clock,
+        metrics=metrics,
+        scope=around.scope,
+        guard=around.home,
+    )
+    handover = Handover(service)
+    commits = Commits(service, Sender(service, handover, metrics), metrics)
+    Holder(service, handover, metrics)  # It registers its handlers.
+    repair = Repair(replication=service, commits=commits, rng=rng, metrics=metrics)
+    return _Replicating(service, commits, handover, Upkeep(service, commits, metrics), repair)
 
 
 def _build_structures(
@@ -146,14 +172,14 @@ def _build_structures(
     membership: MembershipService,
     partitions: PartitionService,
     timekeeping: Timekeeping,
-    replication: ReplicationService,
-    repair: Repair,
+    replicating: _Replicating,
     consensus: ConsensusService,
     inspection: Inspection,
 ) -> Services:
     seed, metrics, scope = around.environment.seed, around.metrics, around.scope
     clock = around.environment.clock
-    structures = _structures(around, replication)
+    replication, commits, handover, upkeep, repair = replicating
+    structures = _structures(around, replication, commits)
     dumps = _dumps(around, membership, replication, repair)
     leaving = Leaving(membership, replication, repair, around.finder, structures, consensus, dumps)
     router = Router(
@@ -170,6 +196,7 @@ def _build_structures(
         partitions=partitions,
         repair=repair,
         replication=replication,
+        commits=commits,
         router=router,
         structures=structures,
         scope=scope,
@@ -181,6 +208,9 @@ def _build_structures(
         partitions=partitions,
         timekeeping=timekeeping,
         replication=replication,
+        commits=commits,
+        handover=handover,
+        upkeep=upkeep,
         repair=repair,
         structures=structures,
         consensus=consensus,
@@ -193,9 +223,10 @@ def _build_structures(
     )
 
 
-def _structures(around: NodeContext, replication: ReplicationService) -> MapOwner:
+def _structures(around: NodeContext, replication: ReplicationService, commits: Commits) -> MapOwner:
     return MapOwner(
         replication=replication,
+        commits=commits,
         processors=around.processors,
         metrics=around.metrics,
         rng=around.environment.seed("journal"),

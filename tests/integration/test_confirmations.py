@@ -104,7 +104,7 @@ async def test_a_partition_is_not_handed_over_with_a_write_that_only_a_quorum_ha
 
     async def write_and_release() -> list[int]:
         await node.map("users").set(KEY, 2)
-        return await node._replication.yielding.release([partition])
+        return await node._services.handover.release([partition])
 
     assert [] == await run_on(cluster, owner, write_and_release)
     cluster.heal()

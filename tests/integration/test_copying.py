@@ -15,7 +15,7 @@ from cache.cluster.ids import Address, MemberId
 from cache.cluster.partitions.table import TableVersion
 from cache.cluster.replication.copying import URGENT
 from cache.cluster.replication.entries import Entry
-from cache.cluster.replication.transit import Ways
+from cache.cluster.replication.transit import RoundTrips
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.messages import (
     NEVER,
@@ -277,7 +277,9 @@ async def test_a_released_partition_whose_row_stays_is_served_again(cluster: Tes
     """A hand-over that the next table does not make is over with that table."""
     replication = node_of(cluster, OWNER)._replication
     partition, table = min(replication.owned), replication.partitions.table
-    released = await run_on(cluster, OWNER, lambda: replication.yielding.release([partition]))
+    released = await run_on(
+        cluster, OWNER, lambda: node_of(cluster, OWNER)._services.handover.release([partition])
+    )
     assert ([partition], None) == (released, replication.serving[partition])
 
     replication._on_table(table, replace(table, id=TableVersion(99, table.id.coordinator)))
@@ -294,13 +296,15 @@ async def test_a_hand_over_waits_for_writes_that_have_a_long_way(cluster: TestCl
     key = next(key for key in map(str, range(1000)) if users.partition_of(key) == partition)
     address = replication.address_of(node_of(cluster, HOLDER).id)
     assert address is not None
-    replication.ways = Ways()
-    replication.ways.note(address, 1.2)
+    replication.round_trips = RoundTrips()
+    replication.round_trips.note(address, 1.2)
     cluster.link(OWNER, HOLDER, latency=1.2)
 
     writing = asyncio.ensure_future(run_on(cluster, OWNER, lambda: users.set(key, 1)))
     await cluster.sleep(0.01)
-    released = await run_on(cluster, OWNER, lambda: replication.yielding.release([partition]))
+    released = await run_on(
+        cluster, OWNER, lambda: node_of(cluster, OWNER)._services.handover.release([partition])
+    )
     await writing
 
     assert [partition] == released

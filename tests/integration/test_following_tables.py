@@ -32,7 +32,7 @@ class Follower:
         ]
         served = [place for place, replica in enumerate(replication.serving) if replica is not None]
         assert table.owned_by(node.id) == served
-        assert Counter(m for row in table.rows for m in row.holders) == replication.room._held
+        assert Counter(m for row in table.rows for m in row.holders) == replication.budget._held
 
 
 @cluster_test("simulated", size=4, replica_count=2)

@@ -164,5 +164,5 @@ async def test_large_results_under_way_leave_room_for_writes(cluster: TestCluste
         await counts.set(number, number)
 
     for index in range(3):
-        usage = _node(cluster, index)._replication.room.usage
+        usage = _node(cluster, index)._replication.budget.usage
         assert usage.result_bytes <= 2 * usage.result_bytes_max

@@ -145,10 +145,10 @@ async def test_a_hand_over_is_told_before_it_is_complete(cluster: TestCluster) -
     partition, owner, (first, _) = await _placed(cluster)
     reader = Reader(cluster, first)
     assert 1 == await reader.hits()
-    yielding = node_of(cluster, owner)._replication.yielding
+    handover = node_of(cluster, owner)._services.handover
     journal = _owner_side(cluster, owner)._journal
 
-    assert [partition] == await run_on(cluster, owner, lambda: yielding.release([partition]))
+    assert [partition] == await run_on(cluster, owner, lambda: handover.release([partition]))
 
     assert (partition, NEAR_ALL) in journal.since(journal.number, 0)
     await cluster.sleep(0.05)

@@ -41,7 +41,7 @@ async def _held(cluster: TestCluster, name: str) -> list[tuple[int, int]]:
     held = []
     for member in cluster.members:
         copies = node_of(cluster, member.index)._replication.copies.values()
-        books = [copy.kept[name] for copy in copies if name in copy.kept]
+        books = [copy.bookkeeping[name] for copy in copies if name in copy.bookkeeping]
         held.append((sum(b.live for b in books), sum(b.size_bytes for b in books)))
     return held
 
@@ -184,12 +184,12 @@ async def test_a_hundred_thousand_ends_free_their_memory_within_two_seconds(
     for start in range(0, 100_000, 10_000):
         await users.set_many(dict.fromkeys(range(start, start + 10000), VALUE[:100]), ttl=20)
     written_at = cluster.now()
-    held = node._replication.room.usage.bytes
+    held = node._replication.budget.usage.bytes
     assert written_at - started_at < 20
 
     await cluster.sleep(20 + SWEEP_BOUND)
 
-    freed = held - node._replication.room.usage.bytes
+    freed = held - node._replication.budget.usage.bytes
     assert 100_000 * 100 <= freed
     assert 0 == await users.size()
     assert 100_000 == node.map("users").stats().expired

@@ -79,9 +79,9 @@ async def test_a_write_from_elsewhere_is_read_at_once(cluster: TestCluster) -> N
 async def test_who_hands_over_reads_nothing_from_memory(cluster: TestCluster) -> None:
     """From the release on, another member may take writes."""
     owner = await _owner(cluster)
-    yielding = owner.node._replication.yielding
+    handover = owner.node._services.handover
 
-    assert [owner.partition] == await owner.do(lambda: yielding.release([owner.partition]))
+    assert [owner.partition] == await owner.do(lambda: handover.release([owner.partition]))
 
     assert owner.remembered() is None
     assert owner.users.read_here(KEY, "elsewhere") == "elsewhere"

@@ -164,7 +164,7 @@ async def test_a_copy_that_missed_a_write_gets_no_later_one_first(cluster: TestC
 @cluster_test("simulated", size=2, replica_count=2, partition_count=8, operation_timeout=2.0)
 async def test_results_are_kept_only_while_they_can_be_asked_for(cluster: TestCluster) -> None:
     """Large ones go as their caller goes on; the last ones with time, on all copies."""
-    value, usages = bytes(300_000), [node_of(cluster, n)._replication.room.usage for n in (0, 1)]
+    value, usages = bytes(300_000), [node_of(cluster, n)._replication.budget.usage for n in (0, 1)]
 
     async def pop(node: Node) -> None:
         for number in range(20):

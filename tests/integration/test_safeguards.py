@@ -179,11 +179,12 @@ async def test_a_write_that_one_copy_missed_ends_with_the_ownership(cluster: Tes
     async def write() -> None:
         ownership.activate(joining)
         entry = Entry(encode_value(2), replication.stamp(), replication.origin, math.inf)
-        pending = replication.put(ownership, "users", encode_key(KEY), entry, 7)
+        commits = node_of(cluster, owner)._services.commits
+        pending = commits.put(ownership, "users", encode_key(KEY), entry, 7)
         assert pending is not None
         assert {joining, cluster.member(holder).id} == set(pending.waiting)
 
-        replication._sender._missed(joining, pending)
+        commits._sender._missed(joining, pending)
         assert [cluster.member(holder).id] == list(pending.waiting)
         ownership.abandon(IndeterminateError("the partition moved"))
 
@@ -317,7 +318,7 @@ async def test_a_partition_with_an_unconfirmed_write_is_not_handed_over(
         request = node.map("users")
         writing = asyncio.ensure_future(request.set(KEY, 2))
         await asyncio.sleep(0)
-        released = await node._replication.yielding.release([partition])
+        released = await node._services.handover.release([partition])
         writing.cancel()
         return released
 

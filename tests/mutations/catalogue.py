@@ -87,7 +87,7 @@ LINK_TESTS: Final = "tests/unit/testing/proxy/test_links.py"
 MUTATIONS: Final = (
     Mutation(
         "acknowledge before the copies have it",
-        SERVICE,
+        "cluster/replication/commits.py",
         "        self._sender.send(pending, plain=plain)\n        return pending\n",
         "        self._sender.send(pending, plain=plain)\n        return None\n",
         "tests/integration/test_safeguards.py",
@@ -95,7 +95,7 @@ MUTATIONS: Final = (
     Mutation(
         "a write that was forgotten never ends",
         "cluster/replication/upkeep.py",
-        "        replication.end_overdue(now)\n",
+        "            self._commits.end_overdue(now)\n",
         "",
         "tests/integration/test_safeguards.py",
     ),
@@ -202,7 +202,7 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "send writes to no copy",
-        SERVICE,
+        "cluster/replication/commits.py",
         "        if not ownership.holders:\n            return None\n        change = (map_name",
         "        if ownership.holders is not None:\n            return None\n        change = (map_name",
     ),
@@ -497,7 +497,7 @@ MUTATIONS: Final = (
     Mutation(
         "compare doubtful copies only at the next round",
         REPAIR,
-        "            if self._replication.doubtful:\n",
+        "            if self._replication.needs_repair:\n",
         "            if False:\n",
         "tests/integration/test_safeguards.py",
     ),
@@ -872,7 +872,7 @@ MUTATIONS: Final = (
     Mutation(
         "drop a stray copy that an owner counts on",
         REPAIR,
-        " and self._replication.wanted[partition] == wanted:",
+        " and self._replication.comparisons[partition] == wanted:",
         ":",
         "tests/integration/test_safeguards.py",
     ),
@@ -1302,7 +1302,7 @@ MUTATIONS: Final = (
     Mutation(
         "end idle entries on the owner only",
         "cluster/replication/upkeep.py",
-        "        replication.commit(ownership, ended, merging=True)\n",
+        "            self._commits.commit(ownership, ended, merging=True)\n",
         "        for name, key, entry in ended:\n            replica.apply(name, key, entry)\n",
         "tests/integration/test_policies.py",
     ),
@@ -1526,8 +1526,8 @@ MUTATIONS: Final = (
     Mutation(
         "recent reads: remember a value that was overwritten",
         REPLICA,
-        "                self.recent.forget(map_name, key, held)\n            if self.kept",
-        "                pass\n            if self.kept",
+        "                self.recent.forget(map_name, key, held)\n            if self.bookkeeping",
+        "                pass\n            if self.bookkeeping",
         RECENT_TESTS,
     ),
     Mutation(

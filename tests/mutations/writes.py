@@ -34,9 +34,9 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "acknowledge a retry before the copies have the first attempt",
         STRUCTURES,
-        "        pending = self._replication.repeat(ownership, done, *keys)\n"
+        "        pending = self._commits.repeat(ownership, done, *keys)\n"
         "        return reply if pending is None else after(reply, pending)\n",
-        "        self._replication.repeat(ownership, done, *keys)\n        return reply\n",
+        "        self._commits.repeat(ownership, done, *keys)\n        return reply\n",
         CONFIRMATIONS,
     ),
     Mutation(
@@ -161,21 +161,21 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     Mutation(
         "batches of writes: those with other copies travel along",
-        SERVICE,
+        "cluster/replication/commits.py",
         "                batch = batches.get(held_by)\n",
         "                batch = next(iter(batches.values()), None)\n",
         GATHERED,
     ),
     Mutation(
         "batches of writes: nobody counts how many wait",
-        SERVICE,
-        "            self._unconfirmed_count += len(batch.keys)\n",
-        "            self._unconfirmed_count += 1\n",
+        "cluster/replication/commits.py",
+        "            self._replication.unconfirmed_count += len(batch.keys)\n",
+        "            self._replication.unconfirmed_count += 1\n",
         MEMORY,
     ),
     Mutation(
         "batches of writes: one that is forgotten never ends",
-        SERVICE,
+        "cluster/replication/commits.py",
         "            overdue += one.take_apart() if isinstance(one, PendingBatch) else (one,)\n",
         "            overdue += () if isinstance(one, PendingBatch) else (one,)\n",
         SAFEGUARDS,

@@ -301,7 +301,7 @@ class Dumps:
         if not knows_last_run([self._progress()]):
             return 0
         self._memory = self._memory_of_dumps()
-        self._replication.room.expect(self._config.partition_count)
+        self._replication.budget.expect(self._config.partition_count)
         loaded = 0
         for dump in self._counting():
             count = 0
@@ -353,7 +353,7 @@ class Dumps:
             replica.fill(name, block.keys[start:end], entries[start:end])
             start = end
         replication.remember(replica, _operations(block))
-        replication.room.fit(replica)
+        replication.budget.fit(replica)
         return len(entries)
 
     def _left(self, block: Block, written_at: float) -> Sequence[float]:

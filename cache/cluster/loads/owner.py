@@ -41,6 +41,7 @@ class LoadService:
 
     def __init__(self, replication: ReplicationService, writes: Writes, metrics: Metrics) -> None:
         self._replication = replication
+        self._commits = writes.commits
         self._writes = writes
         self._clock = replication.clock
         self._given = metrics.counter("loads.leases")
@@ -132,7 +133,7 @@ class LoadService:
             entry = stamper.loaded(message.value, message.ttl, held)
         else:
             entry = stamper.live(message.value, stamper.expires_at(message.ttl))
-        pending = self._replication.commit(
+        pending = self._commits.commit(
             ownership, [(message.map, message.key, entry)], merging=has_store
         )
         self.leases.finish(key, LOAD_PRESENT, message.value)

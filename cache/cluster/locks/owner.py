@@ -75,6 +75,7 @@ class LockService:
 
     def __init__(self, replication: ReplicationService, writes: Writes, metrics: Metrics) -> None:
         self._replication = replication
+        self._commits = writes.commits
         self._writes = writes
         self._clock = replication.clock
         self._queues = LockQueues(replication.config.limits.lock_waiters_max)
@@ -209,7 +210,7 @@ class LockService:
 
         A later version on a copy is not overwritten: it may be somebody's lock.
         """
-        pending = self._replication.commit(ownership, [change], operations, merging=True)
+        pending = self._commits.commit(ownership, [change], operations, merging=True)
         return verdict() if pending is None else _decided(pending.future, verdict)
 
     def _advance(self, lock: LockKey) -> None:

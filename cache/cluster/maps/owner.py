@@ -40,6 +40,7 @@ from cache.cluster.owner.processors import ExecutionError, MutableEntry, Process
 from cache.cluster.owner.quorum import read_quorum
 from cache.cluster.owner.writes import Writes
 from cache.cluster.queries.owner import QueryService
+from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.replica import PartitionReplica
@@ -104,13 +105,15 @@ class MapOwner:
         self,
         *,
         replication: ReplicationService,
+        commits: Commits,
         processors: Processors,
         metrics: Metrics,
         rng: Random,
     ) -> None:
         self._replication = replication
+        self._commits = commits
         self._processors = processors
-        self._writes = Writes(replication)
+        self._writes = Writes(replication, commits)
         loads = LoadService(replication, self._writes, metrics)
         self._leases = loads.leases
         self.changes = ChangeFeed(replication)
@@ -118,7 +121,7 @@ class MapOwner:
         self.events = EventOwner(replication, self.changes, metrics, rng)
         self._stores = Stores(replication, self._writes, self._leases, metrics)
         self.through = WriteThrough(replication, self._stores, self._writes, self._leases)
-        self.behind = WriteBehind(replication, self._stores, rng, metrics)
+        self.behind = WriteBehind(replication, commits, self._stores, rng, metrics)
         removals = Removals(
             replication, self._writes, self._stores, self._leases, self.events, self.through
         )
@@ -272,7 +275,7 @@ class MapOwner:
             return self._apply(message, ownership, self._decide_set(message, ownership))
         replication, expires_at = self._replication, self._writes.expires_at(name, message.ttl)
         entry = Entry(message.value, replication.stamp(), replication.origin, expires_at)
-        pending = replication.put(ownership, name, message.key, entry, operation)
+        pending = self._commits.put(ownership, name, message.key, entry, operation)
         if self._leases:
             self._leases.outdate((message.partition, name, message.key))
         return Done() if pending is None else after(Done(), pending)
@@ -290,7 +293,7 @@ class MapOwner:
         if entry is None:
             return reply
         changes = self._stores.changes(message.map, message.key, entry)
-        pending = self._replication.commit(ownership, changes, records)
+        pending = self._commits.commit(ownership, changes, records)
         if self._leases:
             self._leases.outdate((message.partition, message.map, message.key))
         return reply if pending is None else after(reply, pending)
@@ -340,7 +343,7 @@ class MapOwner:
         if isinstance(reply, Failure):
             raise failure_to_exception(reply)
         keys = self._stores.keys(message.map, message.key)
-        pending = self._replication.repeat(ownership, done, *keys)
+        pending = self._commits.repeat(ownership, done, *keys)
         return reply if pending is None else after(reply, pending)
 
     def _decide(
@@ -369,7 +372,7 @@ class MapOwner:
             max(message.keys, key=len, default=b""), max(message.values, key=len, default=b"")
         )
         expires_at = self._writes.expires_at(name, message.ttl)
-        written = self._replication.put_each(
+        written = self._commits.put_each(
             name,
             message.partitions,
             message.keys,

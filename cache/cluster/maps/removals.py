@@ -68,6 +68,7 @@ class Removals:
         through: WriteThrough,
     ) -> None:
         self._replication = replication
+        self._commits = writes.commits
         self._writes = writes
         self._stores = stores
         self._leases = leases
@@ -189,9 +190,7 @@ class Removals:
         for changes, is_repeated in ((removed, True), (gone, False)):
             for start in range(0, len(changes), BATCH):
                 batch = changes[start : start + BATCH]
-                pending = self._replication.commit(
-                    ownership, batch, operations, merging=is_repeated
-                )
+                pending = self._commits.commit(ownership, batch, operations, merging=is_repeated)
                 operations = []
                 if pending is not None:
                     confirmations.append(pending.future)

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
+from cache.cluster.replication.commits import Written
 from cache.cluster.replication.ownership import Pending, PendingWrite
-from cache.cluster.replication.service import Written
 from cache.cluster.transport.failures import exception_to_failure
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import Failure, Outcomes, Reply, Value

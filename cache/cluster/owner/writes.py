@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from cache.cluster.owner.operations import Stamper
+from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.wire.messages import NEVER
 from cache.errors import RemoteProtocolError
@@ -13,7 +14,8 @@ from cache.errors import RemoteProtocolError
 class Writes:
     """Lets writes through to partitions this member owns."""
 
-    def __init__(self, replication: ReplicationService) -> None:
+    def __init__(self, replication: ReplicationService, commits: Commits) -> None:
+        self.commits = commits
         self._replication = replication
         self._config = replication.config
         self._tombstone_lifetime = replication.config.tombstone_lifetime

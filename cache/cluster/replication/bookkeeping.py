@@ -128,7 +128,7 @@ class MapBookkeeping:
             self._used = dict.fromkeys(live, now)
             self._refer_anew()
 
-    def rest(self) -> None:
+    def demote(self) -> None:
         """Another member owns the partition: forget all uses."""
         self._read.clear()
         self._fresh.clear()

@@ -71,7 +71,7 @@ class MemoryBudget:
         kept = dict.fromkeys(written)
         dropped: list[KeyVersion] = []
         for name in dict.fromkeys(name for name, _ in kept):
-            books = replica.kept.get(name)
+            books = replica.bookkeeping.get(name)
             if books is not None and books.rules.bounded:
                 self._drop(replica, kept, dropped, partial(self._crowded, name, books))
         self._drop(
@@ -84,7 +84,9 @@ class MemoryBudget:
 
     def fit(self, replica: PartitionReplica) -> None:
         """Drop entries until a copy is within its bounds, however many that are."""
-        bounded = [(name, b"") for name, books in replica.kept.items() if books.rules.bounded]
+        bounded = [
+            (name, b"") for name, books in replica.bookkeeping.items() if books.rules.bounded
+        ]
         while self.make(replica, bounded):
             pass
 

@@ -130,7 +130,7 @@ class Copier:
                 away = await self._send_once(ownership, keys, address, away, late)
                 owed, keys = late, by_map(late)
         finally:
-            self._replication.late.note(ownership.partition, address, {**owed, **late})
+            self._replication.delayed_ttls.note(ownership.partition, address, {**owed, **late})
 
     async def _send_once(
         self,

@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Final, Protocol
+from typing import Final
 
-from cache.cluster.partitions.service import PartitionService
 from cache.cluster.replication.ownership import Ownership
-from cache.cluster.replication.transit import Ways
-from cache.cluster.scope import Scope
+from cache.cluster.replication.service import ReplicationService
 
 DRAIN_TIMEOUT: Final = 1.0
 """Seconds for unfinished writes to settle before a hand-over, besides the way; else it is put off."""
@@ -29,24 +27,13 @@ RECLAIM_INTERVAL: Final = 0.2
 """Seconds between two requests for a later epoch."""
 
 
-class Owned(Protocol):
-    """What a member owns."""
-
-    owned: dict[int, Ownership]
-    partitions: PartitionService
-    scope: Scope
-    ways: Ways
-
-    def refresh_serving(self, partition: int) -> None:
-        """Say what is served now."""
-
-
 class Handover:
     """Stops serving partitions, and begins again where nobody else took over."""
 
-    def __init__(self, replication: Owned) -> None:
+    def __init__(self, replication: ReplicationService) -> None:
         self._replication = replication
         self._reclaiming = False
+        replication.partitions.set_releaser(self.release)
 
     async def release(self, partitions: Sequence[int]) -> list[int]:
         """Stop serving `partitions`; return those whose every write is on every copy."""
@@ -59,7 +46,10 @@ class Handover:
                 frozen.append(ownership)
         writes = [p.future for owned in frozen for p in owned.writes() if not p.is_over]
         if writes:
-            ways, addresses = self._replication.ways, self._replication.partitions.table.addresses
+            ways, addresses = (
+                self._replication.round_trips,
+                self._replication.partitions.table.addresses,
+            )
             holders = dict.fromkeys(holder for owned in frozen for holder in owned.holders)
             way = max(ways.to(addresses.get(holder)) for holder in holders)
             await asyncio.wait(writes, timeout=DRAIN_TIMEOUT + way)

@@ -8,10 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from cache.cluster.replication.entries import entries_of, for_each
+from cache.cluster.replication.handover import Handover
 from cache.cluster.replication.operations import Numbers
+from cache.cluster.replication.replica import PartitionReplica
+from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.transit import is_mortal, mortal
 from cache.cluster.transport.failures import exception_to_failure
 from cache.cluster.transport.rpc import Peer
@@ -42,10 +45,6 @@ from cache.errors import (
 )
 from cache.metrics import Metrics
 
-if TYPE_CHECKING:
-    from cache.cluster.replication.replica import PartitionReplica
-    from cache.cluster.replication.service import ReplicationService
-
 GROWN_OLD: Final = "{} was stalled: times to live may have grown old"
 DAMAGED: Final = "a version is a century ahead: no clock gave it"
 
@@ -55,8 +54,11 @@ _hlc_of: Final = attrgetter("hlc")
 class Holder:
     """Serves the copies of a `ReplicationService` to owners."""
 
-    def __init__(self, replication: ReplicationService, metrics: Metrics) -> None:
+    def __init__(
+        self, replication: ReplicationService, handover: Handover, metrics: Metrics
+    ) -> None:
         self._replication = replication
+        self._handover = handover
         self._fences: dict[int, int] = {}
         """Per partition: the latest epoch a write was accepted in; older owners are refused."""
         self._fenced = metrics.counter("replication.fenced")
@@ -83,7 +85,7 @@ class Holder:
         for victim in message.evicted:
             replica.drop(victim)
         if message.over:
-            self._replication.callers.hear(message.over)
+            self._replication.callers.advance(message.over)
         if message.plain and message.entries:
             replica.operations.recent[message.plain] = message.entries[0].key
         if message.operations:
@@ -108,7 +110,7 @@ class Holder:
         )
         table, owned, copies = replication.partitions.table, replication.owned, replication.copies
         fences, rows, owners, owner = self._fences, table.rows, table.owners, peer.member
-        replication.callers.hear(message.over)
+        replication.callers.advance(message.over)
         places = zip(message.partitions, message.epochs, message.keys, entries, strict=True)
         for place, (partition, epoch, key, entry) in enumerate(places):
             if refused and place in refused:
@@ -205,7 +207,7 @@ class Holder:
             ownership.abandon(
                 IndeterminateError("another member took the partition over meanwhile")
             )
-            self._replication.yielding.fenced()
+            self._handover.fenced()
 
     def _check_partition(self, partition: int) -> None:
         if not 0 <= partition < self._replication.config.partition_count:
@@ -224,7 +226,7 @@ class Holder:
             self._check_partition(partition)
             self._check_epoch(partition, epoch, peer)
         for partition, epoch in places:
-            self._replication.wanted[partition] += 1
+            self._replication.comparisons[partition] += 1
             self._raise_fence(partition, epoch)
         held = [
             (p, self._replication.copies[p])
@@ -235,7 +237,7 @@ class Holder:
 
     def _on_fetch_buckets(self, message: FetchBuckets, peer: Peer) -> Reply:
         self._check_partition(message.partition)
-        self._replication.wanted[message.partition] += 1
+        self._replication.comparisons[message.partition] += 1
         return Buckets(digests=self._replication.copy_of(message.partition).bucket_digests())
 
     def _on_fetch_versions(self, message: FetchVersions, peer: Peer) -> Reply:

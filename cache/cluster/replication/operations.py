@@ -53,7 +53,7 @@ class Callers:
         """By the first bits of a caller's numbers: those below this one are over."""
         self._heard: dict[int, None] = {}
 
-    def hear(self, over: int) -> None:
+    def advance(self, over: int) -> None:
         """A caller says that its operations below this number are over. Such messages overtake each other."""
         span = over >> SPAN_BITS
         self._heard[span] = None

@@ -57,7 +57,7 @@ class PendingWrite:
         deadline: instant after which it is given up.
         ended: called once, with this write, when it is known what came of it.
         operations: finished operations to be remembered with it.
-        merging: whether the changes are versions made earlier, see `ReplicationService.commit`.
+        merging: whether the changes are versions made earlier, see `Commits.commit`.
         evicted: entries given up to make room; every holder is to do the same.
         operation: number of the plain write that it is, 0 for none.
     """

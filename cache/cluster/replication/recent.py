@@ -14,11 +14,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from cache.cluster.replication.entries import Entry
-    from cache.cluster.replication.replica import PartitionReplica
+from cache.cluster.replication.entries import Entry
 
 VALUE_BYTES_MAX: Final = 4096
 """Encoded values above are decoded at each read: that costs little compared with what they would take."""
@@ -78,24 +76,22 @@ class RecentReads:
         self._passed = 0
         return self._is_home()
 
-    def note(
-        self, replica: PartitionReplica, map_name: str, key: bytes, value: object, entry: Entry
-    ) -> None:
+    def note(self, map_name: str, key: bytes, value: object, entry: Entry) -> bool:
         """Remember the value of an entry, which `replica` holds and serves, in this very turn."""
         raw, values = entry.value, self.of(map_name)
         if raw is None or type(value) not in SHARED or len(raw) > VALUE_BYTES_MAX:
-            return
+            return False
         text = key[1:].decode()
         size = OVERHEAD_BYTES + len(key) + len(raw)
         if text in values or size > self._limit:
-            return
+            return False
         if self.size_bytes + size > self._limit:
             self.clear()
             self.forgotten += 1
             self._turns = TURNS
-        replica.recent = self
         self.size_bytes += size
         values[text] = value if entry.expires_at == math.inf else (value, entry.expires_at)
+        return True
 
     def forget(self, map_name: str, key: bytes, entry: Entry) -> None:
         """The entry of a key is about to be another, or none."""

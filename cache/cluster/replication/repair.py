@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.chunks import chunks
+from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.copying import Copier
 from cache.cluster.replication.differences import Key, batches, by_map, difference
 from cache.cluster.replication.merges import MergeReport, Merges
@@ -81,8 +82,11 @@ DIGEST_BATCH: Final = 128
 class Repair:
     """Keeps copies complete and equal."""
 
-    def __init__(self, *, replication: ReplicationService, rng: Random, metrics: Metrics) -> None:
+    def __init__(
+        self, *, replication: ReplicationService, commits: Commits, rng: Random, metrics: Metrics
+    ) -> None:
         self._replication = replication
+        self._commits = commits
         self._config = replication.config
         self._clock = replication.clock
         self._rng = rng
@@ -92,7 +96,7 @@ class Repair:
         self._copier = Copier(replication, metrics, self._merge)
         self._bringing_up: dict[MemberId, float] = {}
         """Joining members that this one makes copies for, and when complete ones were reported last."""
-        self._late = replication.late
+        self._late = replication.delayed_ttls
         self._unasked: dict[Ownership, dict[MemberId, None]] = {}
         """Partitions that are not served yet, and the copies that are still to be asked before."""
         self._table_changed = asyncio.Event()
@@ -108,7 +112,7 @@ class Repair:
         """Called with the report of a merge that is complete."""
         self._copies_completed = metrics.counter("repair.copies_completed")
         replication.on_table(self._on_table)
-        replication.on_doubt = self._unsettled.set
+        replication.on_repair_needed = self._unsettled.set
         self._rpc.register(Offer, self._on_offer)
 
     def start(self) -> None:
@@ -119,7 +123,7 @@ class Repair:
     def _on_table(self, old: Table, new: Table) -> None:
         self._late.keep(self._replication.owned)
         self._copier.keep(new.addresses.values())
-        self._replication.ways.keep(new.addresses.values())
+        self._replication.round_trips.keep(new.addresses.values())
         self._table_changed.set()
         self._offers_due.set()
         if (report := self.merges.follow(old, new)) is not None:
@@ -216,7 +220,7 @@ class Repair:
         answer = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
         assert isinstance(answer, Digests)
         away = self._clock.monotonic() - asked_at
-        self._replication.ways.note(address, away)
+        self._replication.round_trips.note(address, away)
         theirs = {partition: (count, digest) for partition, count, digest in answer.digests}
         found = [(owned, *theirs.get(owned.partition, (0, 0))) for owned in batch]
         return [
@@ -380,7 +384,7 @@ class Repair:
             return None
         # An operation whose effect did not win has none: a retry is to have it again.
         effective = without_keys(operations, overtaken)
-        pending = self._replication.commit(ownership, changes, effective, merging=True)
+        pending = self._commits.commit(ownership, changes, effective, merging=True)
         return None if pending is None else pending.future
 
     # -- anti-entropy ------------------------------------------------------------------------
@@ -390,7 +394,7 @@ class Repair:
             self._unsettled.clear()
             await self._compare_with_replicas()
             pause = self._config.anti_entropy_interval * self._rng.uniform(0.75, 1.25)
-            if self._replication.doubtful:
+            if self._replication.needs_repair:
                 pause = min(pause, DOUBT_INTERVAL)
             await _event_or_timeout(self._unsettled, pause)
 
@@ -400,7 +404,7 @@ class Repair:
             ownership = self._replication.owned[partition]
             for holder in ownership.row.replicas[1:]:
                 by_holder.setdefault(holder, []).append(ownership)
-        doubtful = list(self._replication.doubtful)  # Not those that come up meanwhile.
+        doubtful = list(self._replication.needs_repair)  # Not those that come up meanwhile.
         failed: dict[int, None] = {}
         for holder, owned in by_holder.items():
             for start in range(0, len(owned), DIGEST_BATCH):
@@ -409,7 +413,7 @@ class Repair:
                     failed.update((ownership.partition, None) for ownership in batch)
         for partition in doubtful:
             if partition not in failed:
-                self._replication.doubtful.pop(partition, None)
+                self._replication.needs_repair.pop(partition, None)
 
     async def _compare_with(self, holder: MemberId, batch: Sequence[Ownership]) -> bool:
         address = self._replication.address_of(holder)
@@ -474,7 +478,7 @@ class Repair:
         if address is None or not self._strays(partition):
             return
         replica = self._replication.copies[partition]
-        wanted = self._replication.wanted[partition]
+        wanted = self._replication.comparisons[partition]
         asked_at = self._clock.monotonic()
         buckets = await self._differing_buckets(partition, replica, address)
         away = self._clock.monotonic() - asked_at
@@ -500,7 +504,7 @@ class Repair:
             return
         current = self._replication.partitions.table.rows[partition]
         is_stray = current.owner == owner and not current.joining and self._strays(partition)
-        if is_stray and self._replication.wanted[partition] == wanted:
+        if is_stray and self._replication.comparisons[partition] == wanted:
             self._replication.drop_copy(partition)
 
     async def bring(

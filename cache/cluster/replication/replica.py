@@ -53,8 +53,8 @@ class PartitionReplica(Contents):
         "_usage",
         "_views",
         "_wheel",
+        "bookkeeping",
         "entry_count",
-        "kept",
         "listener",
         "operations",
         "pending",
@@ -75,7 +75,7 @@ class PartitionReplica(Contents):
         self._usage = usage or Usage()
         self.readable: dict[str, dict[bytes, Entry]] = {}
         """Entries of those maps of which it does not matter when one was read: the hot path."""
-        self.kept: dict[str, MapBookkeeping] = {}
+        self.bookkeeping: dict[str, MapBookkeeping] = {}
         """The books of those maps whose policy asks for some."""
         self._emptied = False
         """Whether a map has lost its last entry since the last sweep."""
@@ -105,22 +105,29 @@ class PartitionReplica(Contents):
         if entries is not None:
             entry = entries.get(key)
         else:
-            entry = self.use(map_name, key, now) if self.kept else None
+            entry = self.use(map_name, key, now) if self.bookkeeping else None
         return None if entry is None or now >= entry.expires_at else entry.value
 
     def use(self, map_name: str, key: bytes, now: float) -> Entry | None:
         """Return what is stored for a key, as `entry`, but None for an idle one; it counts as a use."""
         entry = self.entry(map_name, key)
-        if entry is None or entry.value is None or map_name not in self.kept:
+        if entry is None or entry.value is None or map_name not in self.bookkeeping:
             return entry
-        return entry if self.kept[map_name].use(key, now) else None
+        return entry if self.bookkeeping[map_name].use(key, now) else None
 
     def peek(self, map_name: str, key: bytes, now: float) -> bytes | None:
         """Return what `get` would, without using the entry."""
-        entry, kept = self.entry(map_name, key), self.kept.get(map_name)
+        entry, kept = self.entry(map_name, key), self.bookkeeping.get(map_name)
         if entry is None or (kept is not None and kept.is_idle(key, now)):
             return None
         return entry.value if now < entry.expires_at else None
+
+    def cache_read(
+        self, recent: RecentReads, map_name: str, key: bytes, value: object, entry: Entry
+    ) -> None:
+        """Cache the decoded `value` of an entry in `recent`, until this replica changes the entry."""
+        if recent.note(map_name, key, value, entry):
+            self.recent = recent
 
     def is_later(self, map_name: str, key: bytes, entry: Entry) -> bool:
         """Return whether what is stored for a key has a later version than `entry`."""
@@ -158,7 +165,7 @@ class PartitionReplica(Contents):
         elif held.hlc < hlc or (held.hlc == hlc and held.origin < entry.origin):
             if self.recent is not None:
                 self.recent.forget(map_name, key, held)
-            if self.kept:
+            if self.bookkeeping:
                 self._sign(map_name, key, held)
                 self._sign(map_name, key, entry)
             else:
@@ -168,7 +175,7 @@ class PartitionReplica(Contents):
                 self._count(len(value or b"") - len(held.value or b""))
             elif growth := len(value) - len(held.value):
                 self._count(growth)
-            if self._usage.limit is not None or self.kept:
+            if self._usage.limit is not None or self.bookkeeping:
                 del entries[key]  # To the end: the order is that of the last writes.
         else:
             is_live = held.value is not None and held.version == entry.version
@@ -177,7 +184,7 @@ class PartitionReplica(Contents):
                 self._remember_expiry(map_name, key, expires_at)
             return False
         entries[key] = entry
-        if self.kept:
+        if self.bookkeeping:
             self._keep_books(map_name, key, held, entry)
         if expires_at < NO_END:
             self._remember_expiry(map_name, key, expires_at)
@@ -199,7 +206,9 @@ class PartitionReplica(Contents):
         if held is None:
             held = self._open(map_name)
         fresh = dict(zip(keys, entries, strict=True))
-        is_watched = self.listener is not None or map_name in self._views or map_name in self.kept
+        is_watched = (
+            self.listener is not None or map_name in self._views or map_name in self.bookkeeping
+        )
         if is_watched or len(fresh) < len(keys):
             pairs = list(zip(keys, entries, strict=True))
         else:
@@ -227,7 +236,7 @@ class PartitionReplica(Contents):
         self._tombstones[map_name] = 0
         rules = self._usage.policies.of(map_name)
         if not rules.is_plain:
-            self.kept[map_name] = MapBookkeeping(rules)
+            self.bookkeeping[map_name] = MapBookkeeping(rules)
         if not rules.watches_reads:
             self.readable[map_name] = entries
         return entries
@@ -236,7 +245,7 @@ class PartitionReplica(Contents):
         self, map_name: str, key: bytes, before: Entry | None, now: Entry | None
     ) -> None:
         """Note a change from one entry to another, None for none."""
-        kept = self.kept.get(map_name)
+        kept = self.bookkeeping.get(map_name)
         if kept is None:
             return
         was_live = before is not None and before.value is not None
@@ -280,7 +289,7 @@ class PartitionReplica(Contents):
         entries[key] = entry
         self._tombstones[map_name] += (entry.value is None) - (held.value is None)
         self._count(len(entry.value or b"") - len(held.value or b""))
-        if self.kept:
+        if self.bookkeeping:
             self._sign(map_name, key, held)
             self._sign(map_name, key, entry)
             self._keep_books(map_name, key, held, entry)
@@ -346,7 +355,7 @@ class PartitionReplica(Contents):
         looked at goes to the end instead (at most `SPARED_MAX` of them at once).
         """
         entries = self._maps[name]
-        books = self.kept.get(name)
+        books = self.bookkeeping.get(name)
         spared = SPARED_MAX if books is not None and books.rules.lru else 0
         for key, entry in list(islice(entries.items(), len(kept) + spared + 1)):
             if (name, key) in kept:
@@ -373,7 +382,7 @@ class PartitionReplica(Contents):
         """This copy is given up: its memory does not count any more."""
         self._usage.bytes -= self.memory_bytes
         self.operations.close()
-        for map_name, kept in self.kept.items():
+        for map_name, kept in self.bookkeeping.items():
             self._usage.of(map_name).pending -= len(kept.pending or ())
 
     # -- many keys ---------------------------------------------------------------------------
@@ -416,13 +425,13 @@ class PartitionReplica(Contents):
 
     def _origin(self, map_name: str, entry: Entry) -> int:
         """Return the origin of a version as other copies are told it: an end of the same version is later."""
-        kept = self.kept.get(map_name)
+        kept = self.bookkeeping.get(map_name)
         is_plain = kept is None or not kept.rules.ends_early
         return entry.origin if is_plain else 2 * entry.origin + (entry.value is None)
 
     def _sign(self, map_name: str, key: bytes, entry: Entry) -> None:
         """Add an entry to the digest, or take it out if it is in."""
-        origin = self._origin(map_name, entry) if self.kept else entry.origin
+        origin = self._origin(map_name, entry) if self.bookkeeping else entry.origin
         self._digest.toggle(map_name, key, entry.hlc, origin)
 
     # -- time --------------------------------------------------------------------------------
@@ -462,7 +471,7 @@ class PartitionReplica(Contents):
     def _forget_empty_maps(self) -> None:
         self._emptied = False
         for name in [name for name, entries in self._maps.items() if not entries]:
-            for table in (self._maps, self._tombstones, self.readable, self.kept):
+            for table in (self._maps, self._tombstones, self.readable, self.bookkeeping):
                 table.pop(name, None)
             self._wheel.forget(name)
 
@@ -470,12 +479,12 @@ class PartitionReplica(Contents):
 
     def readable_for(self, map_name: str) -> float:
         """Return for how many seconds others may believe that an entry of a map is there, if it is read."""
-        kept = self.kept.get(map_name)
+        kept = self.bookkeeping.get(map_name)
         return math.inf if kept is None else kept.rules.max_idle * NEAR_SHARE
 
     def take_over(self, now: float) -> None:
         """This copy is the owner's from now on."""
-        for map_name, kept in self.kept.items():
+        for map_name, kept in self.bookkeeping.items():
             entries = self._maps[map_name]
             kept.take_over([key for key in entries if entries[key].value is not None], now)
 
@@ -488,7 +497,7 @@ class PartitionReplica(Contents):
         """
         ended: list[tuple[str, bytes, Entry]] = []
         looked = 0
-        for map_name, kept in self.kept.items():
+        for map_name, kept in self.bookkeeping.items():
             entries = self._maps[map_name]
             looked += kept.settle(now, entries)
             for key in kept.idle(now, limit):
@@ -498,10 +507,10 @@ class PartitionReplica(Contents):
                 self._usage.of(map_name).expired += 1
         return ended, looked + len(ended)
 
-    def rest(self) -> None:
+    def demote(self) -> None:
         """Another member owns the partition: who reads what is its affair."""
-        for kept in self.kept.values():
-            kept.rest()
+        for kept in self.bookkeeping.values():
+            kept.demote()
 
     def _forget(self, map_name: str, key: bytes, entry: Entry) -> None:
         if self.recent is not None:
@@ -509,7 +518,7 @@ class PartitionReplica(Contents):
         del self._maps[map_name][key]
         self._tombstones[map_name] -= entry.value is None
         self._emptied = self._emptied or not self._maps[map_name]
-        if self.kept:
+        if self.bookkeeping:
             self._keep_books(map_name, key, entry, None)
         self._sign(map_name, key, entry)
         self.entry_count -= 1

@@ -11,10 +11,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.replication.entries import Entry, remaining, to_record
+from cache.cluster.replication.handover import Handover
 from cache.cluster.replication.operations import without_keys
 from cache.cluster.replication.ownership import (
     BATCH_BYTES_MAX,
@@ -24,6 +25,7 @@ from cache.cluster.replication.ownership import (
     PendingBatch,
     PendingWrite,
 )
+from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.wire.messages import (
     EntryRecord,
@@ -41,9 +43,6 @@ from cache.errors import (
     RemoteProtocolError,
 )
 from cache.metrics import Metrics
-
-if TYPE_CHECKING:
-    from cache.cluster.replication.service import ReplicationService
 
 CONFIRM_TIMEOUT: Final = 1.0
 """Seconds a holder has to confirm a write, besides the way, before the owner asks for it to be struck."""
@@ -129,8 +128,11 @@ def _apart(sent: Sequence[Pending]) -> Iterator[PendingWrite]:
 class Sender:
     """Brings the writes of a `ReplicationService` to the holders of its partitions."""
 
-    def __init__(self, replication: ReplicationService, metrics: Metrics) -> None:
+    def __init__(
+        self, replication: ReplicationService, handover: Handover, metrics: Metrics
+    ) -> None:
         self._replication = replication
+        self._handover = handover
         self._rpc = replication.rpc
         self._clock = replication.clock
         self._complained: dict[MemberId, float] = {}
@@ -326,7 +328,9 @@ class Sender:
 
     def _timeout(self, pending: Pending, address: Address) -> float:
         left = pending.deadline - self._clock.monotonic()
-        return max(TIMEOUT_MIN, min(CONFIRM_TIMEOUT + self._replication.ways.to(address), left))
+        return max(
+            TIMEOUT_MIN, min(CONFIRM_TIMEOUT + self._replication.round_trips.to(address), left)
+        )
 
     def _answered(
         self,
@@ -379,7 +383,7 @@ class Sender:
         ownership.fence = max(ownership.fence, ownership.epoch + 1)
         self._replication.refresh_serving(ownership.partition)
         ownership.abandon(IndeterminateError("another member took the partition over meanwhile"))
-        self._replication.yielding.fenced()
+        self._handover.fenced()
 
     def _missed(
         self, holder: MemberId, pending: PendingWrite, error: BaseException | None = None
@@ -394,7 +398,7 @@ class Sender:
             return
         if (address := self._replication.address_of(holder)) is not None:
             # It may yet arrive, with the times to live that it had when it was sent.
-            self._replication.late.note(ownership.partition, address, pending.mortal())
+            self._replication.delayed_ttls.note(ownership.partition, address, pending.mortal())
         ownership.deactivate(holder)
         if holder not in pending.waiting:
             return  # The ownership forgets it when nobody else is waited for, and not before.
@@ -402,8 +406,8 @@ class Sender:
             ownership.pending.pop(pending, None)
             why = f": {error}" if isinstance(error, UNSENDABLE) else " in time"
             pending.fail(IndeterminateError(f"copy on {holder} did not confirm{why}"))
-            self._replication.doubtful[ownership.partition] = None
-            self._replication.on_doubt()
+            self._replication.needs_repair[ownership.partition] = None
+            self._replication.on_repair_needed()
             return
         if not isinstance(error, OverloadedError):
             self._complain(holder)

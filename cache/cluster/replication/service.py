@@ -8,7 +8,6 @@ gives its value a still later stamp, because in order of events the write it was
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -22,34 +21,24 @@ from cache.cluster.partitions.service import PartitionService
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.budget import MemoryBudget
 from cache.cluster.replication.entries import Entry, from_record
-from cache.cluster.replication.handover import Handover
-from cache.cluster.replication.holder import Holder
 from cache.cluster.replication.operations import DROPPED, SPAN_BITS, Callers, Unsorted
 from cache.cluster.replication.owned import Validity
 from cache.cluster.replication.ownership import (
-    BATCH_BYTES_MAX,
-    Change,
     Ownership,
     Pending,
-    PendingBatch,
-    PendingWrite,
     ServingHook,
 )
 from cache.cluster.replication.recent import RecentReads
 from cache.cluster.replication.replica import PartitionReplica
-from cache.cluster.replication.sending import Sender
-from cache.cluster.replication.transit import DelayedTtls, Ways
-from cache.cluster.replication.upkeep import STALL_LIMIT, stay_valid, sweep
+from cache.cluster.replication.transit import DelayedTtls, RoundTrips
 from cache.cluster.replication.usage import RESULT_BYTES_MIN, MapUsage
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.messages import (
     EntryRecord,
-    KeyVersion,
     OperationRecord,
 )
 from cache.errors import (
-    CacheError,
     IndeterminateError,
     NoQuorumError,
     NotOwnerError,
@@ -58,28 +47,12 @@ from cache.errors import (
 )
 from cache.metrics import Metrics
 
-logger = logging.getLogger(__name__)
-
-OVERDUE_SECONDS: Final = 0.5
-"""Seconds after its deadline when a write is failed, should what sends it to the copies not have done so."""
+STALL_LIMIT: Final = 1.0
+"""Seconds without a turn of the event loop after which ownership is checked before serving again.
+Below the shortest time in which others can declare this member dead and take over."""
 
 ORIGINS_MAX: Final = 1024
 """Origins of entries that are remembered at once: members that wrote, about."""
-
-
-class Written:
-    """What became of many writes that were asked for together.
-
-    `alone` are those that were done, or refused, each by itself, by their places: as `put` returns. The
-    others have no other copy, or are in one of the `batches`.
-    """
-
-    __slots__ = ("alone", "batches", "count")
-
-    def __init__(self, count: int) -> None:
-        self.count = count
-        self.alone: dict[int, PendingWrite | CacheError | None] = {}
-        self.batches: list[PendingBatch] = []
 
 
 class ReplicationService:
@@ -95,6 +68,7 @@ class ReplicationService:
         clock: Clock,
         metrics: Metrics,
         scope: Scope,
+        guard: LoopGuard,
     ) -> None:
         self.config = config
         self.member = member
@@ -102,53 +76,38 @@ class ReplicationService:
         self.rpc = rpc
         self.clock = clock
         self.scope = scope
-        self.home = LoopGuard(member)
+        self._guard = guard
         self.hlc = HybridClock()
-        self.late = DelayedTtls()
-        self.ways = Ways()
+        self.delayed_ttls = DelayedTtls()
+        self.round_trips = RoundTrips()
         self.origin = origin_hash(member)
         self._origins = {self.origin: self.origin}
         self.policies = Policies(config.maps)
-        self.room = MemoryBudget(config.limits.memory_bytes_max, self.policies)
+        self.budget = MemoryBudget(config.limits.memory_bytes_max, self.policies)
         self.callers = Callers()
         self.copies: dict[int, PartitionReplica] = {}
         self.unsorted = Unsorted(self.callers, self.copies)
-        self.wanted = [0] * config.partition_count
+        self.comparisons = [0] * config.partition_count
         """Per partition: how often an owner asked what this copy holds."""
         self.owned: dict[int, Ownership] = {}
         self.serving: list[PartitionReplica | None] = [None] * config.partition_count
         """Per partition: the copy to read when this member serves it now, else None. The hot path."""
         self.validity = Validity(self.clock.monotonic() + STALL_LIMIT)
         """Until when this member may believe its table; put off as long as its event loop runs."""
-        self.recent = RecentReads(config.limits.recent_bytes_max, self.home.is_here)
+        self.recent = RecentReads(config.limits.recent_bytes_max, self._guard.is_here)
         """Values of what is served, as callers get them; forgotten when it is not served any more."""
         self._has_quorum, self._has_retired, self.awaits_dumps = True, False, False
-        self._needed = None if config.write_quorum is None else config.write_quorum - 1
         self.unconfirmed: dict[Pending, None] = {}
         """Writes that wait for other copies."""
-        self._unconfirmed_count = 0  # Those of batches one by one.
-        self.doubtful: dict[int, None] = {}
+        self.unconfirmed_count = 0  # Those of batches one by one.
+        self.needs_repair: dict[int, None] = {}
         """Partitions with a write that some copies may lack: to be compared before long."""
-        self.on_doubt: Callable[[], None] = lambda: None
+        self.on_repair_needed: Callable[[], None] = lambda: None
         self.on_serving: ServingHook | None = None
         self._table_hooks: list[Callable[[Table, Table], None]] = []
-        self._writes = metrics.counter("replication.writes")
-        self.evicted = metrics.counter("replication.evicted")
-        self._overdue = metrics.counter("replication.overdue")
         self._absurd = metrics.counter("replication.absurd_versions")
-        self.stalls = metrics.counter("replication.stalls")
-        self.expired = metrics.counter("replication.expired")
         self._register_gauges(metrics)
         partitions.subscribe(self._on_table)
-        self.yielding = Handover(self)
-        partitions.set_releaser(self.yielding.release)
-        self._sender = Sender(self, metrics)
-        Holder(self, metrics)
-
-    def start(self) -> None:
-        """Begin to expire entries and to watch for stalls."""
-        self.scope.spawn(sweep(self), name="sweep")
-        self.scope.spawn(stay_valid(self), name="stay_valid")
 
     def on_table(self, hook: Callable[[Table, Table], None]) -> None:
         """Call `hook(old, new)` after this service followed a new table."""
@@ -160,7 +119,7 @@ class ReplicationService:
         if replica is None:
             replica = self.copies[partition] = PartitionReplica(
                 tombstone_lifetime=self.config.tombstone_lifetime,
-                usage=self.room.usage,
+                usage=self.budget.usage,
                 unsorted=self.unsorted,
             )
         return replica
@@ -178,7 +137,7 @@ class ReplicationService:
 
     def usage_of(self, map_name: str) -> MapUsage:
         """Return what happened to the entries of a map on this member."""
-        return self.room.usage.of(map_name)
+        return self.budget.usage.of(map_name)
 
     def stamp(self) -> int:
         """Return a version stamp later than any seen."""
@@ -221,7 +180,7 @@ class ReplicationService:
         Every operation comes through here, so that one from another thread or a forked child is
         refused here, too.
         """
-        self.home.check()
+        self._guard.check()
         if not self._has_quorum:
             if self._has_retired or self.config.member_quorum == 1:
                 raise NotOwnerError(f"{self.member} has left the cluster")
@@ -273,21 +232,21 @@ class ReplicationService:
             OverloadedError: too much memory is held, or too many writes are unconfirmed.
         """
         ownership = self.serve(partition)
-        if self._needed is not None:
+        if self.config.write_quorum is not None:
             self.check_write_quorum(ownership)
-        self.check_room()
+        self.check_capacity()
         return ownership
 
-    def check_room(self) -> None:
+    def check_capacity(self) -> None:
         """Raise `OverloadedError` when too much memory is held or too many writes are unconfirmed."""
-        if self.room.full:
+        if self.budget.full:
             raise OverloadedError(
-                f"{self.member} holds {self.room.usage.bytes} bytes, far over "
-                f"limits.memory_bytes_max={self.room.usage.limit}"
+                f"{self.member} holds {self.budget.usage.bytes} bytes, far over "
+                f"limits.memory_bytes_max={self.budget.usage.limit}"
             )
-        if self._unconfirmed_count >= self.config.limits.pending_writes_max:
+        if self.unconfirmed_count >= self.config.limits.pending_writes_max:
             raise OverloadedError(
-                f"{self._unconfirmed_count} writes of {self.member} wait for other copies "
+                f"{self.unconfirmed_count} writes of {self.member} wait for other copies "
                 "(limits.pending_writes_max)"
             )
 
@@ -304,172 +263,6 @@ class ReplicationService:
                 f"write_quorum={quorum} copies; add members or lower write_quorum"
             )
 
-    def commit(
-        self,
-        ownership: Ownership,
-        changes: Sequence[Change],
-        operations: Sequence[OperationRecord] = (),
-        *,
-        merging: bool = False,
-        dropping: Sequence[KeyVersion] = (),
-        plain: int = 0,
-    ) -> PendingWrite | None:
-        """Apply `changes` here and send them to every holder.
-
-        `merging` says that they are versions made earlier, by whomever: a holder's later version wins.
-        Otherwise they are writes of this moment, and a holder's later version makes them later still.
-        `dropping` are entries that make room for the new ones, here and on the holders. `plain` is the number
-        of a plain write, which has no result to be remembered.
-
-        Returns:
-            None when no other copy is needed, else the write, which ends when enough copies have it.
-        """
-        self._writes.add(len(changes))
-        replica = ownership.replica
-        before = [replica.entry(map_name, key) for map_name, key, _ in changes]
-        for map_name, key, entry in changes:
-            replica.apply(map_name, key, entry)
-        if plain:
-            replica.operations.recent[plain] = changes[0][1]
-        if operations:
-            self.remember(replica, operations)
-        if replica.operations.untold:
-            operations = (*operations, *replica.operations.take_untold())
-        evicted = [victim for victim in dropping if replica.drop(victim)]
-        if replica.memory_bytes > self.room.share or replica.kept:
-            # Holders hear of it with the write itself.
-            made = self.room.make(replica, [(map_name, key) for map_name, key, _ in changes])
-            self.evicted.add(len(made))
-            evicted += made
-        if not ownership.holders:
-            return None
-        pending = PendingWrite(
-            ownership,
-            changes,
-            before,
-            self._needed,
-            self.clock.monotonic() + self.config.operation_timeout,
-            self._confirmed,
-            operations,
-            merging,
-            evicted,
-            plain,
-        )
-        is_plain = len(changes) == 1 and not operations and not evicted and not merging
-        return self._send(pending, plain=is_plain)
-
-    def put(
-        self, ownership: Ownership, map_name: str, key: bytes, entry: Entry, operation: int
-    ) -> PendingWrite | None:
-        """Commit one entry of this moment, as `commit`; `operation` is the number of the write."""
-        replica = ownership.replica
-        if replica.kept or self.room.usage.limit is not None or replica.operations.untold:
-            return self.commit(ownership, [(map_name, key, entry)], plain=operation)
-        self._writes.value += 1
-        before = replica.entry(map_name, key)
-        replica.apply(map_name, key, entry)
-        if operation:
-            replica.operations.recent[operation] = key
-        if not ownership.holders:
-            return None
-        change = (map_name, key, entry)
-        pending = PendingWrite(
-            ownership,
-            (change,),
-            (before,),
-            self._needed,
-            self.clock.monotonic() + self.config.operation_timeout,
-            self._confirmed,
-            operation=operation,
-        )
-        return self._send(pending, plain=True)
-
-    def put_each(
-        self,
-        map_name: str,
-        partitions: Sequence[int],
-        keys: Sequence[bytes],
-        values: Sequence[bytes],
-        expires_at: float,
-        first: int,
-        over: int,
-    ) -> Written:
-        """Write many keys of one map, each for itself, but for those that were written already.
-
-        Those with the same holders go to them, and are confirmed by them, together. The writes are numbered
-        from `first`; see `find` for `over`.
-
-        Raises:
-            RejectedError: nothing can be written here at present.
-        """
-        self.check_current()
-        self.check_room()
-        wall, deadline = self.clock.wall(), self.clock.monotonic() + self.config.operation_timeout
-        stamps = self.hlc.stamps(wall, len(keys))
-        origin, count, serving, owned = self.origin, len(self.serving), self.serving, self.owned
-        each_alone = self._needed is not None or self.room.usage.limit is not None
-        written = Written(len(keys))
-        batches: dict[tuple[MemberId, ...], PendingBatch] = {}
-        self.callers.hear(over)
-        common = (expires_at, deadline, self._confirmed, self._split, first)
-        self.unsorted.sort_from(first, len(keys))
-        each_alone = each_alone or first < self.callers.lowest(first)
-        columns = enumerate(zip(partitions, keys, values, stamps, strict=True))
-        try:
-            for place, (partition, key, value, stamp) in columns:
-                if not 0 <= partition < count or (replica := serving[partition]) is None:
-                    text = f"partition {partition} is not served by {self.member}"
-                    written.alone[place] = NotOwnerError(text)
-                    continue
-                ownership, entry = owned[partition], Entry(value, stamp, origin, expires_at)
-                done = replica.operations
-                if (
-                    (done.recent and first + place in done.recent)
-                    or (done.before and first + place in done.before)
-                    or done.untold
-                    or each_alone
-                    or replica.kept
-                    or len(value) >= BATCH_BYTES_MAX
-                ):
-                    self._send_batches(batches)
-                    write = (ownership, map_name, key, entry, first + place)
-                    written.alone[place] = self._try_put(*write)
-                    continue
-                before = replica.entry(map_name, key)
-                replica.apply(map_name, key, entry)
-                held_by = ownership.held_by
-                if not held_by:
-                    done.recent[first + place] = key
-                    continue
-                batch = batches.get(held_by)
-                if batch is None or batch.is_full:
-                    if batch is not None:
-                        self._send_batches(batches)
-                    batch = batches[held_by] = PendingBatch(map_name, held_by, *common)
-                    written.batches.append(batch)
-                batch.add(place, ownership, key, entry, before)
-        finally:  # What was applied is sent, whatever became of the rest.
-            self._send_batches(batches)
-        self._writes.value += len(keys) - len(written.alone)
-        return written
-
-    def _try_put(
-        self,
-        ownership: Ownership,
-        map_name: str,
-        key: bytes,
-        entry: Entry,
-        operation: int,
-    ) -> PendingWrite | CacheError | None:
-        try:
-            self.check_write_quorum(ownership)
-            done = self.find(ownership, operation)
-        except CacheError as error:
-            return error
-        if done is not None:
-            return self.repeat(ownership, done, (map_name, key))
-        return self.put(ownership, map_name, key, entry, operation)
-
     def find(self, ownership: Ownership, operation: int, over: int = 0) -> OperationRecord | None:
         """Return an operation if it was done already; `over` is what its caller said with it.
 
@@ -480,7 +273,7 @@ class ReplicationService:
         """
         callers, done = self.callers, ownership.replica.operations
         if over:
-            callers.hear(over)
+            callers.advance(over)
         if operation < callers.over.get(operation >> SPAN_BITS, 0):
             raise IndeterminateError("an operation that is over was asked for again")
         found = done.get(operation)
@@ -492,7 +285,7 @@ class ReplicationService:
         """Keep operations with a copy; when results take much memory, drop those that can go."""
         for operation in operations:
             replica.operations.remember(operation)
-        usage = self.room.usage
+        usage = self.budget.usage
         if usage.result_bytes > usage.result_bytes_due:
             for copy in self.copies.values():
                 copy.operations.forget_over(self.callers)
@@ -501,48 +294,6 @@ class ReplicationService:
                     copy.operations.drop_results()
             least = min(RESULT_BYTES_MIN, usage.result_bytes_max)
             usage.result_bytes_due = max(least, 2 * usage.result_bytes)
-
-    def repeat(
-        self, ownership: Ownership, done: OperationRecord, *keys: tuple[str, bytes]
-    ) -> PendingWrite | None:
-        """Bring to every copy what an operation that was done before changed; returns as `commit`.
-
-        Its effect stands where it was: what the keys hold now goes to the copies, later writes included.
-        """
-        held = [(name, key, ownership.replica.entry(name, key)) for name, key in keys]
-        changes = [(name, key, entry) for name, key, entry in held if entry is not None]
-        return self.commit(ownership, changes, [done], merging=True)
-
-    def _send(self, pending: PendingWrite, *, plain: bool) -> PendingWrite:
-        self._unconfirmed_count += 1
-        self.unconfirmed[pending] = pending.ownership.pending[pending] = None
-        self._sender.send(pending, plain=plain)
-        return pending
-
-    def _send_batches(self, batches: dict[tuple[MemberId, ...], PendingBatch]) -> None:
-        for batch in batches.values():
-            self.unsorted.add([(batch.first, batch.places)], batch.partitions, batch.keys)
-            self._unconfirmed_count += len(batch.keys)
-            self.unconfirmed[batch] = None
-            self._sender.send_batch(batch)
-        batches.clear()
-
-    def _confirmed(self, pending: Pending) -> None:
-        del self.unconfirmed[pending]
-        self._unconfirmed_count -= len(pending.keys) if type(pending) is PendingBatch else 1
-
-    def _split(self, batch: PendingBatch, parts: Sequence[PendingWrite]) -> None:
-        del self.unconfirmed[batch]
-        self.unconfirmed.update(dict.fromkeys(parts))
-
-    def end_overdue(self, now: float) -> None:
-        """Fail writes that nobody ended in time: whoever waits for one waits no longer than was promised."""
-        overdue: list[PendingWrite] = []
-        for one in [one for one in self.unconfirmed if now >= one.deadline + OVERDUE_SECONDS]:
-            overdue += one.take_apart() if isinstance(one, PendingBatch) else (one,)
-        for pending in overdue:
-            self._overdue.add()
-            pending.fail(IndeterminateError("no copy confirmed it in time"))
 
     # -- following the table -----------------------------------------------------------------
 
@@ -558,10 +309,10 @@ class ReplicationService:
                     ownership.update(row)
             elif ownership is not None:
                 del self.owned[partition]
-                ownership.replica.rest()
+                ownership.replica.demote()
                 ownership.abandon(IndeterminateError("the partition moved during the write"))
             self.refresh_serving(partition)
-        self.room.follow(old, new)
+        self.budget.follow(old, new)
         for hook in self._table_hooks:
             hook(old, new)
 
@@ -624,7 +375,7 @@ class ReplicationService:
         metrics.gauge("replication.partitions_owned", lambda: len(self.owned))
         metrics.gauge("replication.entries", self._count_entries)
         metrics.gauge("replication.bytes", self._count_bytes)
-        metrics.gauge("replication.result_bytes", lambda: self.room.usage.result_bytes)
+        metrics.gauge("replication.result_bytes", lambda: self.budget.usage.result_bytes)
         metrics.gauge("replication.recent_bytes", lambda: self.recent.size_bytes)
         metrics.gauge("replication.recent_forgotten", lambda: self.recent.forgotten)
 

@@ -47,7 +47,7 @@ class DelayedTtls:
             del self._keys[pair]
 
 
-class Ways:
+class RoundTrips:
     """Seconds that other members take to answer a small question.
 
     The lesser of the last two answers counts, because one alone may tell of a member that stood still.

@@ -175,7 +175,7 @@ class MapAccess:
             if now <= self.validity.until:
                 entries = replica.readable.get(self.name)
                 if entries is None:
-                    return self._used(replica, encoded, now) if replica.kept else None
+                    return self._used(replica, encoded, now) if replica.bookkeeping else None
                 entry = entries.get(encoded)
                 if entry is None or now >= entry.expires_at or entry.value is None:
                     return None
@@ -211,7 +211,7 @@ class MapAccess:
             encoded, partition = self.locate(key)
             replica = self._serving[partition]
             if replica is not None and replica.entry(self.name, encoded) is entry:
-                self.site.recent.note(replica, self.name, encoded, value, entry)
+                replica.cache_read(self.site.recent, self.name, encoded, value, entry)
 
     async def _read_elsewhere(
         self, encoded: bytes, partition: int, max_staleness: float | None, deadline: float | None

@@ -17,6 +17,7 @@ from itertools import islice
 from random import Random
 from typing import Final
 
+from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.ownership import Change, Ownership
 from cache.cluster.replication.sending import CONFIRM_TIMEOUT
@@ -39,9 +40,15 @@ class WriteBehind:
     """The queues of one member."""
 
     def __init__(
-        self, replication: ReplicationService, stores: Stores, rng: Random, metrics: Metrics
+        self,
+        replication: ReplicationService,
+        commits: Commits,
+        stores: Stores,
+        rng: Random,
+        metrics: Metrics,
     ) -> None:
         self._replication = replication
+        self._commits = commits
         self._stores = stores
         self._rng = rng
         self._flushing = {name: asyncio.Lock() for name in stores.behind}
@@ -58,7 +65,7 @@ class WriteBehind:
             self._replication.scope.spawn(self._run(store), name=f"behind.{store.map}")
 
     def _count(self) -> float:
-        usage = self._replication.room.usage
+        usage = self._replication.budget.usage
         return sum(usage.of(queue_of(name)).pending for name in self._stores.behind)
 
     def waiting(self) -> int:
@@ -69,7 +76,7 @@ class WriteBehind:
         """Yield the keys that wait in each partition served here."""
         queue = queue_of(map_name)
         for ownership in self._replication.owned.values():
-            books = ownership.replica.kept.get(queue) if ownership.serving else None
+            books = ownership.replica.bookkeeping.get(queue) if ownership.serving else None
             if books is not None and books.pending:
                 yield ownership, books.pending
 
@@ -208,7 +215,7 @@ class WriteBehind:
                 tombstone = Entry(None, entry.hlc, entry.origin, ends_at)
                 changes.setdefault(ownership, []).append((queue, key, tombstone))
         for ownership, done in changes.items():
-            self._replication.commit(ownership, done, merging=True)
+            self._commits.commit(ownership, done, merging=True)
 
 
 def _unpacked(entry: Entry) -> tuple[bytes | None, int]:

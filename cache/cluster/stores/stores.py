@@ -167,6 +167,7 @@ class Stores:
         self, replication: ReplicationService, writes: Writes, leases: Leases, metrics: Metrics
     ) -> None:
         self._replication = replication
+        self._commits = writes.commits
         self._writes = writes
         self._leases = leases
         self._tokens = 0
@@ -195,7 +196,7 @@ class Stores:
         return ownership
 
     def _check_room(self, map_name: str, store: Store) -> None:
-        waiting = self._replication.room.usage.of(queue_of(map_name)).pending
+        waiting = self._replication.budget.usage.of(queue_of(map_name)).pending
         if waiting >= store.config.queue_max:
             self.full.add()
             raise OverloadedError(
@@ -289,7 +290,7 @@ class Stores:
     ) -> None:
         """Put on all copies what was loaded in place of `held`; a later version of any copy stands."""
         entry = self._writes.stamper(map_name).loaded(*loaded, held)
-        self._replication.commit(ownership, [(map_name, key, entry)], merging=True)
+        self._commits.commit(ownership, [(map_name, key, entry)], merging=True)
 
     def _begin(self, map_name: str, place: Place, ownership: Ownership) -> bytes | None:
         """Take the lease on a key; None if somebody has it."""

@@ -55,6 +55,7 @@ class WriteThrough:
         self, replication: ReplicationService, stores: Stores, writes: Writes, leases: Leases
     ) -> None:
         self._replication = replication
+        self._commits = writes.commits
         self._stores = stores
         self._writes = writes
         self._leases = leases
@@ -179,7 +180,7 @@ class WriteThrough:
         pending, is_any_left = list[PendingWrite | None](), False
         for ownership, change in changes:
             if self._serves(ownership):
-                pending.append(self._replication.commit(ownership, [change]))
+                pending.append(self._commits.commit(ownership, [change]))
             else:
                 is_any_left = True
         for one in pending:
@@ -206,7 +207,7 @@ class WriteThrough:
             stamp, origin = self._replication.stamp(), self._replication.origin
             entry = Entry(entry.value, stamp, origin, entry.expires_at)
         changes = [(map_name, key, entry), self._finished(map_name, key)]
-        pending = self._replication.commit(ownership, changes, operations)
+        pending = self._commits.commit(ownership, changes, operations)
         self._leases.outdate((ownership.partition, map_name, key))
         return reply if pending is None else after(reply, pending)
 
@@ -241,7 +242,7 @@ class WriteThrough:
                 stamp, origin = self._replication.stamp(), self._replication.origin
                 version = loaded_above(held.version, stamp, origin)
                 unknown = Entry(None, *version, self._now() + lifetime)
-                self._replication.commit(ownership, [(map_name, key, unknown)], merging=True)
+                self._commits.commit(ownership, [(map_name, key, unknown)], merging=True)
 
     def _begun(self, map_name: str, places: Sequence[Place]) -> list[Decided]:
         """Return the writes of these keys that were begun, by whomever, and not finished."""
@@ -255,7 +256,7 @@ class WriteThrough:
                 continue
             held = ownership.replica.entry(map_name, key)
             if held is not None and held.version >= intent.version:  # This copy missed the end.
-                self._replication.commit(ownership, [self._finished(map_name, key)])
+                self._commits.commit(ownership, [self._finished(map_name, key)])
             else:
                 entry, operations = decided(intent)
                 begun.append(Decided(ownership, key, entry, Done(), operations))

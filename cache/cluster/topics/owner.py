@@ -16,6 +16,7 @@ from cache.cluster.owner.answers import Answer, Handler, after
 from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.long_poll import LongPoll
 from cache.cluster.owner.writes import Writes
+from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.ownership import Ownership, PendingWrite
 from cache.cluster.replication.replica import PartitionReplica
@@ -77,11 +78,16 @@ class TopicOwner:
     """Serves the reliable topics of partitions that this member owns."""
 
     def __init__(
-        self, replication: ReplicationService, changes: ChangeFeed, metrics: Metrics
+        self,
+        replication: ReplicationService,
+        commits: Commits,
+        changes: ChangeFeed,
+        metrics: Metrics,
     ) -> None:
         self._replication = replication
+        self._commits = commits
         self._changes = changes
-        self._writes = Writes(replication)
+        self._writes = Writes(replication, commits)
         self._clock = replication.clock
         self._open: dict[int, dict[str, _Open]] = {}
         self._reader_count = 0
@@ -188,7 +194,7 @@ class TopicOwner:
             dropping = _versions(ownership.replica, map_name, removed)
         record = OperationRecord(message.operation, map_name, key, pack_place(place))
         self._appended.add()
-        pending = self._replication.commit(ownership, changes, [record], dropping=dropping)
+        pending = self._commits.commit(ownership, changes, [record], dropping=dropping)
         return self._after(opened, place, pending)
 
     def _after(self, opened: _Open, place: Place, pending: PendingWrite | None) -> Answer:
@@ -202,7 +208,7 @@ class TopicOwner:
     def _repeat(self, ownership: Ownership, done: OperationRecord) -> Answer:
         """Answer a retry: the message stands, but the copies must have it before it is confirmed."""
         reply = Appended(unpack_place(done.result or b""))
-        pending = self._replication.repeat(ownership, done, (done.map, done.key))
+        pending = self._commits.repeat(ownership, done, (done.map, done.key))
         return reply if pending is None else after(reply, pending)
 
     def _confirmed(self, opened: _Open, place: Place, error: CacheError | None) -> None:
@@ -223,7 +229,7 @@ class TopicOwner:
         if held is None or held.value is None:
             opened.ring.remove(place)
             return
-        pending = self._replication.commit(ownership, [(map_name, key, held)], merging=True)
+        pending = self._commits.commit(ownership, [(map_name, key, held)], merging=True)
         if pending is None:
             self._show(opened, place)
         else:

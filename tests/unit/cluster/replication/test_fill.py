@@ -77,7 +77,7 @@ def summary(replica: PartitionReplica) -> tuple[object, ...]:
         {name: replica._usage.of(name).pending for name in MAPS},
         {
             name: (kept.live, kept.size_bytes, kept.pending, kept._fresh)
-            for name, kept in replica.kept.items()
+            for name, kept in replica.bookkeeping.items()
         },
     )
 
@@ -154,7 +154,7 @@ def test_what_was_read_lately_is_forgotten_when_a_later_version_comes() -> None:
     key, entry = b"sname", Entry(b"v", 1, 1, math.inf)
     replica.apply(PLAIN, key, entry)
     replica.recent = recent
-    recent.note(replica, PLAIN, key, "v", entry)
+    replica.cache_read(recent, PLAIN, key, "v", entry)
     assert {"name": "v"} == values
 
     replica.fill(PLAIN, [b"sother", key], [entry, Entry(b"w", 2, 1, math.inf)])

@@ -71,7 +71,7 @@ def test_who_takes_over_counts_everything_as_used() -> None:
     """The owner before told nobody what was read; nothing may end early."""
     copy = copy_with(max_idle=IDLE)
     put(copy, b"a")
-    copy.rest()
+    copy.demote()
 
     copy.take_over(100.0)
 
@@ -124,7 +124,7 @@ def test_entries_written_longest_ago_make_room() -> None:
     put(copy, b"d")
 
     assert [b"b"] == full(copy, b"d")
-    assert 3 == copy.kept["m"].live
+    assert 3 == copy.bookkeeping["m"].live
 
 
 def test_with_lru_what_was_read_is_spared_once() -> None:
@@ -148,15 +148,15 @@ def test_bytes_are_counted_exactly() -> None:
     """Through writes, overwrites, deletes and ends; all of it is given back."""
     copy = copy_with(max_bytes=10_000)
     put(copy, b"key", 1, b"value")
-    assert ENTRY_BYTES + 8 == copy.kept["m"].size_bytes
+    assert ENTRY_BYTES + 8 == copy.bookkeeping["m"].size_bytes
     put(copy, b"key", 2, b"longer value")
-    assert ENTRY_BYTES + 15 == copy.kept["m"].size_bytes
+    assert ENTRY_BYTES + 15 == copy.bookkeeping["m"].size_bytes
     put(copy, b"key", 3, None)
-    assert (ENTRY_BYTES + 3, 0) == (copy.kept["m"].size_bytes, copy.kept["m"].live)
+    assert (ENTRY_BYTES + 3, 0) == (copy.bookkeeping["m"].size_bytes, copy.bookkeeping["m"].live)
     expiring = Entry(b"v", 4, 1, 5.0)
     copy.apply("m", b"key", expiring)
     copy.sweep(6.0, 10)
-    books = copy.kept["m"]
+    books = copy.bookkeeping["m"]
     copy.sweep(6.0 + LIFETIME, 10)
 
     assert (0, 0) == (books.size_bytes, books.live)

@@ -92,7 +92,7 @@ def test_what_a_caller_does_not_ask_for_again_is_forgotten() -> None:
     operations = operations_of(done(3), done(4), done(5), done(other), usage=usage)
     bytes_before = usage.result_bytes
 
-    callers.hear(5)
+    callers.advance(5)
     operations.forget_over(callers)
 
     assert [5, other] == [operation.id for operation in operations.all()]
@@ -195,7 +195,7 @@ def test_messages_whose_writes_are_over_are_not_kept() -> None:
     copy.unsorted.add([(slow, [0])], [0], [b"slow"])
 
     for number in range(1, 10 * MESSAGES_MIN):
-        copy.callers.hear(number)
+        copy.callers.advance(number)
         copy.unsorted.add([(number, [0])], [0], [b"k"])
 
     assert len(copy.unsorted) <= MESSAGES_MIN + 4
@@ -210,7 +210,7 @@ def test_the_highest_number_that_a_caller_said_counts() -> None:
     callers = Callers()
 
     for over in (5, 9, 3):
-        callers.hear(over)
+        callers.advance(over)
 
     assert 9 == callers.lowest(5)
     assert 0 == callers.lowest(1 << SPAN_BITS)
@@ -219,7 +219,7 @@ def test_the_highest_number_that_a_caller_said_counts() -> None:
 def test_a_silent_caller_is_forgotten_after_two_generations() -> None:
     """A late request is refused for as long as it may come."""
     callers = Callers()
-    callers.hear(5)
+    callers.advance(5)
 
     callers.turn()
     assert 5 == callers.lowest(3)
@@ -244,7 +244,7 @@ def test_exactly_what_is_under_way_can_be_found(steps: list[tuple[int, int]]) ->
         if step == 0:
             under_way.append(ids.begin(1 + which))
             assert ids.lowest() <= min(under_way)
-            callers.hear(ids.lowest())
+            callers.advance(ids.lowest())
             operations.remember(done(under_way[-1]))
         elif step == 1 and under_way:
             ids.end(under_way.pop(which % len(under_way)))
@@ -253,7 +253,7 @@ def test_exactly_what_is_under_way_can_be_found(steps: list[tuple[int, int]]) ->
         elif step == 3:
             first, count = ids.begin(1 + which), 1 + which
             under_way.append(first)
-            callers.hear(ids.lowest())
+            callers.advance(ids.lowest())
             copy.unsorted.add([(first, range(count))], [0] * count, [b"k"] * count)
             if which % 2:
                 continue  # Nobody looks before the next step.
@@ -263,7 +263,7 @@ def test_exactly_what_is_under_way_can_be_found(steps: list[tuple[int, int]]) ->
         ids.end(under_way.pop())
     for _ in range(3):  # The lowest number lags behind by as many as are under way.
         last = ids.begin()
-        callers.hear(ids.lowest())
+        callers.advance(ids.lowest())
         ids.end(last)
     operations.forget_over(callers)
     assert [] == operations.all()

@@ -31,7 +31,7 @@ def write(
     needed: int | None = None,
     operations: tuple[OperationRecord, ...] = (),
 ) -> PendingWrite:
-    """What `ReplicationService.commit` does, without sending."""
+    """What `Commits.commit` does, without sending."""
     before = [ownership.replica.entry(*change[:2])]
     ownership.replica.apply(*change)
     for operation in operations:

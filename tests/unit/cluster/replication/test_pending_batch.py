@@ -38,7 +38,7 @@ class Asked:
 
 
 def write(*places: tuple[Ownership, bytes], stamp: int = 5) -> tuple[PendingBatch, Asked]:
-    """What `ReplicationService.put_each` does, without sending."""
+    """What `Commits.put_each` does, without sending."""
     asked = Asked()
     holders = places[0][0].held_by
     batch = PendingBatch("m", holders, math.inf, 9.0, asked.unconfirmed.remove, asked.split)

@@ -68,7 +68,7 @@ class Owner:
         del self.unconfirmed[pending]
 
     def write(self, writes: Sequence[Write]) -> None:
-        """Write, as `ReplicationService.put_each` does."""
+        """Write, as `Commits.put_each` does."""
         groups: dict[tuple[MemberId, ...], list[Pending]] = {}
         for place, (partition, number) in enumerate(writes):
             self.stamp += 1

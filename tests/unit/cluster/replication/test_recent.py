@@ -38,7 +38,7 @@ def note(recent: RecentReads, replica: PartitionReplica, key: str) -> None:
     entry = replica.entry(MAP, encode_key(key))
     if entry is not None and entry.value is not None:
         recent.of(MAP)
-        recent.note(replica, MAP, encode_key(key), decode_value(entry.value), entry)
+        replica.cache_read(recent, MAP, encode_key(key), decode_value(entry.value), entry)
 
 
 OPERATIONS = st.lists(

@@ -17,7 +17,7 @@ from cache.cluster.replication.operations import Callers
 from cache.cluster.replication.ownership import BATCH_MAX, Ownership, PendingBatch, PendingWrite
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.sending import TRANSIT_MAX, Sender
-from cache.cluster.replication.transit import DelayedTtls, Ways
+from cache.cluster.replication.transit import DelayedTtls, RoundTrips
 from cache.cluster.transport.failures import exception_to_failure
 from cache.cluster.wire.messages import (
     NEVER,
@@ -67,23 +67,23 @@ class Scene:
             rpc=self,
             clock=clock,
             owned=self.owned,
-            late=self.late,
-            ways=Ways(),
-            doubtful=self.doubtful,
-            on_doubt=lambda: None,
+            delayed_ttls=self.late,
+            round_trips=RoundTrips(),
+            needs_repair=self.doubtful,
+            on_repair_needed=lambda: None,
             callers=Callers(),
             origin=1,
             hlc=hlc,
             stamp=lambda: hlc.stamp(1e9),
             address_of=lambda member: self.address,
             refresh_serving=lambda partition: None,
-            yielding=SimpleNamespace(fenced=lambda: None),
             partitions=SimpleNamespace(
                 report_unreachable=lambda holder, partitions: self.struck.append(holder)
             ),
             scope=SimpleNamespace(spawn_if_open=lambda coroutine, name: None),
         )
-        self.sender = Sender(replication, Metrics())
+        handover: Any = SimpleNamespace(fenced=lambda: None)  # Any: a stub
+        self.sender = Sender(replication, handover, Metrics())
 
     def call(self, to: Address, request: object, *, timeout: float) -> asyncio.Future[Reply]:
         """What `RpcEndpoint.call` does."""

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from cache.cluster.ids import Address
-from cache.cluster.replication.transit import Ways
+from cache.cluster.replication.transit import RoundTrips
 
 FAR, NEAR = Address("far:1"), Address("near:1")
 
 
 def test_a_member_that_stood_still_once_is_not_far_away() -> None:
     """Nor is one that is not known; two slow answers in a row tell of a slow link."""
-    ways = Ways()
+    ways = RoundTrips()
     ways.note(NEAR, 0.1)
     ways.note(NEAR, 3.0)
     ways.note(FAR, 2.0)
