@@ -107,7 +107,7 @@ class StreamTarget(Target):
         self._established = established
         self._sealer: Sealer | None = None
         self._metrics = Metrics()
-        self._around = ConnectionContext(LIMITS, PushedClock(), Scope("fuzz"), self._metrics)
+        self._context = ConnectionContext(LIMITS, PushedClock(), Scope("fuzz"), self._metrics)
 
     def seeds(self, rng: Random) -> list[bytes]:
         if not self._established:
@@ -131,7 +131,7 @@ class StreamTarget(Target):
 
     def deliver(self, connection: Connection, stream: Stream, data: bytes) -> str:
         """Hand over the bytes in pieces, then the end of the stream; return how it went."""
-        before = self._around.malformed.value
+        before = self._context.malformed.value
         stream.written_bytes = 0
         for piece in cuts(data):
             if not stream.reading:
@@ -152,7 +152,7 @@ class StreamTarget(Target):
         expect(held <= LIMITS.frame_bytes_max + 4, "the parser holds too much")
         kept = sum(len(value) for _, value in connection._detached)
         expect(kept <= LIMITS.frame_bytes_max, "too many detached values are kept")
-        malformed = self._around.malformed.value - before
+        malformed = self._context.malformed.value - before
         expect(malformed <= 1, "one connection broke the protocol twice")
         expect(connection.ended or not malformed, "a malformed stream goes on")
         return f"{connection.ended} {connection._handshake.state.name} {malformed}"
@@ -190,7 +190,7 @@ class InboundTarget(StreamTarget):
         handshake = Handshake(Side.ACCEPTOR, seeds.a_hello(seeds.LOCAL_ID), self._key)
         ended: list[InboundConnection] = []
         connection = InboundConnection(
-            self._around,
+            self._context,
             handshake,
             self._handlers,
             self._notice_handlers,
@@ -225,7 +225,7 @@ class LinkTarget(StreamTarget):
         handshake = Handshake(Side.INITIATOR, seeds.a_hello(seeds.LOCAL_ID), self._key)
         ended: list[Link] = []
         address = Address(seeds.ADDRESSES[0])
-        link = Link(self._around, handshake, address, ended.append, lambda refused: None)
+        link = Link(self._context, handshake, address, ended.append, lambda refused: None)
         stream = Stream(link)
         link.connection_made(stream)
         link.flush()

@@ -58,7 +58,7 @@ LARGE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "large: values without a message are kept without end",
         CONNECTION,
-        "        if self._detached_bytes > self.around.limits.frame_bytes_max:\n",
+        "        if self._detached_bytes > self.context.limits.frame_bytes_max:\n",
         "        if False:\n",
         TESTS,
     ),

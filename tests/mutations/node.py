@@ -31,14 +31,14 @@ NODE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "notices: a drop is not counted",
         RPC,
-        "            self._around.notices_dropped.add()\n",
+        "            self._context.notices_dropped.add()\n",
         "",
         NOTICES,
     ),
     Mutation(
         "notices: those lost with a link are not counted",
         LINK,
-        "        self.around.notices_dropped.add(len(self._unsent_notices))\n",
+        "        self.context.notices_dropped.add(len(self._unsent_notices))\n",
         "",
         NOTICES,
     ),

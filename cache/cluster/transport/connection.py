@@ -123,8 +123,8 @@ class Connection(asyncio.Protocol):
         high_water: bytes in the transport's buffer from which on `congested` is True.
     """
 
-    def __init__(self, around: ConnectionContext, handshake: Handshake, high_water: int) -> None:
-        self.around = around
+    def __init__(self, context: ConnectionContext, handshake: Handshake, high_water: int) -> None:
+        self.context = context
         self.loop = asyncio.get_running_loop()
         """To ask for it costs a system call before Python 3.12."""
         self.ended = False
@@ -233,7 +233,7 @@ class Connection(asyncio.Protocol):
         if len(value) < DETACHED_BYTES_MIN:
             raise RemoteProtocolError(f"a detached value of {len(value)} bytes")
         self._detached_bytes += frames.HEADER_BYTES + len(value)
-        if self._detached_bytes > self.around.limits.frame_bytes_max:
+        if self._detached_bytes > self.context.limits.frame_bytes_max:
             raise RemoteProtocolError(
                 f"a message with {self._detached_bytes} bytes of values (limits.frame_bytes_max)"
             )
@@ -348,7 +348,7 @@ class Connection(asyncio.Protocol):
             self._end_refused()
         elif self._handshake.state is HandshakeState.DONE:
             assert self._handshake.peer is not None
-            self._parser.limit = self.around.limits.frame_bytes_max
+            self._parser.limit = self.context.limits.frame_bytes_max
             self._dispatch = self.receive
             if not self._is_private and (keys := self._handshake.stream_keys()) is not None:
                 self._seal(*keys)
@@ -370,13 +370,13 @@ class Connection(asyncio.Protocol):
     def _end_refused(self) -> None:
         handshake = self._handshake
         if handshake.is_full:
-            self.around.connections_rejected.add()
+            self.context.connections_rejected.add()
         else:
-            self.around.refused_handshakes.add()
+            self.context.refused_handshakes.add()
         by = "peer" if handshake.refused_by_peer else "us"
         name = self._socket_name()  # (host, port): that port of a caller changes each time.
         host = str(name[0]) if isinstance(name, tuple) else repr(name)
-        self.around.complain_of_refusal(host, self.peer_name(), by, quote(handshake.reason))
+        self.context.complain_of_refusal(host, self.peer_name(), by, quote(handshake.reason))
         unsent = OverloadedError if handshake.is_full else JoinRefusedError
         self.end(Ending(handshake.reason, unsent=unsent), flushing=True)
 
@@ -399,8 +399,8 @@ class Connection(asyncio.Protocol):
         self.on_end(ending)
 
     def _break_off(self, error: RemoteProtocolError) -> None:
-        self.around.malformed.add()
-        self.around.complain("rpc.malformed peer=%s error=%s", self.peer_name(), quote(str(error)))
+        self.context.malformed.add()
+        self.context.complain("rpc.malformed peer=%s error=%s", self.peer_name(), quote(str(error)))
         self.end(Ending(f"the peer broke the protocol: {error}"))
 
     def peer_name(self) -> str:

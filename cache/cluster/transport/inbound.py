@@ -76,7 +76,7 @@ class InboundConnection(Connection):
 
     def __init__(
         self,
-        around: ConnectionContext,
+        context: ConnectionContext,
         handshake: Handshake,
         handlers: Mapping[type, Handler],
         notice_handlers: Mapping[type, NoticeHandler],
@@ -84,9 +84,9 @@ class InboundConnection(Connection):
         backlog: Backlog,
     ) -> None:
         self._backlog = backlog
-        self._reply_bytes_max = around.limits.send_buffer_bytes_max
-        super().__init__(around, handshake, high_water=self._reply_bytes_max)
-        self._body_bytes_max = around.limits.frame_bytes_max - frames.ENVELOPE_BYTES
+        self._reply_bytes_max = context.limits.send_buffer_bytes_max
+        super().__init__(context, handshake, high_water=self._reply_bytes_max)
+        self._body_bytes_max = context.limits.frame_bytes_max - frames.ENVELOPE_BYTES
         self._handlers = handlers
         self._notice_handlers = notice_handlers
         self._on_ended = on_ended
@@ -101,7 +101,7 @@ class InboundConnection(Connection):
         super().connection_made(transport)
         if self.ended:
             return
-        delay = self.around.limits.handshake_timeout
+        delay = self.context.limits.handshake_timeout
         loop = asyncio.get_running_loop()
         self._handshake_timer = loop.call_later(delay, self._handshake_timed_out)
 
@@ -121,14 +121,14 @@ class InboundConnection(Connection):
         request = decode_request(body)
         if self._detached:
             request = self.attached(request)
-        self.around.requests.value += 1
+        self.context.requests.value += 1
         handler = self._handlers.get(type(request))
         if handler is None:
             text = f"{type(request).__name__} is not served here"
             self._fail(request_id, Failure(CODE_BAD_REQUEST, text))
             return
-        if self._waiting_count >= self.around.limits.in_flight_max:
-            self.around.overloads.add()
+        if self._waiting_count >= self.context.limits.in_flight_max:
+            self.context.overloads.add()
             text = f"{self._waiting_count} requests of this peer wait here (limits.in_flight_max)"
             self._fail(request_id, Failure(CODE_OVERLOADED, text))
             return
@@ -156,7 +156,7 @@ class InboundConnection(Connection):
     def _handshake_timed_out(self) -> None:
         """Also the limit for a refusal that the peer does not read."""
         self._handshake_timer = None
-        self.around.handshake_timeouts.add()
+        self.context.handshake_timeouts.add()
         self.end(Ending("no handshake in time"))
         if self.stream is not None:
             self.stream.abort()
@@ -203,8 +203,8 @@ class InboundConnection(Connection):
 
     def drop(self, reason: str) -> None:
         """Disconnect a client that does not read."""
-        self.around.clients_dropped.add()
-        self.around.complain("rpc.client_dropped peer=%s: %s", self.peer_name(), reason)
+        self.context.clients_dropped.add()
+        self.context.complain("rpc.client_dropped peer=%s: %s", self.peer_name(), reason)
         self.end(Ending(reason))
 
     def resume_writing(self) -> None:
@@ -239,9 +239,9 @@ class InboundConnection(Connection):
             notice = self.attached(notice)
         handler = self._notice_handlers.get(type(notice))
         if handler is None:
-            self.around.notices_unserved.add()
+            self.context.notices_unserved.add()
             return
-        self.around.notices_served.add()
+        self.context.notices_served.add()
         try:
             handler(notice, self._peer)
         except Exception:
@@ -253,7 +253,7 @@ class InboundConnection(Connection):
             result.add_done_callback(partial(self._future_done, request_id, request))
             return
         try:
-            self.around.scope.spawn(
+            self.context.scope.spawn(
                 self._finish(request_id, request, result), name=f"rpc.{type(request).__name__}"
             )
         except RuntimeError:
@@ -316,6 +316,6 @@ class InboundConnection(Connection):
             self._count_soon()
 
     def _fail(self, request_id: int, failure: Failure) -> None:
-        self.around.failures.add()
+        self.context.failures.add()
         if not self.ended:
             self.send(frames.REPLY, request_id, encode_message(failure))

@@ -60,15 +60,15 @@ class Link(Connection):
 
     def __init__(
         self,
-        around: ConnectionContext,
+        context: ConnectionContext,
         handshake: Handshake,
         address: Address,
         on_ended: Callable[[Link], None],
         on_refused: Callable[[Address], None],
     ) -> None:
-        limits = around.limits
+        limits = context.limits
         high_water = min(CONGESTION_BYTES, limits.send_buffer_bytes_max)
-        super().__init__(around, handshake, high_water)
+        super().__init__(context, handshake, high_water)
         self.address = address
         self._body_bytes_max = limits.frame_bytes_max - frames.ENVELOPE_BYTES
         self._in_flight_max = limits.in_flight_max
@@ -104,14 +104,14 @@ class Link(Connection):
             RuntimeError: the scope was closed.
         """
         name = f"rpc.connect.{self.address}"
-        self._connecting = self.around.scope.spawn(self._connect(transport), name=name)
+        self._connecting = self.context.scope.spawn(self._connect(transport), name=name)
 
     async def _connect(self, transport: Transport) -> None:
         """Open the stream and complete the handshake, or end this link."""
         self._opened = asyncio.get_running_loop().create_future()
         ending = Ending("closed while connecting")
         try:
-            async with asyncio.timeout(self.around.limits.handshake_timeout):
+            async with asyncio.timeout(self.context.limits.handshake_timeout):
                 async with asyncio.timeout(CONNECT_TIMEOUT):
                     await transport.connect(self.address, lambda: self)
                 await self._opened
@@ -202,14 +202,14 @@ class Link(Connection):
                 f"message of {size} bytes is over limits.frame_bytes_max ({self._body_bytes_max})"
             )
         if waiting >= self._in_flight_max:
-            self.around.overloads.add()
+            self.context.overloads.add()
             raise OverloadedError(
                 f"{self.address}: {waiting} calls, or notices, wait (limits.in_flight_max)"
             )
         buffered = self.buffered_bytes() if self.congested else self.batch_bytes
         buffered += self._unsent_bytes
         if buffered + size > self._buffer_bytes_max:
-            self.around.overloads.add()
+            self.context.overloads.add()
             raise OverloadedError(
                 f"{self.address}: {buffered} bytes wait to be written "
                 "(limits.send_buffer_bytes_max)"
@@ -219,8 +219,8 @@ class Link(Connection):
         """Send the calls and notices that waited for this."""
         self._open = True
         self._is_elsewhere = bool(peer.address) and peer.address != self.address
-        self.around.links_opened.add()
-        self._heard_at = self.around.clock.monotonic()
+        self.context.links_opened.add()
+        self._heard_at = self.context.clock.monotonic()
         for request_id, (body, detached, anybody) in self._unsent.items():
             if self._is_elsewhere and not anybody:
                 future, _ = self._pending.pop(request_id)
@@ -247,7 +247,7 @@ class Link(Connection):
             reply = self.attached(reply)
         entry = self._pending.pop(request_id, None)
         if entry is None or entry[0].done():
-            self.around.late_replies.add()
+            self.context.late_replies.add()
         elif type(reply) is Failure:
             entry[0].set_exception(failure_to_exception(reply))
         else:
@@ -287,7 +287,7 @@ class Link(Connection):
             self._unsent_bytes -= len(body) + bytes_of(detached)
         if future.done():  # cancelled by its caller
             return
-        self.around.timeouts.add()
+        self.context.timeouts.add()
         if unsent is None:
             self._overdue = True
             future.set_exception(OperationTimeoutError(f"{self.address}: no answer in time"))
@@ -308,7 +308,7 @@ class Link(Connection):
                 self._pinged_at = now
                 self.send(frames.PING, self._notice_count, b"")
         elif now - self._pinged_at >= SILENCE_AFTER_PING:
-            self.around.links_silent.add()
+            self.context.links_silent.add()
             self.was_unreachable = True
             self.end(Ending(f"silent for {now - self._heard_at:.1f} s"))
         self._unwritten_bytes = unwritten
@@ -323,7 +323,7 @@ class Link(Connection):
     def on_end(self, ending: Ending) -> None:
         """Fail every call that waits."""
         if self._open:
-            self.around.links_lost.add()
+            self.context.links_lost.add()
         self._on_ended(self)
         pending, self._pending = self._pending, {}
         for request_id, (future, _) in pending.items():
@@ -340,7 +340,7 @@ class Link(Connection):
             task.cancel()
 
     def _drop_notices(self) -> None:
-        self.around.notices_dropped.add(len(self._unsent_notices))
+        self.context.notices_dropped.add(len(self._unsent_notices))
         self._unsent_notices.clear()
 
     def _error(self, kind: type[CacheError], text: str) -> CacheError:

@@ -81,7 +81,7 @@ class RpcEndpoint:
         self._key = derive_key(config.secret)
         self._clock = clock
         self._rng = rng
-        self._around = ConnectionContext(config.limits, clock, scope, metrics)
+        self._context = ConnectionContext(config.limits, clock, scope, metrics)
         self._backlog = Backlog(config.limits)
         self._handlers: dict[type, Handler] = {}
         self._notice_handlers: dict[type, NoticeHandler] = {}
@@ -121,7 +121,7 @@ class RpcEndpoint:
         """Return the protocol for one accepted stream: the factory for `Transport.listen`."""
         handshake = self._handshake(Side.ACCEPTOR)
         connection = InboundConnection(
-            self._around,
+            self._context,
             handshake,
             self._handlers,
             self._notice_handlers,
@@ -133,8 +133,8 @@ class RpcEndpoint:
             connection.end(Ending("this member is closed"))
             return connection
         if len(self._newcomers) >= within_descriptors(self._config.limits.connections_max):
-            self._around.connections_rejected.add()
-            self._around.complain("rpc.connection_rejected newcomers=%d", len(self._newcomers))
+            self._context.connections_rejected.add()
+            self._context.complain("rpc.connection_rejected newcomers=%d", len(self._newcomers))
             next(iter(self._newcomers)).end(Ending("too many streams without a handshake"))
         self._inbound[connection] = self._newcomers[connection] = None
         return connection
@@ -186,7 +186,7 @@ class RpcEndpoint:
             self.home.check()
         now = self._clock.monotonic()
         deadline = now + timeout
-        self._around.calls.value += 1
+        self._context.calls.value += 1
         try:
             if self._dead and to in self._dead and not anybody:
                 raise UnavailableError(f"{to}: the member is dead")
@@ -218,15 +218,15 @@ class RpcEndpoint:
         if self.home is not None:
             self.home.check()
         now = self._clock.monotonic()
-        self._around.notices.add()
+        self._context.notices.add()
         try:
             link = self._links.get(to)
             if link is None:
                 link = self._connect(to)
             link.notify(notice, now)
         except CacheError as error:
-            self._around.notices_dropped.add()
-            self._around.complain("rpc.notice_dropped to=%s error=%s", to, error)
+            self._context.notices_dropped.add()
+            self._context.complain("rpc.notice_dropped to=%s error=%s", to, error)
             return False
         self._arm_sweep(now, now + SWEEP_INTERVAL)
         return True
@@ -276,7 +276,7 @@ class RpcEndpoint:
         if self._closed:
             raise ClosedError("this endpoint was closed")
         handshake = self._handshake(Side.INITIATOR)
-        link = Link(self._around, handshake, to, self._forget_link, self._refused)
+        link = Link(self._context, handshake, to, self._forget_link, self._refused)
         try:
             link.start(self._transport)
         except RuntimeError as error:
