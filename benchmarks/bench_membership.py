@@ -221,7 +221,7 @@ def report_crashes(report: Report) -> None:
         measured = f"p50 {p50:.2f} s (min {low:.2f}, p99 {high:.2f}; {len(first)} crashes)"
         report.add(f"silent crash → first dead, n={size}", f"p50 ≤ {bar} s", measured, p50 <= bar)
         measured = f"p50 {told:.3f} s (max {max(spread):.3f})"
-        what = f"dead rumour, first → last member, n={size}"
+        what = f"dead update, first → last member, n={size}"
         report.add(what, f"p50 ≤ {spread_bar} s", measured, told <= spread_bar)
         report.point("first dead, p50", size, p50)
         report.point("first dead, p99", size, high)

@@ -29,7 +29,7 @@ from cache.cluster.wire.messages import (
     TableRecord,
     Value,
 )
-from cache.cluster.wire.packets import Packet, PacketCodec, Part, Rumour
+from cache.cluster.wire.packets import MemberUpdate, Packet, PacketCodec, Part
 
 CLUSTER: Final = "fuzzed"
 SECRET: Final = "a secret of the fuzzed cluster"
@@ -129,7 +129,7 @@ def a_record(number: int, **changes: Any) -> MemberRecord:  # Any: fields of the
 def packets(secret: str | None, rng: Random) -> list[bytes]:
     """Return sealed packets: each part alone, then mixtures."""
     codec = PacketCodec(cluster_name=CLUSTER, secret=secret)
-    known = [_rumour(number, state) for number in range(len(IDS)) for state in range(4)]
+    known = [_update(number, state) for number in range(len(IDS)) for state in range(4)]
     made = [[example(kind, rng)] for kind in PARTS for _ in range(4)]
     made += [[part] for part in known]
     made += [rng.sample(known, 3) for _ in range(8)]
@@ -138,9 +138,9 @@ def packets(secret: str | None, rng: Random) -> list[bytes]:
     return [codec.seal(Packet(sender=sender, parts=parts)) for parts in made]
 
 
-def _rumour(number: int, state: int) -> Part:
+def _update(number: int, state: int) -> Part:
     record = a_record(number, state=state, incarnation=state)
-    return Rumour(record=record, accuser=IDS[(number + 1) % len(IDS)])
+    return MemberUpdate(record=record, accuser=IDS[(number + 1) % len(IDS)])
 
 
 def requests(rng: Random) -> list[bytes]:

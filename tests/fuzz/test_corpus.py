@@ -17,7 +17,7 @@ from cache.cluster.transport.handshake import Handshake, Side, derive_key
 from cache.cluster.wire import frames
 from cache.cluster.wire.frames import encode_frame
 from cache.cluster.wire.messages import NEVER, EntryRecord
-from cache.cluster.wire.packets import HEADER_BYTES, Packet, PacketCodec, Rumour
+from cache.cluster.wire.packets import HEADER_BYTES, MemberUpdate, Packet, PacketCodec
 from tests.fuzz import seeds
 from tests.fuzz.base import Target, Violation
 from tests.fuzz.mutate import HUGE_HEADERS, LENGTHS, PacketMutation
@@ -78,8 +78,8 @@ async def test_hostile_bodies_with_a_good_seal_are_dropped(secret: str | None) -
 
 
 @pytest.mark.parametrize("secret", [None, seeds.SECRET])
-async def test_rumours_with_addresses_of_nobody_are_survived(secret: str | None) -> None:
-    """`send_packet` never raises, whatever text a rumour gave for an address."""
+async def test_updates_with_addresses_of_nobody_are_survived(secret: str | None) -> None:
+    """`send_packet` never raises, whatever text an update gave for an address."""
     target = PacketTarget(secret)
     await target.reset()
     codec = PacketCodec(cluster_name=seeds.CLUSTER, secret=secret)
@@ -87,8 +87,8 @@ async def test_rumours_with_addresses_of_nobody_are_survived(secret: str | None)
 
     for number, text in enumerate(texts):
         record = seeds.a_record(0, id=f"m{number}#1", address=text)
-        rumour = Rumour(record=record, accuser=record.id)
-        outcome = target.feed(codec.seal(Packet(sender=seeds.IDS[0], parts=[rumour])))
+        update = MemberUpdate(record=record, accuser=record.id)
+        outcome = target.feed(codec.seal(Packet(sender=seeds.IDS[0], parts=[update])))
         assert outcome.startswith("accepted")
 
 

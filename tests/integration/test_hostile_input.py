@@ -45,10 +45,10 @@ from cache.cluster.wire.messages import (
 from cache.cluster.wire.packets import (
     HEADER_BYTES,
     NUMBER_FIRST,
+    MemberUpdate,
     Packet,
     PacketCodec,
     Ping,
-    Rumour,
 )
 from cache.member_client import MemberClient
 from tests.fuzz.mutate import packet_key, packet_mac
@@ -486,7 +486,7 @@ def _record_packets(node: Node) -> list[bytes]:
     return recorded
 
 
-async def test_rumours_with_impossible_addresses_do_not_stop_the_prober(
+async def test_updates_with_impossible_addresses_do_not_stop_the_prober(
     open_node: Node, spoof: Spoof
 ) -> None:
     """An address is a stranger's text until it is used; a bad one is a packet lost, not an exception."""
@@ -499,8 +499,8 @@ async def test_rumours_with_impossible_addresses_do_not_stop_the_prober(
     codec = PacketCodec(cluster_name="cache", secret=None)
 
     for record in records:
-        rumour = Rumour(record=record, accuser=record.id)
-        spoofer.send(codec.seal(Packet(sender=record.id, parts=[rumour])))
+        update = MemberUpdate(record=record, accuser=record.id)
+        spoofer.send(codec.seal(Packet(sender=record.id, parts=[update])))
 
     # They are welcomed, probed, suspected and buried: the machine's timers go on.
     # A control character is no address at all: that record is refused where it arrives.

@@ -20,7 +20,7 @@ from cache.cluster import ClusterConfig, Node
 from cache.cluster.config import TlsConfig
 from cache.cluster.ids import MemberId, parse_address
 from cache.cluster.wire.messages import MemberRecord
-from cache.cluster.wire.packets import Packet, PacketCodec, Rumour
+from cache.cluster.wire.packets import MemberUpdate, Packet, PacketCodec
 from cache.errors import CacheError, ConfigError, JoinRefusedError, UnavailableError
 from cache.member_client import MemberClient
 from cache.testing import TestCluster, cluster_test
@@ -277,7 +277,7 @@ async def test_packet_of_a_life_that_is_over_brings_nobody_back() -> None:
     async with Node(ClusterConfig.local(secret=OLD)) as node:
         ghost = _record("ghost#0123456789abcdef", "127.0.0.1:9")
         codec = PacketCodec(cluster_name="cache", secret=OLD)
-        payload = codec.seal(Packet(ghost.id, [Rumour(record=ghost, accuser=ghost.id)]))
+        payload = codec.seal(Packet(ghost.id, [MemberUpdate(record=ghost, accuser=ghost.id)]))
 
         _send(node, payload)
         await _until(lambda: _reading(node, "packets.unknown_sender") == 1)
@@ -294,7 +294,7 @@ async def test_packet_of_a_member_is_taken_in_once() -> None:
         async with Node(config) as second:
             await _until(lambda: len(first.members()) == 2)
             ghost = _record("ghost#0123456789abcdef", "127.0.0.1:9")
-            packet = Packet(second.id, [Rumour(record=ghost, accuser=second.id)])
+            packet = Packet(second.id, [MemberUpdate(record=ghost, accuser=second.id)])
             payload = second._membership._codec.seal(packet)
 
             _send(first, payload)

@@ -538,7 +538,7 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "lose a refutation",
-        "cluster/membership/rumours.py",
+        "cluster/membership/gossip.py",
         "        self.tell(self.members.set_local(incarnation=news.incarnation + 1), local.id, now)\n",
         "        return\n",
         "tests/integration/test_split.py",
@@ -559,7 +559,7 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "let a burst of accusers bury a suspect unheard",
-        "cluster/membership/rumours.py",
+        "cluster/membership/gossip.py",
         "        hearing = awareness.scale(self.gossip.probe_timeout) if awareness.score else 0.0\n",
         "        hearing = 0.0\n",
         "tests/unit/cluster/membership/test_conformance.py",

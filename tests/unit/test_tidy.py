@@ -47,7 +47,7 @@ PURE: Final = (
     "cache.cluster.membership.lag",
     "cache.cluster.membership.members",
     "cache.cluster.membership.outputs",
-    "cache.cluster.membership.rumours",
+    "cache.cluster.membership.gossip",
     "cache.cluster.membership.suspicion",
     "cache.cluster.membership.swim",
     "cache.cluster.replication.merges",

@@ -37,7 +37,7 @@ class GossipConfig:
     """An unconfirmed suspicion lasts this many times the minimum (Lifeguard)."""
 
     retransmit_multiplier: int = 6
-    """Each rumour is sent this many times ceil(log10(n + 1)) by each member."""
+    """Each update is sent this many times ceil(log10(n + 1)) by each member."""
 
     indirect_probes: int = 3
     """Relays asked after a direct probe is late."""

@@ -44,7 +44,7 @@ class LimitsConfig:
     """Seconds a new stream has to introduce itself before it is closed."""
 
     members_max: int = 8192
-    """Members remembered, and connected at once; rumours and connections of further ones are dropped."""
+    """Members remembered, and connected at once; updates and connections of further ones are dropped."""
 
     memory_bytes_max: int | None = None
     """Memory for entries on this member, copies for others included, counting 300 bytes on top of each

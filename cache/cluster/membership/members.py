@@ -1,6 +1,6 @@
-"""Members and what is believed of each: the precedence of rumours, and who is asked next. Pure.
+"""Members and what is believed of each: the precedence of updates, and who is asked next. Pure.
 
-A rumour carries an incarnation, a counter that only the member itself raises. For equal lives the
+An update carries an incarnation, a counter that only the member itself raises. For equal lives the
 later incarnation wins; at the same one suspicion beats alive and death beats both. Leaving is
 final. Only the member itself can come back from suspicion or death, by raising its incarnation.
 
@@ -24,11 +24,11 @@ SENIORITY_MAX: Final = 2**62
 """A higher one is implausible; newcomers after the highest share it, and their ids order them."""
 
 INCARNATION_MAX: Final = 2**62
-"""A rumour beyond it is ignored, so that a hostile one cannot exhaust the counter."""
+"""An update beyond it is ignored, so that a hostile one cannot exhaust the counter."""
 
 INCARNATION_JUMP_MAX: Final = 2**20
-"""A rumour that raises the incarnation of somebody known by more is ignored: the member itself raises it by
-one, and is forgotten after minutes of silence. So no handful of rumours exhausts the counter."""
+"""An update that raises the incarnation of somebody known by more is ignored: the member itself raises it by
+one, and is forgotten after minutes of silence. So no handful of updates exhausts the counter."""
 
 DESCRIPTION_BYTES_MAX: Final = 768
 """Bytes of host, zone and tags together; a record has to fit into one packet."""
@@ -66,7 +66,7 @@ class Member:
     """The `store` of an earlier life, if this one found Raft logs on its disk."""
     lag: float = field(default=0.0, compare=False)
     """Seconds by which its event loop was late at worst in the last minutes, as it told this member itself.
-    An observation, not a part of the record: no rumour carries it."""
+    An observation, not a part of the record: no update carries it."""
 
     @property
     def name(self) -> str:
@@ -148,7 +148,7 @@ def _bytes(*texts: str) -> int:
 
 
 def supersedes(news: Member, known: Member) -> bool:
-    """Return whether a rumour changes what is believed of the same life."""
+    """Return whether an update changes what is believed of the same life."""
     if known.state is MemberState.LEFT:
         return False
     if news.state is MemberState.LEFT:

@@ -46,7 +46,7 @@ from cache.cluster.wire.messages import (
     Reply,
     StreamPing,
 )
-from cache.cluster.wire.packets import Drop, Packet, PacketCodec, Part, Rumour
+from cache.cluster.wire.packets import Drop, MemberUpdate, Packet, PacketCodec, Part
 from cache.errors import (
     CacheError,
     IndeterminateError,
@@ -177,10 +177,10 @@ class MembershipService:
             self._driver.post(PacketReceived(source, self._believable(source, packet)))
 
     def _believable(self, source: Address, packet: Packet) -> Packet:
-        """Return the packet without rumours, if it is from nobody known here; a stream tells who it is.
+        """Return the packet without updates, if it is from nobody known here; a stream tells who it is.
 
         Numbers keep recorded packets out only from the first one of a sender on. So a packet of a life
-        that ended long ago could be such a first one, and its rumours would bring that life back.
+        that ended long ago could be such a first one, and its updates would bring that life back.
         A stream's handshake cannot be recorded.
         """
         known = self.member(MemberId(packet.sender)) is not None
@@ -188,7 +188,7 @@ class MembershipService:
             return packet
         self._metrics.counter("packets.unknown_sender").add()
         self._start_exchange(source)
-        parts: list[Part] = [part for part in packet.parts if not isinstance(part, Rumour)]
+        parts: list[Part] = [part for part in packet.parts if not isinstance(part, MemberUpdate)]
         return msgspec.structs.replace(packet, parts=parts)
 
     def report_refused(self, address: Address) -> None:

@@ -1,4 +1,4 @@
-"""SWIM with Lifeguard as a machine: probes, timers, and which rumour goes into which packet. Pure.
+"""SWIM with Lifeguard as a machine: probes, timers, and which update goes into which packet. Pure.
 
 Each probe interval one member is pinged. Is its answer late, relays are asked to ping it and it is
 asked over the stream, too; if nothing came by the end of the interval it is suspected. A member in
@@ -18,6 +18,7 @@ from typing import Final
 
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import GENERATION_SEPARATOR, Address, MemberId
+from cache.cluster.membership.gossip import FORGET_FACTOR, Book
 from cache.cluster.membership.lag import Lag, from_tenths, patience
 from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.outputs import (
@@ -34,11 +35,10 @@ from cache.cluster.membership.outputs import (
     StreamAnswered,
     StreamProbe,
 )
-from cache.cluster.membership.rumours import FORGET_FACTOR, Book
-from cache.cluster.wire.packets import Ack, Nack, PacketCodec, Part, Ping, PingRequest, Rumour
+from cache.cluster.wire.packets import Ack, MemberUpdate, Nack, PacketCodec, Part, Ping, PingRequest
 
 SECOND_EXCHANGE_DELAY: Final = 1.0
-"""Seconds after joining until a second random member is asked; closes the gap one lost rumour leaves."""
+"""Seconds after joining until a second random member is asked; closes the gap one lost update leaves."""
 
 NACK_SHARE: Final = 0.8
 """Part of the probe timeout after which a relay says that it has no answer yet."""
@@ -223,7 +223,7 @@ class Swim:
         pings = [part for part in parts if isinstance(part, Ping)]
         for part in parts:
             match part:
-                case Rumour(record):
+                case MemberUpdate(record):
                     if record.id == self.book.local.id and record.state != MemberState.ALIVE:
                         is_doubted = True
                     newcomers += self.book.members.get(MemberId(record.id)) is None
@@ -251,11 +251,13 @@ class Swim:
         if member is None or member.address != source:
             return
         if member.state is not MemberState.ALIVE:
-            rumour = Rumour(record=member.to_record(), accuser=self.book.local.id)
-            self.book.outputs.append(SendPacket(source, [rumour]))
+            update = MemberUpdate(record=member.to_record(), accuser=self.book.local.id)
+            self.book.outputs.append(SendPacket(source, [update]))
         if is_doubted:
             local = self.book.local
-            self.book.outputs.append(SendPacket(source, [Rumour(local.to_record(), local.id)]))
+            self.book.outputs.append(
+                SendPacket(source, [MemberUpdate(local.to_record(), local.id)])
+            )
 
     def _on_pings(self, pings: list[Ping], source: Address, sender: MemberId) -> None:
         """Answer those of one packet in one packet."""
@@ -335,7 +337,7 @@ class Swim:
         self._probe = Probe(self._sequence, target, late_at, now + interval + longer)
         parts: list[Part] = [Ping(sequence=self._sequence, target=_life_of(target.id))]
         if target.state is MemberState.SUSPECT:  # Let it refute at once (Lifeguard's buddy).
-            parts.insert(0, Rumour(record=target.to_record(), accuser=self.book.local.id))
+            parts.insert(0, MemberUpdate(record=target.to_record(), accuser=self.book.local.id))
         self.book.send(target, *parts)
 
     def _ask_relays(self, probe: Probe) -> None:

@@ -50,7 +50,7 @@ WAITING_PACKETS_MAX: Final = 8
 """Packets kept per name while it is being resolved."""
 
 RESOLVING_NAMES_MAX: Final = 64
-"""Names being resolved at once; packets to further ones are dropped. Rumours bring names, and each costs a
+"""Names being resolved at once; packets to further ones are dropped. Updates bring names, and each costs a
 thread of the loop's executor, where the addresses of streams are resolved, too."""
 
 PACKET_BUFFER_BYTES_MAX: Final = 1024 * 1024
@@ -428,7 +428,7 @@ class _Packets(asyncio.DatagramProtocol):
             host, port = parse_address(to)
             found = socket.getaddrinfo(host, port, self._family, socket.SOCK_DGRAM, 0, numeric)
         except ValueError:
-            # No address, or a host that no resolver takes (UnicodeError): a rumour may name any text.
+            # No address, or a host that no resolver takes (UnicodeError): an update may name any text.
             return
         except OSError:
             # Not a number: ask the system's resolver in a thread. A future, not a task.

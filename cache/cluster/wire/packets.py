@@ -75,14 +75,14 @@ class Nack(_Part, frozen=True, tag=4):
     sequence: int
 
 
-class Rumour(_Part, frozen=True, tag=5):
+class MemberUpdate(_Part, frozen=True, tag=5):
     """News about a member; `accuser` says who suspects or buries it."""
 
     record: MemberRecord
     accuser: str
 
 
-Part = Ping | PingRequest | Ack | Nack | Rumour
+Part = Ping | PingRequest | Ack | Nack | MemberUpdate
 
 
 class Packet(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):

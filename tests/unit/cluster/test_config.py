@@ -220,7 +220,7 @@ def test_probe_timeout_may_not_pass_its_interval() -> None:
 
 @pytest.mark.parametrize("size", [511, 65_001])
 def test_packet_size_has_bounds(size: int) -> None:
-    """A packet holds at least one rumour, and at most what UDP carries."""
+    """A packet holds at least one update, and at most what UDP carries."""
     _refused_as("packet_bytes_max", lambda: GossipConfig(packet_bytes_max=size))
 
 

@@ -161,7 +161,7 @@ async def test_a_start_that_fails_lets_the_next_one_start(place: Path) -> None:
 
 
 async def test_addresses_that_are_no_siblings_have_no_path(place: Path) -> None:
-    """Whatever text a rumour brings: paths come from the folder, never from an address."""
+    """Whatever text an update brings: paths come from the folder, never from an address."""
     presence = SiblingsPresence(Siblings("app", place))
     await presence.enter(siblings_config("app"))
     await presence.listening(HERE)

@@ -38,7 +38,7 @@ from cache.cluster.membership.outputs import (
 )
 from cache.cluster.membership.swim import Swim
 from cache.cluster.wire.messages import CompareMembers, MembersCompared, PushPull
-from cache.cluster.wire.packets import Packet, PacketCodec, Part, Rumour
+from cache.cluster.wire.packets import MemberUpdate, Packet, PacketCodec, Part
 
 PACKET_LATENCY: Final = 0.0005
 """Seconds at least; up to twice that."""
@@ -262,12 +262,14 @@ class World:
         host.swim.handle(event, self.now)
 
     def _believable(self, host: Host, event: PacketReceived) -> PacketReceived:
-        """Do as `MembershipService` does with a secret: strangers' rumours are asked for by stream."""
+        """Do as `MembershipService` does with a secret: strangers' updates are asked for by stream."""
         sender = event.packet.sender
         if host.swim.book.members.get(MemberId(sender)) is not None:
             return event
         self._exchange(host, event.source)
-        parts: list[Part] = [part for part in event.packet.parts if not isinstance(part, Rumour)]
+        parts: list[Part] = [
+            part for part in event.packet.parts if not isinstance(part, MemberUpdate)
+        ]
         return PacketReceived(event.source, msgspec.structs.replace(event.packet, parts=parts))
 
     def _deliver(self, host: Host, event: Event) -> None:

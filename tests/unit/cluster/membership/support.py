@@ -8,6 +8,7 @@ from typing import Final, TypeVar
 
 from cache.cluster.config import ClusterConfig, GossipConfig
 from cache.cluster.ids import Address, MemberId
+from cache.cluster.membership.gossip import Book
 from cache.cluster.membership.lag import to_tenths
 from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.outputs import (
@@ -20,9 +21,8 @@ from cache.cluster.membership.outputs import (
     StreamAnswered,
     StreamProbe,
 )
-from cache.cluster.membership.rumours import Book
 from cache.cluster.membership.swim import Swim
-from cache.cluster.wire.packets import Packet, PacketCodec, Part, Rumour
+from cache.cluster.wire.packets import MemberUpdate, Packet, PacketCodec, Part
 
 CODEC: Final = PacketCodec(cluster_name="test", secret=None)
 EVENTS_MAX: Final = 200_000
@@ -56,9 +56,9 @@ def a_config(gossip: GossipConfig | None = None) -> ClusterConfig:
     return ClusterConfig.lan(gossip=gossip or GossipConfig())
 
 
-def a_rumour(member: Member, accuser: Member | None = None) -> Rumour:
-    """Return a rumour about a member, told by the accuser or by itself."""
-    return Rumour(record=member.to_record(), accuser=(accuser or member).id)
+def an_update(member: Member, accuser: Member | None = None) -> MemberUpdate:
+    """Return an update about a member, told by the accuser or by itself."""
+    return MemberUpdate(record=member.to_record(), accuser=(accuser or member).id)
 
 
 def a_book(*others: Member, gossip: GossipConfig | None = None) -> Book:

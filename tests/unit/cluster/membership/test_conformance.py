@@ -35,8 +35,8 @@ from tests.unit.cluster.membership.support import (
     a_config,
     a_member,
     a_packet,
-    a_rumour,
     a_swim,
+    an_update,
     notes,
     only,
     sent,
@@ -83,7 +83,7 @@ def test_each_confirmation_brings_the_death_closer_by_less() -> None:
 
     deadlines = []
     for accuser in (C, D, E, F):
-        book.hear(a_rumour(replace(B, state=SUSPECT), accuser), 0.0)
+        book.hear(an_update(replace(B, state=SUSPECT), accuser), 0.0)
         deadlines.append(book.next_suspicion())
 
     assert pytest.approx([0.75, 0.604, 0.5, 0.5], abs=0.001) == deadlines
@@ -97,7 +97,7 @@ def test_whoever_doubts_itself_hears_a_suspect_before_a_burst_of_accusers_buries
         book.suspect(B, A.id, 0.0)
         book.awareness.add(failures)
         for accuser in (C, D, E):
-            book.hear(a_rumour(replace(B, state=SUSPECT), accuser), 8.0)
+            book.hear(an_update(replace(B, state=SUSPECT), accuser), 8.0)
         deadlines.append(book.next_suspicion())
 
     assert [8.0, 8.0 + 8 * 0.5] == deadlines
@@ -107,11 +107,11 @@ def test_a_refuted_suspicion_is_no_new_member() -> None:
     """C22: the same incarnation keeps the suspicion, a higher one clears it without a join."""
     book = a_book(B, C)
     book.suspect(B, C.id, 0.0)
-    book.hear(a_rumour(B), 0.1)
+    book.hear(an_update(B), 0.1)
     before = state_of(book, B)
     book.outputs.clear()
 
-    book.hear(a_rumour(replace(B, incarnation=1)), 0.2)
+    book.hear(an_update(replace(B, incarnation=1)), 0.2)
 
     assert (SUSPECT, ALIVE) == (before, state_of(book, B))
     assert ([("member.refuted", B.id)], []) == (
@@ -124,10 +124,10 @@ def test_the_highest_accusation_possible_wraps_nothing() -> None:
     """C62, S13: one below the limit is refuted at the limit; at the limit the counter stays."""
     book = a_book(B)
     book.members.set_local(incarnation=INCARNATION_MAX - 2)
-    book.hear(a_rumour(replace(A, state=SUSPECT, incarnation=INCARNATION_MAX - 1), B), 1.0)
+    book.hear(an_update(replace(A, state=SUSPECT, incarnation=INCARNATION_MAX - 1), B), 1.0)
     refuted = book.local.incarnation
 
-    book.hear(a_rumour(replace(A, state=SUSPECT, incarnation=INCARNATION_MAX), B), 2.0)
+    book.hear(an_update(replace(A, state=SUSPECT, incarnation=INCARNATION_MAX), B), 2.0)
 
     assert (INCARNATION_MAX, INCARNATION_MAX) == (refuted, book.local.incarnation)
     assert ALIVE is book.local.state
@@ -138,7 +138,7 @@ def test_a_member_that_cannot_refute_any_more_says_so() -> None:
     book = a_book(B)
     book.members.set_local(incarnation=INCARNATION_MAX)
 
-    book.hear(a_rumour(replace(A, state=SUSPECT, incarnation=INCARNATION_MAX), B), 1.0)
+    book.hear(an_update(replace(A, state=SUSPECT, incarnation=INCARNATION_MAX), B), 1.0)
 
     assert [("member.cannot_refute", A.id)] == notes(book.outputs)
 
@@ -146,11 +146,11 @@ def test_a_member_that_cannot_refute_any_more_says_so() -> None:
 @pytest.mark.parametrize("state", [ALIVE, SUSPECT, DEAD, LEFT])
 @pytest.mark.parametrize("about", [A, B])
 def test_a_great_jump_of_an_incarnation_is_implausible(about: Member, state: MemberState) -> None:
-    """S13: a member raises its own by one at a time, so few rumours cannot exhaust the counter."""
+    """S13: a member raises its own by one at a time, so few updates cannot exhaust the counter."""
     book = a_book(B)
 
     jump = replace(about, state=state, incarnation=INCARNATION_JUMP_MAX + 1)
-    book.hear(a_rumour(jump, C), 1.0)
+    book.hear(an_update(jump, C), 1.0)
 
     assert [("member.implausible", about.id)] == notes(book.outputs)
     assert [A, B] == book.members.all()
@@ -160,7 +160,7 @@ def test_a_jump_that_a_long_absence_explains_is_believed() -> None:
     """S13: whoever was cut off for long has missed many refutations."""
     book = a_book(B)
 
-    book.hear(a_rumour(replace(B, incarnation=INCARNATION_JUMP_MAX)), 1.0)
+    book.hear(an_update(replace(B, incarnation=INCARNATION_JUMP_MAX)), 1.0)
 
     assert [INCARNATION_JUMP_MAX] == [member.incarnation for member in book.members.others()]
 
@@ -173,7 +173,7 @@ def test_a_name_that_is_used_elsewhere_takes_nothing_over() -> None:
     book = a_book(B)
     namesake = replace(a_member("b", generation=2, seniority=5), address=Address("z:1"))
 
-    book.hear(a_rumour(namesake), 1.0)
+    book.hear(an_update(namesake), 1.0)
 
     assert (ALIVE, ALIVE) == (state_of(book, B), state_of(book, namesake))
     assert (B, namesake) == (book.members.at(B.address), book.members.at(namesake.address))
@@ -185,7 +185,7 @@ def test_a_name_that_two_live_members_use_is_told_to_everybody(name: str) -> Non
     book = a_book(B)
     namesake = replace(a_member(name, generation=2, seniority=5), address=Address("z:1"))
 
-    book.hear(a_rumour(namesake), 1.0)
+    book.hear(an_update(namesake), 1.0)
 
     assert {("member.joined", namesake.id), ("member.name_conflict", namesake.id)} == set(
         notes(book.outputs)
@@ -196,7 +196,7 @@ def test_a_restart_at_the_same_address_is_no_conflict_of_names() -> None:
     """S15: the older life is over, however recently it died."""
     book = a_book(B)
 
-    book.hear(a_rumour(a_member("b", generation=2, seniority=5)), 1.0)
+    book.hear(an_update(a_member("b", generation=2, seniority=5)), 1.0)
 
     assert "member.name_conflict" not in dict(notes(book.outputs))
 
@@ -204,10 +204,10 @@ def test_a_restart_at_the_same_address_is_no_conflict_of_names() -> None:
 def test_a_name_is_free_at_once_after_a_leave() -> None:
     """C26: whoever left has its name back at another address without waiting."""
     book = a_book(B)
-    book.hear(a_rumour(replace(B, state=LEFT, incarnation=1)), 1.0)
+    book.hear(an_update(replace(B, state=LEFT, incarnation=1)), 1.0)
     reborn = replace(a_member("b", generation=2, seniority=5), address=Address("z:1"))
 
-    book.hear(a_rumour(reborn), 1.0)
+    book.hear(an_update(reborn), 1.0)
 
     assert (LEFT, ALIVE) == (state_of(book, B), state_of(book, reborn))
 
@@ -215,7 +215,7 @@ def test_a_name_is_free_at_once_after_a_leave() -> None:
 def test_the_address_a_member_tells_counts_not_where_its_packets_come_from() -> None:
     """C45: behind a translated address peers see the advertised one."""
     swim = a_swim(C)
-    outside = replace(a_packet(B, a_rumour(B)), source=Address("nat:9"))
+    outside = replace(a_packet(B, an_update(B)), source=Address("nat:9"))
 
     swim.handle(outside, 0.1)
 
@@ -274,7 +274,7 @@ def test_three_pings_in_a_packet_get_three_answers() -> None:
 def test_a_stranger_is_answered_with_nothing_but_the_acknowledgement() -> None:
     """S3: news would make the answer larger than the question, for an address of his choice."""
     swim = a_swim(B)
-    swim.book.broadcasts.put(B.id, a_rumour(B))
+    swim.book.broadcasts.put(B.id, an_update(B))
 
     swim.handle(a_packet(a_member("z"), Ping(sequence=9, target=A.id)), 0.1)
 
@@ -289,7 +289,7 @@ def test_newcomers_of_one_packet_are_bounded() -> None:
 
     counts = []
     for at in (0.1, 0.2):
-        swim.handle(a_packet(B, *map(a_rumour, crowd), a_rumour(replace(B, incarnation=1))), at)
+        swim.handle(a_packet(B, *map(an_update, crowd), an_update(replace(B, incarnation=1))), at)
         counts.append(len(swim.book.members.others()))
 
     assert [1 + NEWCOMERS_MAX, 1 + 2 * NEWCOMERS_MAX] == counts
@@ -311,7 +311,7 @@ def test_packets_in_ones_own_name_change_no_member() -> None:
     """C66: what claims to come from or to ask about this member itself is no state."""
     swim = a_swim(B, C)
 
-    swim.handle(a_packet(A, a_rumour(A), PingRequest(5, A.id, A.address), Ack(5)), 0.1)
+    swim.handle(a_packet(A, an_update(A), PingRequest(5, A.id, A.address), Ack(5)), 0.1)
 
     assert [A, B, C] == swim.book.members.live()
     assert (0, [], {}) == (
@@ -327,7 +327,7 @@ def test_probing_goes_on_after_a_target_left_in_the_middle_of_its_probe() -> Non
     swim.tick(1.0)
     [(to, _)] = sent(swim.take_outputs(), Ping)
     gone, other = (B, C) if to == B.address else (C, B)
-    swim.handle(a_packet(gone, a_rumour(replace(gone, state=LEFT, incarnation=1))), 1.2)
+    swim.handle(a_packet(gone, an_update(replace(gone, state=LEFT, incarnation=1))), 1.2)
 
     for at in (1.5, 2.0, 2.0):
         swim.tick(at)
@@ -344,7 +344,7 @@ def test_nobody_is_asked_about_a_target_that_went_during_its_probe(state: Member
     swim.book.members.probe_next(B.id)
     swim.tick(1.0)
     swim.take_outputs()
-    swim.handle(a_packet(C, a_rumour(replace(B, state=state, incarnation=1), C)), 1.2)
+    swim.handle(a_packet(C, an_update(replace(B, state=state, incarnation=1), C)), 1.2)
 
     for at in (1.5, 2.0):
         swim.tick(at)

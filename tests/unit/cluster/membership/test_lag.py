@@ -15,8 +15,8 @@ from tests.unit.cluster.membership.support import (
     SUSPECT,
     a_member,
     a_packet,
-    a_rumour,
     a_swim,
+    an_update,
     notes,
     only,
     sent,
@@ -58,7 +58,7 @@ def test_a_packet_carries_tenths_rounded_up_and_at_most_a_byte(seconds: float, t
 
 
 def test_a_stall_stands_in_the_own_record_and_is_no_change_of_the_members() -> None:
-    """Peers are told by packets that are sent anyway: no rumour for each stall."""
+    """Peers are told by packets that are sent anyway: no update for each stall."""
     swim = a_swim(B)
 
     swim.handle(LoopStalled(2.0), 0.1)
@@ -71,14 +71,14 @@ def test_a_stall_stands_in_the_own_record_and_is_no_change_of_the_members() -> N
 # -- hearing -------------------------------------------------------------------------------------
 
 
-def test_what_a_member_says_of_its_lag_outlasts_rumours_about_it() -> None:
-    """No rumour carries a lag, so none overwrites it."""
+def test_what_a_member_says_of_its_lag_outlasts_updates_about_it() -> None:
+    """No update carries a lag, so none overwrites it."""
     swim = a_swim(B)
     swim.handle(a_packet(SLOW, Ack(1)), 0.1)
 
     for state, incarnation in ((SUSPECT, 0), (B.state, 1)):
         news = replace(B, state=state, incarnation=incarnation)
-        swim.handle(a_packet(C, a_rumour(news, C)), 0.2)
+        swim.handle(a_packet(C, an_update(news, C)), 0.2)
 
     known = swim.book.members.get(B.id)
     assert known is not None

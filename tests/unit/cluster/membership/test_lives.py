@@ -7,7 +7,7 @@ from dataclasses import replace
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.members import INCARNATION_MAX, member_from_record
 from cache.cluster.membership.outputs import MembersChanged, PacketReceived, SendPacket
-from cache.cluster.wire.packets import Ack, Packet, Ping, Rumour
+from cache.cluster.wire.packets import Ack, MemberUpdate, Packet, Ping
 from tests.unit.cluster.membership.support import (
     ALIVE,
     DEAD,
@@ -15,8 +15,8 @@ from tests.unit.cluster.membership.support import (
     a_book,
     a_member,
     a_packet,
-    a_rumour,
     a_swim,
+    an_update,
     notes,
     sent,
     state_of,
@@ -30,7 +30,7 @@ def test_late_news_of_an_older_life_does_not_bury_the_newer_one() -> None:
     """Only one process listens at an address; who joined later is the later life."""
     book = a_book(NEW)
 
-    book.hear(a_rumour(OLD), 1.0)
+    book.hear(an_update(OLD), 1.0)
 
     assert (ALIVE, None) == (state_of(book, NEW), state_of(book, OLD))
 
@@ -44,11 +44,11 @@ def test_a_newcomer_does_not_count_the_long_dead() -> None:
     assert (ALIVE, None) == (state_of(book, NEW), state_of(book, OLD))
 
 
-def test_the_incarnation_counter_cannot_be_exhausted_by_a_rumour() -> None:
+def test_the_incarnation_counter_cannot_be_exhausted_by_an_update() -> None:
     """The record of a member must stay plausible to everybody else."""
     book = a_book()
 
-    book.hear(a_rumour(replace(book.local, state=SUSPECT, incarnation=INCARNATION_MAX)), 1.0)
+    book.hear(an_update(replace(book.local, state=SUSPECT, incarnation=INCARNATION_MAX)), 1.0)
 
     assert member_from_record(book.local.to_record()) is not None
 
@@ -111,7 +111,7 @@ def test_a_foreign_record_of_the_same_incarnation_is_overtaken() -> None:
     """Whoever heard the foreign one first would keep it otherwise (C24)."""
     book = a_book()
 
-    book.hear(a_rumour(replace(book.local, weight=7)), 1.0)
+    book.hear(an_update(replace(book.local, weight=7)), 1.0)
 
     assert (1, 1) == (book.local.incarnation, book.local.weight)
 
@@ -138,7 +138,7 @@ def test_a_suspect_that_talks_is_told_at_once() -> None:
         (part.record.id, part.record.state)
         for packet in told
         for part in packet.parts
-        if isinstance(part, Rumour)
+        if isinstance(part, MemberUpdate)
     ]
 
 
@@ -147,7 +147,7 @@ def test_whoever_doubts_this_member_hears_from_it_directly() -> None:
     b = a_member("b")
     swim = a_swim(b)
     swim.book.members.put(replace(b, state=DEAD), 0.0)
-    doubt = a_rumour(replace(swim.book.local, state=SUSPECT), b)
+    doubt = an_update(replace(swim.book.local, state=SUSPECT), b)
 
     swim.handle(a_packet(b, doubt), 1.0)
 
@@ -157,7 +157,7 @@ def test_whoever_doubts_this_member_hears_from_it_directly() -> None:
         for packet in told
         if packet.to == b.address
         for part in packet.parts
-        if isinstance(part, Rumour) and part.record.id == swim.book.local.id
+        if isinstance(part, MemberUpdate) and part.record.id == swim.book.local.id
     ]
     assert {1} == set(refutations)
 
@@ -168,7 +168,7 @@ def test_a_doubt_from_a_strange_address_is_not_answered_there() -> None:
     swim = a_swim(b)
     swim.book.suspect(b, swim.book.local.id, 1.0)
     swim.take_outputs()
-    doubt = a_rumour(replace(swim.book.local, state=SUSPECT), b)
+    doubt = an_update(replace(swim.book.local, state=SUSPECT), b)
 
     swim.handle(PacketReceived(Address("victim:1"), Packet(sender=b.id, parts=[doubt])), 1.1)
 
@@ -181,7 +181,7 @@ def test_a_buried_member_that_is_suspected_in_a_later_life_counts_again() -> Non
     b = a_member("b")
     book = a_book(replace(b, state=DEAD))
 
-    book.hear(a_rumour(replace(b, state=SUSPECT, incarnation=2), a_member("c")), 1.0)
+    book.hear(an_update(replace(b, state=SUSPECT, incarnation=2), a_member("c")), 1.0)
 
     assert SUSPECT == state_of(book, b)
     assert 1 == sum(isinstance(output, MembersChanged) for output in book.outputs)
@@ -192,7 +192,7 @@ def test_a_doubt_that_was_refuted_before_is_answered_again() -> None:
     b = a_member("b")
     swim = a_swim(b)
     swim.book.members.set_local(incarnation=3)
-    doubt = a_rumour(replace(swim.book.local, state=SUSPECT, incarnation=1), b)
+    doubt = an_update(replace(swim.book.local, state=SUSPECT, incarnation=1), b)
 
     swim.handle(a_packet(b, doubt), 1.0)
 
@@ -201,5 +201,5 @@ def test_a_doubt_that_was_refuted_before_is_answered_again() -> None:
         (packet.to, part.record.incarnation, part.record.state)
         for packet in told
         for part in packet.parts
-        if isinstance(part, Rumour)
+        if isinstance(part, MemberUpdate)
     ]

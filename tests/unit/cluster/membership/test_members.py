@@ -90,7 +90,7 @@ CLAIMS = st.builds(
 
 @given(st.lists(CLAIMS, min_size=1, max_size=4))
 def test_merge_is_commutative_and_associative(claims: list[Member]) -> None:
-    """In whatever order rumours arrive, the highest one is believed in the end (SWIM §4.2)."""
+    """In whatever order updates arrive, the highest one is believed in the end (SWIM §4.2)."""
     highest = max(rank(claim) for claim in claims)
 
     believed = {rank(reduce(believe, order)) for order in permutations(claims)}
@@ -109,7 +109,7 @@ def test_merge_may_be_grouped_in_any_way(first: Member, second: Member, third: M
 
 @given(st.lists(CLAIMS, min_size=1, max_size=6))
 def test_merge_is_idempotent(claims: list[Member]) -> None:
-    """Packets may be repeated: a rumour heard before changes nothing."""
+    """Packets may be repeated: an update heard before changes nothing."""
     believed = reduce(believe, claims)
 
     again = reduce(believe, claims, believed)

@@ -22,7 +22,7 @@ from cache.cluster.membership.outputs import (
     StreamProbe,
 )
 from cache.cluster.membership.swim import Swim
-from cache.cluster.wire.packets import Ack, Nack, Ping, PingRequest, Rumour
+from cache.cluster.wire.packets import Ack, MemberUpdate, Nack, Ping, PingRequest
 from tests.unit.cluster.membership.support import (
     ALIVE,
     CODEC,
@@ -33,8 +33,8 @@ from tests.unit.cluster.membership.support import (
     a_config,
     a_member,
     a_packet,
-    a_rumour,
     a_swim,
+    an_update,
     notes,
     only,
     sent,
@@ -220,7 +220,7 @@ def test_suspected_member_is_told_with_the_next_ping() -> None:
     swim.tick(1.0)
 
     [packet] = only(swim.take_outputs(), SendPacket)
-    assert a_rumour(suspect, A) == packet.parts[0]
+    assert an_update(suspect, A) == packet.parts[0]
     assert isinstance(packet.parts[1], Ping)
 
 
@@ -239,7 +239,7 @@ def test_suspected_member_still_dies_when_nobody_confirms() -> None:
 def test_failed_probe_of_a_suspect_confirms_it() -> None:
     """An own failed probe is independent evidence for what others suspect (Lifeguard §3.2)."""
     swim = a_swim(B, C, D, E)
-    swim.handle(a_packet(C, a_rumour(a_member("b", 0, SUSPECT), C)), 0.1)
+    swim.handle(a_packet(C, an_update(a_member("b", 0, SUSPECT), C)), 0.1)
     swim.book.members._probe_order = [B.id]
     begin_probe(swim)
 
@@ -254,7 +254,7 @@ def test_member_that_left_during_its_probe_is_not_suspected() -> None:
     swim.book.members._probe_order = [B.id]
     begin_probe(swim)
 
-    swim.handle(a_packet(C, a_rumour(a_member("b", 1, LEFT))), 1.2)
+    swim.handle(a_packet(C, an_update(a_member("b", 1, LEFT))), 1.2)
     swim.tick(2.0)
 
     assert LEFT == state_of(swim.book, B)
@@ -318,7 +318,7 @@ def test_refusals_of_a_member_that_refuted_one_are_no_evidence() -> None:
     """Its streams are blocked, not its port empty: packets decide for a while."""
     swim = a_swim(B)
     swim.book.bury_refused(B, 0.1)
-    swim.handle(a_packet(B, a_rumour(a_member("b", 1))), 0.2)
+    swim.handle(a_packet(B, an_update(a_member("b", 1))), 0.2)
     swim.take_outputs()
 
     swim.handle(Refused(B.address), 1.0)
@@ -352,13 +352,13 @@ def test_ping_for_another_life_is_not_answered(target: str) -> None:
 
 
 def test_acknowledgement_carries_news() -> None:
-    """Rumours ride on acks (SWIM §4.1; memberlist TestSendMsg_Piggyback)."""
+    """Updates ride on acks (SWIM §4.1; memberlist TestSendMsg_Piggyback)."""
     swim = a_swim(B)
-    swim.book.broadcasts.put(C.id, a_rumour(C))
+    swim.book.broadcasts.put(C.id, an_update(C))
 
     swim.handle(a_packet(B, Ping(sequence=9, target=A.id)), 0.1)
 
-    assert [SendPacket(B.address, [Ack(sequence=9), a_rumour(C)])] == swim.take_outputs()
+    assert [SendPacket(B.address, [Ack(sequence=9), an_update(C)])] == swim.take_outputs()
 
 
 def test_buried_member_that_talks_is_told_so() -> None:
@@ -368,7 +368,7 @@ def test_buried_member_that_talks_is_told_so() -> None:
 
     swim.handle(a_packet(B, Ack(sequence=0)), 0.1)
 
-    assert [(B.address, a_rumour(dead, A))] == sent(swim.take_outputs(), Rumour)
+    assert [(B.address, an_update(dead, A))] == sent(swim.take_outputs(), MemberUpdate)
 
 
 # -- Lifeguard: nack and local health ------------------------------------------------------------
@@ -503,7 +503,7 @@ def test_gossip_timer_runs_only_while_there_is_news() -> None:
     swim.tick(2.0)
     idle = swim.next_deadline()
 
-    swim.book.broadcasts.put(B.id, a_rumour(B))
+    swim.book.broadcasts.put(B.id, an_update(B))
     busy = swim.next_deadline()
 
     assert idle is not None
@@ -519,7 +519,7 @@ def test_machine_that_was_not_started_has_no_deadline() -> None:
 
 
 def test_second_exchange_follows_soon_after_the_start() -> None:
-    """A second push-pull 1 to 2 s after joining closes the gap one lost rumour leaves."""
+    """A second push-pull 1 to 2 s after joining closes the gap one lost update leaves."""
     swim = a_swim(B)
 
     swim.tick(0.99)
@@ -585,7 +585,7 @@ def test_intent_to_leave_is_announced_by_a_live_member() -> None:
 
     outputs = swim.take_outputs()
     announced = replace(A, incarnation=1, leaving=True)
-    assert [(B.address, a_rumour(announced))] == sent(outputs, Rumour)
+    assert [(B.address, an_update(announced))] == sent(outputs, MemberUpdate)
     assert (ALIVE, [MembersChanged()]) == (swim.book.local.state, only(outputs, MembersChanged))
 
 
@@ -596,8 +596,8 @@ def test_farewell_stops_probing() -> None:
 
     swim.leave(1.1)
 
-    left = a_rumour(a_member("a", 1, LEFT))
-    assert [(B.address, left), (C.address, left)] == sent(swim.take_outputs(), Rumour)
+    left = an_update(a_member("a", 1, LEFT))
+    assert [(B.address, left), (C.address, left)] == sent(swim.take_outputs(), MemberUpdate)
     assert swim.next_deadline() is None
 
 

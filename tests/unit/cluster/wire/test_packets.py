@@ -16,13 +16,13 @@ from cache.cluster.wire.packets import (
     PINGS_MAX,
     Ack,
     Drop,
+    MemberUpdate,
     Nack,
     Packet,
     PacketCodec,
     Part,
     Ping,
     PingRequest,
-    Rumour,
 )
 
 OPEN = PacketCodec(cluster_name="cache", secret=None)
@@ -46,7 +46,7 @@ PARTS: tuple[Part, ...] = (
     PingRequest(sequence=2, target="c#1", address="c:1"),
     Ack(sequence=3),
     Nack(sequence=4),
-    Rumour(record=RECORD, accuser="a#1"),
+    MemberUpdate(record=RECORD, accuser="a#1"),
 )
 PACKET = Packet(sender="a#1", parts=list(PARTS))
 
@@ -54,7 +54,7 @@ SEQUENCES = st.integers(0, 2**63)
 ANY_PART = st.one_of(
     st.builds(Ack, SEQUENCES),
     st.builds(Nack, SEQUENCES),
-    st.builds(Rumour, st.just(RECORD), st.text()),
+    st.builds(MemberUpdate, st.just(RECORD), st.text()),
 )
 
 

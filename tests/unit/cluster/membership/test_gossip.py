@@ -1,4 +1,4 @@
-"""What becomes of a rumour: believed, refuted, suspected, buried, and passed on."""
+"""What becomes of an update: believed, refuted, suspected, buried, and passed on."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from cache.cluster.config import GossipConfig
 from cache.cluster.ids import Address
+from cache.cluster.membership.gossip import FAREWELL_DIRECT_MAX, REFUSAL_DISTRUST, Book
 from cache.cluster.membership.members import INCARNATION_MAX, Member, MemberState
 from cache.cluster.membership.outputs import MembersChanged, SendPacket
-from cache.cluster.membership.rumours import FAREWELL_DIRECT_MAX, REFUSAL_DISTRUST, Book
-from cache.cluster.wire.packets import Packet, Ping, Rumour
+from cache.cluster.wire.packets import MemberUpdate, Packet, Ping
 from tests.unit.cluster.membership.support import (
     ALIVE,
     CODEC,
@@ -23,7 +23,7 @@ from tests.unit.cluster.membership.support import (
     SUSPECT,
     a_book,
     a_member,
-    a_rumour,
+    an_update,
     notes,
     only,
     sent,
@@ -49,12 +49,12 @@ def test_unknown_member_is_welcomed() -> None:
     """Alive of an unknown member adds it, says so, and passes it on (memberlist C21)."""
     book = a_book(C)
 
-    book.hear(a_rumour(B), 1.0)
+    book.hear(an_update(B), 1.0)
 
     assert ALIVE == state_of(book, B)
     assert [("member.joined", B.id)] == notes(book.outputs)
     assert 1 == len(only(book.outputs, MembersChanged))
-    assert (C.address, a_rumour(B)) in sent(book.outputs, Rumour)
+    assert (C.address, an_update(B)) in sent(book.outputs, MemberUpdate)
 
 
 @pytest.mark.parametrize("state", [DEAD, LEFT])
@@ -62,7 +62,7 @@ def test_unknown_member_that_is_gone_is_not_added(state: MemberState) -> None:
     """A death or leave of a member never heard of is ignored (memberlist TestDeadNode_NoNode)."""
     book = a_book()
 
-    book.hear(a_rumour(a_member("b", 0, state)), 1.0)
+    book.hear(an_update(a_member("b", 0, state)), 1.0)
 
     assert state_of(book, B) is None
     assert [] == book.outputs
@@ -72,18 +72,18 @@ def test_unknown_suspect_is_added_and_suspected() -> None:
     """A suspect counts as a member until it is buried (SWIM §4.2)."""
     book = a_book(C)
 
-    book.hear(a_rumour(suspected(), C), 1.0)
+    book.hear(an_update(suspected(), C), 1.0)
 
     assert SUSPECT == state_of(book, B)
     assert [("member.joined", B.id), ("member.suspect", B.id)] == notes(book.outputs)
 
 
-def test_implausible_rumour_is_noted_and_ignored() -> None:
+def test_implausible_update_is_noted_and_ignored() -> None:
     """A record that makes no sense changes nothing (memberlist Wrong_VSN: ignored, no crash)."""
     book = a_book(B)
     record = msgspec.structs.replace(B.to_record(), incarnation=INCARNATION_MAX + 1, state=DEAD)
 
-    book.hear(Rumour(record=record, accuser=C.id), 1.0)
+    book.hear(MemberUpdate(record=record, accuser=C.id), 1.0)
 
     assert ALIVE == state_of(book, B)
     assert [("member.implausible", B.id)] == notes(book.outputs)
@@ -94,7 +94,7 @@ def test_member_beyond_the_limit_is_noted_and_ignored() -> None:
     book = a_book(B)
     book.members._members_max = 2
 
-    book.hear(a_rumour(C), 1.0)
+    book.hear(an_update(C), 1.0)
 
     assert state_of(book, C) is None
     assert [("member.no_room", C.id)] == notes(book.outputs)
@@ -102,10 +102,10 @@ def test_member_beyond_the_limit_is_noted_and_ignored() -> None:
 
 @pytest.mark.parametrize("state", [ALIVE, SUSPECT, DEAD])
 def test_older_incarnation_never_overrides(state: MemberState) -> None:
-    """A rumour of an incarnation already refuted is ignored (SWIM §4.2)."""
+    """An update of an incarnation already refuted is ignored (SWIM §4.2)."""
     book = a_book(a_member("b", 5))
 
-    book.hear(a_rumour(a_member("b", 4, state), C), 1.0)
+    book.hear(an_update(a_member("b", 4, state), C), 1.0)
 
     assert a_member("b", 5) == book.members.get(B.id)
     assert [] == book.outputs
@@ -115,7 +115,7 @@ def test_replayed_alive_does_not_raise_the_dead() -> None:
     """Only a higher incarnation comes back from death (memberlist TestDeadNode_AliveReplay)."""
     book = a_book(a_member("b", 5, DEAD))
 
-    book.hear(a_rumour(a_member("b", 5)), 1.0)
+    book.hear(an_update(a_member("b", 5)), 1.0)
 
     assert DEAD == state_of(book, B)
 
@@ -124,10 +124,10 @@ def test_replayed_alive_does_not_raise_the_dead() -> None:
 def test_higher_incarnation_brings_a_member_back(state: MemberState) -> None:
     """A refutation, which only the member itself can make, ends suspicion and death (SWIM §4.2)."""
     book = a_book(B)
-    book.hear(a_rumour(a_member("b", 0, state), C), 1.0)
+    book.hear(an_update(a_member("b", 0, state), C), 1.0)
     forget_outputs(book)
 
-    book.hear(a_rumour(a_member("b", 1)), 2.0)
+    book.hear(an_update(a_member("b", 1)), 2.0)
 
     assert ALIVE == state_of(book, B)
     assert ("member.refuted", B.id) in notes(book.outputs)
@@ -138,17 +138,17 @@ def test_mere_update_is_no_change_of_the_members() -> None:
     """A higher incarnation with the same record is passed on silently (memberlist C22)."""
     book = a_book(B)
 
-    book.hear(a_rumour(a_member("b", 1)), 1.0)
+    book.hear(an_update(a_member("b", 1)), 1.0)
 
     assert [] == only(book.outputs, MembersChanged)
-    assert [(B.address, a_rumour(a_member("b", 1)))] == sent(book.outputs, Rumour)
+    assert [(B.address, an_update(a_member("b", 1)))] == sent(book.outputs, MemberUpdate)
 
 
 def test_changed_record_of_a_member_is_a_change() -> None:
     """Changed metadata causes exactly one event (memberlist TestAliveNode_ChangeMeta)."""
     book = a_book(B)
 
-    book.hear(a_rumour(replace(B, incarnation=1, leaving=True)), 1.0)
+    book.hear(an_update(replace(B, incarnation=1, leaving=True)), 1.0)
 
     assert 1 == len(only(book.outputs, MembersChanged))
 
@@ -158,20 +158,20 @@ def test_new_generation_at_an_address_buries_the_old_life() -> None:
     book = a_book(B, C)
     reborn = a_member("b", generation=2)
 
-    book.hear(a_rumour(reborn), 1.0)
+    book.hear(an_update(reborn), 1.0)
 
     assert (DEAD, ALIVE) == (state_of(book, B), state_of(book, reborn))
     assert [("member.dead", B.id), ("member.joined", reborn.id)] == notes(book.outputs)
 
 
-def test_rumours_about_the_old_life_do_not_touch_the_new_one() -> None:
+def test_updates_about_the_old_life_do_not_touch_the_new_one() -> None:
     """Suspicion and death name a life, not an address (foca discards_known_old_identities_data)."""
     book = a_book(B, C)
     reborn = a_member("b", generation=2)
-    book.hear(a_rumour(reborn), 1.0)
+    book.hear(an_update(reborn), 1.0)
 
     for state in (SUSPECT, DEAD, LEFT):
-        book.hear(a_rumour(a_member("b", 9, state), C), 2.0)
+        book.hear(an_update(a_member("b", 9, state), C), 2.0)
 
     assert ALIVE == state_of(book, reborn)
 
@@ -182,7 +182,7 @@ def test_rumours_about_the_old_life_do_not_touch_the_new_one() -> None:
 def test_suspicion_that_runs_out_is_death() -> None:
     """Suspected for the whole timeout, a member is declared dead (SWIM §4.2)."""
     book = a_book(B)
-    book.hear(a_rumour(suspected(), A), 1.0)
+    book.hear(an_update(suspected(), A), 1.0)
 
     book.expire_suspicions(3.9)
     before = state_of(book, B)
@@ -199,7 +199,7 @@ def test_suspicion_waits_for_confirmations_only_where_there_are_enough(
     """K = 0 when fewer than K others could confirm (memberlist TestMemberList_SuspectNode)."""
     book = a_book(*(a_member(name) for name in "bcde"[:others]))
 
-    book.hear(a_rumour(suspected(), C), 1.0)
+    book.hear(an_update(suspected(), C), 1.0)
 
     assert deadline == book.next_suspicion()
 
@@ -210,7 +210,7 @@ def test_distinct_accusers_shorten_the_suspicion() -> None:
 
     deadlines = []
     for accuser in (A, C, D, E):
-        book.hear(a_rumour(suspected(), accuser), 1.0)
+        book.hear(an_update(suspected(), accuser), 1.0)
         deadlines.append(book.next_suspicion())
 
     assert pytest.approx([19.0, 11.5, 7.113, 4.0], abs=0.001) == deadlines
@@ -219,12 +219,12 @@ def test_distinct_accusers_shorten_the_suspicion() -> None:
 def test_confirmation_is_passed_on_with_its_accuser() -> None:
     """A confirmation is news for the others, too, so they can count it (Lifeguard §3.2)."""
     book = a_book(B, C, D, E)
-    book.hear(a_rumour(suspected(), C), 1.0)
+    book.hear(an_update(suspected(), C), 1.0)
     forget_outputs(book)
 
-    book.hear(a_rumour(suspected(), D), 1.0)
+    book.hear(an_update(suspected(), D), 1.0)
 
-    assert a_rumour(suspected(), D) in [rumour for _, rumour in sent(book.outputs, Rumour)]
+    assert an_update(suspected(), D) in [update for _, update in sent(book.outputs, MemberUpdate)]
 
 
 def test_some_who_hear_of_a_suspicion_probe_the_suspect_next() -> None:
@@ -236,7 +236,7 @@ def test_some_who_hear_of_a_suspicion_probe_the_suspect_next() -> None:
         book = a_book(*others)
         book.rng.seed(seed)
 
-        book.hear(a_rumour(replace(suspect, state=SUSPECT), accuser), 0.0)
+        book.hear(an_update(replace(suspect, state=SUSPECT), accuser), 0.0)
 
         probed = book.members.next_probe()
         hurried += probed is not None and probed.id == suspect.id
@@ -248,10 +248,10 @@ def test_some_who_hear_of_a_suspicion_probe_the_suspect_next() -> None:
 def test_same_accuser_neither_shortens_nor_is_passed_on() -> None:
     """A repeated accusation is not evidence (Lifeguard §3.2; memberlist TestSuspectNode_Double)."""
     book = a_book(B, C, D, E)
-    book.hear(a_rumour(suspected(), C), 1.0)
+    book.hear(an_update(suspected(), C), 1.0)
     forget_outputs(book)
 
-    book.hear(a_rumour(suspected(), C), 1.5)
+    book.hear(an_update(suspected(), C), 1.5)
 
     assert 19.0 == book.next_suspicion()
     assert [] == book.outputs
@@ -260,9 +260,9 @@ def test_same_accuser_neither_shortens_nor_is_passed_on() -> None:
 def test_outdated_accusation_does_not_confirm() -> None:
     """A suspicion of an incarnation already refuted is no evidence (SWIM §4.2)."""
     book = a_book(a_member("b", 1), C, D, E)
-    book.hear(a_rumour(suspected(1), C), 1.0)
+    book.hear(an_update(suspected(1), C), 1.0)
 
-    book.hear(a_rumour(suspected(0), D), 1.0)
+    book.hear(an_update(suspected(0), D), 1.0)
 
     assert 19.0 == book.next_suspicion()
 
@@ -271,9 +271,9 @@ def test_suspicion_of_a_later_incarnation_starts_a_fresh_timer() -> None:
     """The old timer must not bury a member that refuted since (kinship; SWIM §4.2)."""
     book = a_book(B, C, D, E)
     for accuser in (C, D, E):
-        book.hear(a_rumour(suspected(0), accuser), 1.0)
+        book.hear(an_update(suspected(0), accuser), 1.0)
 
-    book.hear(a_rumour(suspected(1), C), 3.0)
+    book.hear(an_update(suspected(1), C), 3.0)
 
     assert 21.0 == book.next_suspicion()
 
@@ -286,30 +286,30 @@ def test_refuted_accusation_raises_incarnation(state: MemberState) -> None:
     """Incarnation = accusation + 1, told at once; health is doubted (SWIM §4.2, Lifeguard §3.1)."""
     book = a_book(B)
 
-    book.hear(a_rumour(a_member("a", 4, state), B), 1.0)
+    book.hear(an_update(a_member("a", 4, state), B), 1.0)
 
     assert a_member("a", 5) == book.local
     assert 1 == book.awareness.score
-    assert [(B.address, a_rumour(a_member("a", 5)))] == sent(book.outputs, Rumour)
+    assert [(B.address, an_update(a_member("a", 5)))] == sent(book.outputs, MemberUpdate)
 
 
 def test_outdated_accusation_is_not_refuted_again() -> None:
     """A stale suspicion does not raise the incarnation (foca incarnation_does_not_increase)."""
     book = a_book(B)
-    book.hear(a_rumour(a_member("a", 4, SUSPECT), B), 1.0)
+    book.hear(an_update(a_member("a", 4, SUSPECT), B), 1.0)
     forget_outputs(book)
 
-    book.hear(a_rumour(a_member("a", 4, SUSPECT), C), 2.0)
+    book.hear(an_update(a_member("a", 4, SUSPECT), C), 2.0)
 
     assert (5, 1) == (book.local.incarnation, book.awareness.score)
     assert [] == book.outputs
 
 
-def test_own_rumour_that_comes_back_is_ignored() -> None:
+def test_own_update_that_comes_back_is_ignored() -> None:
     """An echo of what this member said itself is no accusation."""
     book = a_book(B)
 
-    book.hear(a_rumour(A, B), 1.0)
+    book.hear(an_update(A, B), 1.0)
 
     assert [] == book.outputs
 
@@ -318,7 +318,7 @@ def test_later_claim_to_be_alive_is_overtaken_without_doubt() -> None:
     """Own record wins over a foreign one of itself (memberlist TestAliveNode_Refute)."""
     book = a_book(B)
 
-    book.hear(a_rumour(replace(A, incarnation=7, weight=9), B), 1.0)
+    book.hear(an_update(replace(A, incarnation=7, weight=9), B), 1.0)
 
     assert (8, 1) == (book.local.incarnation, book.local.weight)
     assert 0 == book.awareness.score
@@ -330,7 +330,7 @@ def test_member_that_left_does_not_refute() -> None:
     book.say_farewell(1.0)
     forget_outputs(book)
 
-    book.hear(a_rumour(a_member("a", 9, DEAD), B), 2.0)
+    book.hear(an_update(a_member("a", 9, DEAD), B), 2.0)
 
     assert (LEFT, 1) == (book.local.state, book.local.incarnation)
     assert [] == book.outputs
@@ -344,7 +344,7 @@ def test_announced_change_raises_the_incarnation() -> None:
 
     announced = replace(A, incarnation=1, leaving=True)
     assert announced == book.local
-    assert [(B.address, a_rumour(announced))] == sent(book.outputs, Rumour)
+    assert [(B.address, an_update(announced))] == sent(book.outputs, MemberUpdate)
 
 
 # -- leaving and dying ---------------------------------------------------------------------------
@@ -354,7 +354,7 @@ def test_leave_of_a_member_is_not_its_death() -> None:
     """A graceful leave is told apart from a crash (memberlist TestDeadNodeLeft)."""
     book = a_book(B, C)
 
-    book.hear(a_rumour(a_member("b", 1, LEFT)), 1.0)
+    book.hear(an_update(a_member("b", 1, LEFT)), 1.0)
 
     assert LEFT == state_of(book, B)
     assert [("member.left", B.id)] == notes(book.outputs)
@@ -363,11 +363,11 @@ def test_leave_of_a_member_is_not_its_death() -> None:
 def test_left_member_is_not_suspected() -> None:
     """An accusation that comes after the leave is void: leaving is final."""
     book = a_book(B, C)
-    book.hear(a_rumour(a_member("b", 1, LEFT)), 1.0)
+    book.hear(an_update(a_member("b", 1, LEFT)), 1.0)
     forget_outputs(book)
 
     for state in (SUSPECT, DEAD, ALIVE):
-        book.hear(a_rumour(a_member("b", 9, state), C), 2.0)
+        book.hear(an_update(a_member("b", 9, state), C), 2.0)
 
     assert LEFT == state_of(book, B)
     assert (None, []) == (book.next_suspicion(), book.outputs)
@@ -376,9 +376,9 @@ def test_left_member_is_not_suspected() -> None:
 def test_leave_ends_a_suspicion() -> None:
     """Who says goodbye is not buried when an older suspicion runs out."""
     book = a_book(B, C)
-    book.hear(a_rumour(suspected(), C), 1.0)
+    book.hear(an_update(suspected(), C), 1.0)
 
-    book.hear(a_rumour(a_member("b", 1, LEFT)), 2.0)
+    book.hear(an_update(a_member("b", 1, LEFT)), 2.0)
     book.expire_suspicions(100.0)
 
     assert LEFT == state_of(book, B)
@@ -393,8 +393,8 @@ def test_farewell_is_told_directly(others: int, told: int) -> None:
 
     book.say_farewell(1.0)
 
-    farewells = sent(book.outputs, Rumour)
-    assert [a_rumour(a_member("a", 1, LEFT))] * told == [rumour for _, rumour in farewells]
+    farewells = sent(book.outputs, MemberUpdate)
+    assert [an_update(a_member("a", 1, LEFT))] * told == [update for _, update in farewells]
     assert told == len({to for to, _ in farewells})
 
 
@@ -406,15 +406,15 @@ def test_each_buried_member_is_told_itself() -> None:
     for member in doomed:
         book.bury(member, A.id, 1.0)
 
-    told = sent(book.outputs, Rumour)
-    assert all((m.address, a_rumour(replace(m, state=DEAD), A)) in told for m in doomed)
+    told = sent(book.outputs, MemberUpdate)
+    assert all((m.address, an_update(replace(m, state=DEAD), A)) in told for m in doomed)
 
 
 def test_recently_dead_member_is_gossiped_to() -> None:
     """Gossip reaches the dead for a while, so the wrongly buried refute (memberlist C44)."""
     book = a_book(C)
     book.members.put(a_member("b", 0, DEAD), 1.0)
-    book.broadcasts.put(D.id, a_rumour(D))
+    book.broadcasts.put(D.id, an_update(D))
 
     book.gossip_round(31.0)
 
@@ -425,7 +425,7 @@ def test_long_dead_member_is_not_gossiped_to() -> None:
     """After gossip_to_dead_time nothing goes there any more (memberlist TestGossipToDead)."""
     book = a_book(C)
     book.members.put(a_member("b", 0, DEAD), 1.0)
-    book.broadcasts.put(D.id, a_rumour(D))
+    book.broadcasts.put(D.id, an_update(D))
 
     book.gossip_round(31.1)
 
@@ -437,7 +437,7 @@ def test_refutation_of_a_refused_death_discredits_refusals_for_a_while() -> None
     book = a_book(B)
     book.bury_refused(B, 1.0)
 
-    book.hear(a_rumour(a_member("b", 1)), 2.0)
+    book.hear(an_update(a_member("b", 1)), 2.0)
 
     instants = (2.0, 1.9 + REFUSAL_DISTRUST, 2.0 + REFUSAL_DISTRUST)
     assert [False, False, True] == [book.believes_refusals(B.id, now) for now in instants]
@@ -502,13 +502,15 @@ def test_exchanges_bring_one_accuser_whoever_they_are_with() -> None:
     for _ in range(3):
         book.merge([suspected().to_record()], 1.0)
 
-    assert {B.id} == {r.accuser for _, r in sent(book.outputs, Rumour) if r.record.state == SUSPECT}
+    assert {B.id} == {
+        r.accuser for _, r in sent(book.outputs, MemberUpdate) if r.record.state == SUSPECT
+    }
     assert not book.suspicions[B.id].confirm(B.id, 2.0)
     assert book.suspicions[B.id].confirm(C.id, 2.0)
 
 
 def test_own_death_in_a_merge_is_refuted() -> None:
-    """The full state of another member is a rumour like any other."""
+    """The full state of another member is an update like any other."""
     book = a_book(B)
 
     book.merge([a_member("a", 0, DEAD).to_record()], 1.0)
@@ -524,28 +526,28 @@ def test_small_cluster_is_told_at_once() -> None:
     others = [a_member(f"m{i}") for i in range(6)]
     book = a_book(*others)
 
-    book.hear(a_rumour(B), 1.0)
+    book.hear(an_update(B), 1.0)
 
     everybody = {B.address, *(member.address for member in others)}
-    assert everybody == {to for to, _ in sent(book.outputs, Rumour)}
+    assert everybody == {to for to, _ in sent(book.outputs, MemberUpdate)}
 
 
 def test_large_cluster_is_told_through_a_few() -> None:
     """A gossip round goes to `gossip_fanout` distinct members (memberlist GossipNodes)."""
     book = a_book(*(a_member(f"m{i:02}") for i in range(20)))
 
-    book.hear(a_rumour(B), 1.0)
+    book.hear(an_update(B), 1.0)
 
     assert 3 == len({packet.to for packet in only(book.outputs, SendPacket)})
 
 
 def test_packets_stay_below_the_limit_with_every_part() -> None:
-    """Rumours fill a packet up to its limit, the envelope included (memberlist UDPBufferSize)."""
+    """Updates fill a packet up to its limit, the envelope included (memberlist UDPBufferSize)."""
     gossip = GossipConfig(packet_bytes_max=512)
     book = a_book(B, gossip=gossip)
     for i in range(50):
         member = a_member(f"n{i}" + "x" * (i % 20))
-        book.broadcasts.put(member.id, a_rumour(member))
+        book.broadcasts.put(member.id, an_update(member))
 
     for _ in range(60):
         book.send(B, Ping(sequence=2**31, target=B.id))
@@ -571,9 +573,9 @@ def test_news_about_an_unreachable_address_is_told_to_the_others() -> None:
     book = a_book(C, D)
     moved = replace(B, address=Address("elsewhere:9"))
 
-    book.hear(a_rumour(moved), 1.0)
+    book.hear(an_update(moved), 1.0)
 
-    assert {C.address, D.address} <= {to for to, _ in sent(book.outputs, Rumour)}
+    assert {C.address, D.address} <= {to for to, _ in sent(book.outputs, MemberUpdate)}
 
 
 def test_what_a_newcomer_is_told_it_tells_nobody() -> None:
@@ -585,5 +587,5 @@ def test_what_a_newcomer_is_told_it_tells_nobody() -> None:
     book.announce(1.0)
 
     assert [] == only(before, SendPacket)
-    assert {A.id} == {rumour.record.id for _, rumour in sent(book.outputs, Rumour)}
+    assert {A.id} == {update.record.id for _, update in sent(book.outputs, MemberUpdate)}
     assert [ALIVE, ALIVE] == [state_of(book, B), state_of(book, C)]

@@ -1,8 +1,8 @@
-"""What becomes of a rumour: the book of members, suspicions and what is passed on. Pure.
+"""What becomes of an update: the book of members, suspicions and what is passed on. Pure.
 
 The rules are SWIM's with Lifeguard's, and four of our own: a newer life at an address buries the
 older one; a buried member that still talks is told, so that it can refute; a remote death learnt by
-push-pull counts only as suspicion; and a rumour about this member itself is refuted at once.
+push-pull counts only as suspicion; and an update about this member itself is refuted at once.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from cache.cluster.membership.members import (
 from cache.cluster.membership.outputs import MembersChanged, Noted, Output, SendPacket
 from cache.cluster.membership.suspicion import Awareness, Suspicion, suspicion_timeout
 from cache.cluster.wire.messages import MemberRecord
-from cache.cluster.wire.packets import PacketCodec, Part, Rumour
+from cache.cluster.wire.packets import MemberUpdate, PacketCodec, Part
 
 SMALL_CLUSTER: Final = 8
 """Up to this many members, news goes to everybody at once."""
@@ -77,7 +77,7 @@ class Book:
         return self.gossip.packet_bytes_max - self._codec.overhead_bytes - len(self.local.id)
 
     def take_news(self, used_bytes: int = 0) -> list[Part]:
-        """Return the rumours to put into the next packet."""
+        """Return the updates to put into the next packet."""
         count = self.members.count_live()
         limit = retransmit_limit(self.gossip.retransmit_multiplier, count)
         if count <= SMALL_CLUSTER:  # Each round goes to everybody: allow two rounds.
@@ -109,24 +109,24 @@ class Book:
         """Queue news about a member, and start to tell it at once."""
         if self._adopting:
             return
-        rumour = Rumour(record=member.to_record(), accuser=accuser)
-        if self._codec.size(rumour) > self.part_budget():
+        update = MemberUpdate(record=member.to_record(), accuser=accuser)
+        if self._codec.size(update) > self.part_budget():
             self.outputs.append(Noted("member.record_too_large", member.id))
             return
-        self.broadcasts.put(member.id, rumour)
+        self.broadcasts.put(member.id, update)
         self.gossip_round(now)
 
     # -- hearing -----------------------------------------------------------------------------
 
-    def hear(self, rumour: Rumour, now: float) -> None:
-        """Take in one rumour."""
-        if self._is_old(rumour.record):
+    def hear(self, update: MemberUpdate, now: float) -> None:
+        """Take in one update."""
+        if self._is_old(update.record):
             return
-        news = member_from_record(rumour.record)
+        news = member_from_record(update.record)
         if news is None:
-            self.outputs.append(Noted("member.implausible", MemberId(rumour.record.id[:64])))
+            self.outputs.append(Noted("member.implausible", MemberId(update.record.id[:64])))
             return
-        self.learn(news, MemberId(rumour.accuser), now)
+        self.learn(news, MemberId(update.accuser), now)
 
     def adopt(self, records: Iterable[MemberRecord], now: float) -> None:
         """Take in the members of the cluster that this one joins, and tell nobody: all know them.
@@ -300,8 +300,8 @@ class Book:
         self.outputs += [Noted("member.dead", member.id), MembersChanged()]
         self.tell(dead, accuser, now)
         # It may live and be able to hear this: then it refutes.
-        rumour = Rumour(record=dead.to_record(), accuser=accuser)
-        self.outputs.append(SendPacket(dead.address, [rumour]))
+        update = MemberUpdate(record=dead.to_record(), accuser=accuser)
+        self.outputs.append(SendPacket(dead.address, [update]))
 
     def bury_refused(self, member: Member, now: float) -> None:
         """Declare a member dead because nobody listens at its address any more."""
@@ -348,10 +348,10 @@ class Book:
         local = self.members.set_local(
             state=MemberState.LEFT, incarnation=self.local.incarnation + 1
         )
-        rumour = Rumour(record=local.to_record(), accuser=local.id)
+        update = MemberUpdate(record=local.to_record(), accuser=local.id)
         others = self.members.others()
         direct = others if len(others) < FAREWELL_DIRECT_MAX else self.members.sample(8)
-        self.outputs.extend(SendPacket(member.address, [rumour]) for member in direct)
+        self.outputs.extend(SendPacket(member.address, [update]) for member in direct)
 
 
 def _visible(member: Member) -> tuple[object, ...]:
