@@ -100,7 +100,7 @@ LARGE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "large: a body on its way is no sign of life",
         IN_PLACE,
-        "            self._connection.heard = True\n",
+        "            self._on_progress()\n",
         "",
         TESTS,
     ),

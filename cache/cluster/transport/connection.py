@@ -184,7 +184,7 @@ class Connection(asyncio.Protocol):
         is_tls = stream.get_extra_info("ssl_object") is not None
         self._is_private = is_tls or (sock is not None and is_of_same_user(sock))
         if sock is not None and not is_tls:
-            self._in_place = InPlace(self, self._parser, stream)
+            self._in_place = InPlace(stream, self._parser, on_progress=self._note_progress)
         for greeting in self._handshake.start():
             self.send(frames.GREETING, 0, greeting)
 
@@ -224,6 +224,9 @@ class Connection(asyncio.Protocol):
             bytes(FREED_BYTES)
         if self._in_place is not None:
             self._in_place.begin()
+
+    def _note_progress(self) -> None:
+        self.heard = True
 
     def take_detached(self, index: int, value: bytes) -> None:
         """Keep a value for its message, which comes next.

@@ -8,7 +8,8 @@ stream back when something else comes. Streams that are no plain sockets (TLS, s
 from __future__ import annotations
 
 import asyncio
-from typing import Final, Protocol
+from collections.abc import Callable
+from typing import Final
 
 from cache.cluster.wire.frames import DETACHED, FrameParser
 
@@ -17,42 +18,30 @@ BETWEEN_BYTES: Final = 512
 next large body no more than that is copied."""
 
 
-class Receiver(Protocol):
-    """What a connection is to the protocol that takes its place."""
-
-    heard: bool
-
-    def data_received(self, data: bytes) -> None:
-        """Take the next bytes of the stream."""
-
-    def eof_received(self) -> None:
-        """As `asyncio.Protocol`."""
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        """As `asyncio.Protocol`."""
-
-    def pause_writing(self) -> None:
-        """As `asyncio.Protocol`."""
-
-    def resume_writing(self) -> None:
-        """As `asyncio.Protocol`."""
-
-
 class InPlace(asyncio.BufferedProtocol):
-    """Stands in for a connection while a large body is received."""
+    """Replaces the protocol of a stream while a large body is received.
+
+    Args:
+        stream: a plain socket's transport. Its current protocol receives all other data and events.
+        parser: the parser that this protocol feeds.
+        on_progress: called whenever a part of a large body has arrived.
+    """
 
     def __init__(
-        self, connection: Receiver, parser: FrameParser, stream: asyncio.Transport
+        self, stream: asyncio.Transport, parser: FrameParser, *, on_progress: Callable[[], None]
     ) -> None:
-        self._connection = connection
+        protocol = stream.get_protocol()
+        assert isinstance(protocol, asyncio.Protocol), "streams carry bytes"
+        self._protocol = protocol
+        self._on_progress = on_progress
         self._parser = parser
         self._stream = stream
         self._between = bytearray(BETWEEN_BYTES)
         self._active = False
-        self.eof_received = connection.eof_received  # type: ignore[method-assign]  # no detour
-        self.connection_lost = connection.connection_lost  # type: ignore[method-assign]
-        self.pause_writing = connection.pause_writing  # type: ignore[method-assign]
-        self.resume_writing = connection.resume_writing  # type: ignore[method-assign]
+        self.eof_received = protocol.eof_received  # type: ignore[method-assign]  # no detour
+        self.connection_lost = protocol.connection_lost  # type: ignore[method-assign]
+        self.pause_writing = protocol.pause_writing  # type: ignore[method-assign]
+        self.resume_writing = protocol.resume_writing  # type: ignore[method-assign]
 
     def begin(self) -> None:
         """Take over, until what comes next is no large body."""
@@ -75,11 +64,11 @@ class InPlace(asyncio.BufferedProtocol):
         """
         body = self._parser.body
         if body is not None and not body.is_complete:
-            self._connection.heard = True
+            self._on_progress()
             if body.advance(nbytes) and body.kind != DETACHED:
-                self._connection.data_received(b"")
+                self._protocol.data_received(b"")
             return
-        self._connection.data_received(bytes(memoryview(self._between)[:nbytes]))
+        self._protocol.data_received(bytes(memoryview(self._between)[:nbytes]))
         if self._parser.body is None:
             self._active = False
-            self._stream.set_protocol(self._connection)  # type: ignore[arg-type]  # it is one
+            self._stream.set_protocol(self._protocol)
