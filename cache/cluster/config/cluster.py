@@ -35,7 +35,7 @@ SECRET_LENGTH_MIN: Final = 8
 OPERATION_TIMEOUT_MAX: Final = 60.0
 
 Secret = str | tuple[str, ...]
-"""One secret, or a ring of them: the first one is used for what is sent, all are accepted."""
+"""One secret, or a tuple of secrets during rotation: a member sends with the first and accepts all."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,153 +43,172 @@ class ClusterConfig:
     """One node's settings. `local()`, `lan()` and `wan()` are the presets to start from."""
 
     bind: Address = Address("127.0.0.1:0")
-    """Where to listen, `host:port`, packets and streams alike; port 0 lets the system choose.
-    Loopback by default: other hosts can reach a node only when that is asked for."""
+    """Address to listen on for packets and streams, `host:port`. Port 0 lets the system choose.
+    The default is loopback, so that a node is never reachable from other hosts by accident.
+    """
 
     advertise: Address | None = None
-    """Where other members reach this node, when that is not the bound address (containers, NAT).
-    Port 0 stands for the one that it listens on. With `Siblings` it is the address of the host."""
+    """Address at which other members reach this node, if it differs from `bind` (containers, NAT).
+    Port 0 means the port that the node listens on. With `Siblings`, this is the address of the host.
+    """
 
     port_range: str | None = None
-    """Ports to choose from where `bind` has port 0, as "7401-7420": those that a firewall lets through, or
-    that `docker -p` publishes. Each process takes one. None, the default: the system chooses."""
+    """Ports to choose from if `bind` has port 0, such as "7401-7420": those that a firewall allows or
+    `docker -p` publishes. Each process takes one. By default the system chooses.
+    """
 
     peers: tuple[Address, ...] = ()
-    """Addresses of some members to join through; retried for ever, so they also heal a split."""
+    """Addresses of some members to join through. The node keeps retrying them, which also heals a split."""
 
     discovery: Discovery | None = None
-    """Finds more peers, besides `peers`, and is asked for ever: `Siblings("app")` for the worker processes of
-    one application on one host. None, the default: `peers` are all there are."""
+    """Source of further peers, polled while the node runs. `Siblings("app")` finds the worker processes of
+    one application on one host. By default only `peers` are used.
+    """
 
     name: str | None = None
     """Name of this member, unique in the cluster; by default `node-` and eight random digits."""
 
     cluster_name: str = "cache"
-    """Members of another cluster name are refused."""
+    """Name of the cluster. Members reject peers that have a different one."""
 
     secret: Secret | None = field(default=None, repr=False)
-    """Shared secret, of at least 8 characters, that authenticates members; required for a bind address
-    that is not loopback. A tuple of up to 4: the first is used, all are accepted; for rotation. None: the
-    `discovery` may know one, as `Siblings` does."""
+    """Shared secret of at least 8 characters that authenticates members. Required unless `bind` is loopback.
+    To rotate it, pass a tuple of up to 4: the member sends with the first and accepts all. If None,
+    `discovery` may provide a secret, as `Siblings` does.
+    """
 
     tls: TlsConfig | None = None
     """Certificates for streams. None, the default: streams are authenticated but not encrypted, which
     suits a private network."""
 
     allow_insecure_bind: bool = False
-    """Say True to listen on other than loopback without a secret: anyone who reaches it can join."""
+    """Whether to allow a non-loopback address without a secret. Anyone who reaches it can then join."""
 
     partition_count: int = 1024
-    """Partitions, fixed for the cluster's life. 1024 balances up to 100 members within 10 %."""
+    """Number of partitions, fixed while the cluster runs. 1024 balances up to 100 members within 10 %."""
 
     replica_count: int = 2
-    """Copies of each key, the owner's included. 2 survives any one crash."""
+    """Replicas of each key, including the owner's. 2 survives any single crash."""
 
     write_quorum: int | None = None
-    """Copies that must hold a write before it is acknowledged. None, the default: every copy that the
-    table lists, which is `replica_count` unless the cluster has fewer members. A number is strict: with
-    fewer copies listed a write raises `NoQuorumError`, and it is acknowledged once that many hold it.
-    Below `replica_count` only the owner answers reads, and whoever takes over from it first asks every copy
-    that lives: reads wait for that, and never show what was before an acknowledged write."""
+    """Replicas that must store a write before it is acknowledged. The default is every replica in the
+    partition table, which is `replica_count` unless the cluster has fewer members. A number is strict: a
+    write raises `NoQuorumError` if the table lists fewer replicas. Below `replica_count`, only the owner
+    serves reads, and a new owner first queries every live replica. Reads wait for that, so they never return
+    a value older than an acknowledged write.
+    """
 
     read_quorum: int = 1
-    """Copies asked by each read; the newest wins. 1, the owner alone, already reads every
-    acknowledged write."""
+    """Replicas that each read queries; the newest version wins. 1, the owner alone, already returns every
+    acknowledged write.
+    """
 
     member_quorum: int = 1
-    """With fewer live members in view every operation raises `NoQuorumError`."""
+    """Minimum number of live members. While this member sees fewer, operations raise `NoQuorumError`."""
 
     operation_timeout: float = 5.0
-    """Seconds an operation may take in all, retries included; at most 60. Members keep what came of an
-    operation for as long as any caller may repeat it, whatever its own setting."""
+    """Seconds that an operation may take, including retries; at most 60. Members keep the result of an
+    operation for as long as any caller may retry it, regardless of their own setting.
+    """
 
     join_timeout: float = 10.0
-    """Seconds `start` tries to reach peers. If none shows that it runs, the node then serves alone (and goes
-    on trying). Peers that refuse the connection count as absent at once."""
+    """Seconds for which `start` tries to reach peers. If none responds, the node serves alone and keeps
+    trying. A peer that refuses the connection counts as absent at once.
+    """
 
     leave_timeout: float = 20.0
-    """Seconds `drain` may take to move every copy elsewhere. The default leaves time to dump the rest before
-    gunicorn or Kubernetes kill the process, which they do after 30 s."""
+    """Seconds that `drain` may take to migrate all replicas. The default leaves time to dump the rest before
+    gunicorn or Kubernetes kills the process after 30 s.
+    """
 
     tombstone_lifetime: float = 600.0
-    """Seconds for which a delete is remembered. A split that lasts longer can bring a deleted key
-    back, so keep it above the longest split to survive."""
+    """Seconds for which the tombstone of a deleted key is kept. A longer network split can bring the key
+    back, so set this above the longest split that you expect.
+    """
 
     anti_entropy_interval: float = 10.0
-    """Seconds between two comparisons of a partition's copies."""
+    """Seconds between two comparisons of a partition's replicas."""
 
     migration_parallelism: int = 8
     """Partitions copied at once by one owner."""
 
     chunk_bytes: int = 16 * KIB
-    """Bytes per message while copying a partition; small, so that others' requests are not held up."""
+    """Bytes per message while a partition is copied. Small chunks do not delay other requests."""
 
     chunk_window: int = 1
-    """Chunks under way at once to one member, of all partitions. More copy faster, where both members have a
-    processor to spare; what else is asked of them waits behind so many chunks. Partitions that lack copies
-    take eight times as many."""
+    """Chunks in flight to one member, over all partitions. More chunks copy faster if both members have a
+    spare processor, but other requests queue behind them. Partitions that lack replicas get eight times as
+    many.
+    """
 
     host: str | None = None
-    """Machine this node runs on, for copy placement; two copies are kept on one only if unavoidable.
-    None: not known, and every member counts as its own host, unless `discovery` knows (`Siblings`)."""
+    """Name of the machine that this node runs on. Two replicas share a machine only if that is unavoidable.
+    If None, the member counts as a host of its own, unless `discovery` provides a name (`Siblings`).
+    """
 
     zone: str | None = None
-    """Zone (rack, availability zone); copies are spread over zones first, then hosts."""
+    """Rack or availability zone. Replicas are spread over zones first, then over hosts."""
 
     data: bool = True
-    """Whether this member holds partitions. False makes it a *lite* member: it takes part in everything, asks
-    others for entries (or its near cache), and coordinates only where nobody holds data."""
+    """Whether this member holds partitions. False makes it a *lite* member, which has every feature but reads
+    entries from other members or its near cache. It becomes coordinator only if no member holds data.
+    """
 
     weight: int = 1
     """Share of partitions relative to other members that hold data, 1 to 1000."""
 
     tags: Mapping[str, str] = field(default_factory=dict)
-    """Free labels shown to other members, 512 bytes in all."""
+    """Arbitrary labels that other members can see, at most 512 bytes in total."""
 
     setup: str | None = None
-    """A function to call with the node before it starts, as "module:function": it registers what every member
-    has to know (`Node.register_processor`). For nodes that the application does not make itself."""
+    """Function to call with the node before it starts, as "module:function". Use it to register processors
+    (`Node.register_processor`) on nodes that the application does not create itself.
+    """
 
     resp_bind: Address | None = None
-    """Where this member serves Redis clients, `host:port`; port 0 lets the system choose. None, the
-    default: it does not. See docs/resp.md."""
+    """Address at which this member serves Redis clients, `host:port`. Port 0 lets the system choose. Off by
+    default. See docs/resp.md.
+    """
 
     resp_password: str | None = field(default=None, repr=False)
     """Password of Redis clients (`AUTH`), of at least 8 characters; required for a `resp_bind` that is not
     loopback. Their streams are not encrypted."""
 
     data_dir: str | None = None
-    """Folder where this member keeps what has to outlive its process: terms, votes and logs of Raft. Made
-    when absent. `Siblings` of one application share it; every other member needs its own. With it, and
-    without a `name`, the name is chosen once and kept there. None, the default: in memory, so that a
-    restarted member is a new one to its groups. Entries of maps are written there only when the last members
-    leave, see `dump_lifetime`."""
+    """Folder for state that must outlive the process: Raft's terms, votes and logs. Created if absent.
+    `Siblings` of one application share it; every other member needs its own. If `name` is not set, a name is
+    chosen once and stored here. By default the state is in memory, so a restarted member is new to its
+    groups. Map entries are written here only when the last members leave; see `dump_lifetime`.
+    """
 
     dump_lifetime: float | None = 86_400.0
-    """Seconds for which the entries of a cluster that stopped wait for its next start. The last members to
-    leave write what nobody is left to take to files, the *dumps*, and the next ones load them. So a reload, a
-    restart or a deploy keeps the cache. None turns it off: no entry reaches a disk. See docs/deploys.md."""
+    """Seconds for which the entries of a stopped cluster are kept for its next start. The last members to
+    leave write their entries to files, the *dumps*, and the next members load them. The cache therefore
+    survives a reload, restart or deploy. With None, no entry is written to disk. See docs/deploys.md.
+    """
 
     dump_dir: str | None = None
     """Folder for the dumps of one application; its members may share it. None, the default: `data_dir`, else
     the folder that the processes of one host share (`Siblings`); without either nothing is written."""
 
     consistent: ConsistentConfig = field(default_factory=ConsistentConfig)
-    """What is linearizable: its founders, voters and timing."""
+    """Settings of the linearizable structures: Raft groups, voters and timing."""
 
     gossip: GossipConfig = field(default_factory=GossipConfig)
     """Membership timing."""
 
     limits: LimitsConfig = field(default_factory=LimitsConfig)
-    """Bounds."""
+    """Limits on sizes, queues, connections and memory."""
 
     maps: Mapping[str, MapPolicy] = field(default_factory=dict)
-    """Time to live, idle time, room and eviction by name or pattern of a map; by default no map has any.
-    The same on every member; see `MapPolicy` for what happens when it is not."""
+    """Time to live, idle time, size limits and eviction, by map name or pattern. By default nothing expires
+    and nothing is evicted. Use the same value on every member; `MapPolicy` says what happens otherwise.
+    """
 
     stores: Mapping[str, StoreConfig] = field(default_factory=dict)
-    """What stands behind a map, by its name: a database to load from and to write to. On every member that
-    holds data, because the owner of a key talks to it."""
+    """Databases that maps load from and write to, by map name. Set this on every member that holds data,
+    because the owner of a key calls the store.
+    """
 
     def __post_init__(self) -> None:
         self._check_secret()
@@ -284,7 +303,7 @@ class ClusterConfig:
             )
 
     def _check_secret(self) -> None:
-        """Errors end in logs, so that they never repeat a secret."""
+        """Validate `secret` without quoting it, because errors end up in logs."""
         if self.secret is None or isinstance(self.secret, str):
             ring: Sequence[str] = () if self.secret is None else (self.secret,)
         else:
@@ -357,7 +376,7 @@ class ClusterConfig:
 
     @classmethod
     def local(cls, **overrides: Any) -> ClusterConfig:  # Any: field values, checked by __init__
-        """Members on one machine: fast probes, short timeouts."""
+        """Return the settings for members on one machine: fast probes and short timeouts."""
         gossip = GossipConfig(
             probe_interval=0.5,
             probe_timeout=0.2,
@@ -370,12 +389,12 @@ class ClusterConfig:
 
     @classmethod
     def lan(cls, **overrides: Any) -> ClusterConfig:  # Any: field values, checked by __init__
-        """Members in one data centre; the defaults."""
+        """Return the settings for members in one data centre. These are the defaults."""
         return cls._preset(GossipConfig(), overrides)
 
     @classmethod
     def wan(cls, **overrides: Any) -> ClusterConfig:  # Any: field values, checked by __init__
-        """Members far apart: slow probes, patient suspicion."""
+        """Return the settings for members in several regions: slow probes and long timeouts."""
         gossip = GossipConfig(
             probe_interval=5.0,
             probe_timeout=3.0,
@@ -393,19 +412,19 @@ class ClusterConfig:
     def _preset(
         cls, gossip: GossipConfig, overrides: dict[str, Any], **defaults: float
     ) -> ClusterConfig:  # Any: field values, checked by __init__
-        values: dict[str, Any] = {"gossip": gossip, **defaults, **overrides}  # Any: as above
+        values: dict[str, Any] = {"gossip": gossip, **defaults, **overrides}  # Any: field values
         unknown = sorted(set(values) - {*cls.__slots__})
         if unknown:
             known = ", ".join(sorted(cls.__slots__))
             raise ConfigError(f"{unknown[0]}: no such setting; there are {known}")
         return cls(**values)
 
-    def with_changes(self, **changes: Any) -> ClusterConfig:  # Any: field values, as above
-        """Return a copy with some fields changed, validated anew."""
+    def with_changes(self, **changes: Any) -> ClusterConfig:  # Any: field values
+        """Return a validated copy with some fields changed."""
         return replace(self, **changes)
 
 
 def _is_secret(given: object) -> bool:
-    """Return whether a value is text that is long enough and fits UTF-8."""
+    """Return whether a value is a string that is long enough and can be encoded as UTF-8."""
     text = isinstance(given, str) and not re.search("[\ud800-\udfff]", given)
     return text and len(str(given)) >= SECRET_LENGTH_MIN

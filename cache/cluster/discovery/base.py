@@ -1,13 +1,13 @@
-"""The discovery seam: where a node finds its peers, and how others find this node.
+"""The discovery interface: how a node finds its peers, and how they find it.
 
-A `Discovery` is a setting: it may be shared by any number of nodes and opens nothing. `presence()` gives one
-node's part in it, whose methods are called in this order:
+A `Discovery` is a setting. It opens nothing, and any number of nodes may share it. `presence()` returns the
+state of one node, which calls its methods in this order:
 
     enter -> listening -> find … find -> announce -> find … find -> withdraw
 
-`find` is asked for ever, so a peer that appears later is reached later, and a split heals. A source that is
-only looked up (a file, a DNS name) implements `find` alone. One with a register (a directory, etcd) also
-announces and withdraws, and may use `enter` to let one node at a time look for a cluster or begin one.
+The node calls `find` for as long as it runs, so it reaches peers that appear later, and splits heal. A
+read-only source (a file, a DNS name) implements only `find`. A registry (a directory, etcd) also announces
+and withdraws. It may use `enter` to let only one node at a time join or form a cluster.
 """
 
 from __future__ import annotations
@@ -20,37 +20,37 @@ from typing import TYPE_CHECKING, Protocol, runtime_checkable
 from cache.cluster.ids import Address
 from cache.cluster.transport.base import StreamPaths
 
-if TYPE_CHECKING:  # A setting of it is a `Discovery`.
+if TYPE_CHECKING:
     from cache.cluster.config import ClusterConfig
 
 
 class Presence(ABC):
-    """One node's part in a discovery, for one life of the node."""
+    """One node's use of a discovery, from its start to its shutdown."""
 
     @property
     def is_constant(self) -> bool:
-        """Whether `find` always gives the same answer, so that it need not be asked again."""
+        """Whether `find` always returns the same addresses, so that one call is enough."""
         return False
 
     @property
     def stream_paths(self) -> StreamPaths | None:
-        """Where members of this host accept streams besides their addresses, if anywhere."""
+        """Unix sockets on which the members of this host also accept streams, or None."""
         return None
 
     @property
     def host_folder(self) -> Path | None:
-        """Private folder that all processes of this application on this host share; None: there is none.
+        """Private folder that all processes of this application on this host share, or None.
 
-        Files in it outlive the processes. It is known from `enter` until `withdraw`.
+        Its files outlive the processes. Available from `enter` until `withdraw`.
         """
         return None
 
     @property
     def host_member(self) -> ClusterConfig | None:
-        """Settings of the member that stands for this host; None: there is none. Known from `enter` on.
+        """Settings of the member that represents this host, or None. Available after `enter`.
 
-        One process at a time runs it. It has a fixed port and a fixed name, so that other hosts find this one
-        whichever processes run.
+        One process at a time runs that member. It has a fixed port and name, so other hosts find this host
+        whichever of its processes are running.
         """
         return None
 
@@ -58,7 +58,7 @@ class Presence(ABC):
         """Keep other processes of this host from starting until `withdraw`.
 
         Returns:
-            False if one is starting, or has just started and is not among `known`: it was not held.
+            False if it is too late: a process is starting, or has started and is not in `known`.
         """
         return True
 
@@ -66,40 +66,40 @@ class Presence(ABC):
     def log_folder(self) -> Path | None:
         """Private folder for the log of consistent structures that the processes of this host share.
 
-        Unlike `host_folder` it is the same in all network namespaces and versions of the protocol: after a
-        restart of the machine, and while an upgrade replaces one process after the other.
+        Unlike `host_folder`, it depends on neither the network namespace nor the protocol version. It
+        therefore stays the same across a reboot and during a rolling upgrade.
         """
         return None
 
     async def enter(self, config: ClusterConfig) -> ClusterConfig:
-        """Get ready, before the node listens; return its settings with what is known here filled in.
+        """Prepare before the node listens. Return `config` with the settings that this source provides.
 
         Raises:
-            ConfigError: the source cannot be used at all; the node does not start.
+            ConfigError: the source is unusable. The node does not start.
         """
         return config
 
     async def listening(self, address: Address) -> None:  # noqa: B027  (optional)
-        """Take note that the node listens at `address`, and will now look for the cluster."""
+        """Called when the node listens at `address`, before it looks for the cluster."""
 
     @abstractmethod
     async def find(self) -> Sequence[Address]:
-        """Return the addresses of members, as far as they are known now; this node's may be among them.
+        """Return the currently known addresses of members, which may include this node's.
 
-        Whatever it raises is logged and counted, and the last answer is used again.
+        If this method raises, the node logs and counts the error and uses the previous result.
         """
 
     async def announce(self) -> None:  # noqa: B027  (optional)
-        """Take note that the node is in the cluster: others may join through it from now on."""
+        """Called when the node is in the cluster, so that others may join through it."""
 
     async def withdraw(self) -> None:  # noqa: B027  (optional)
-        """Forget the node. Called before it leaves, and when starting fails at any point; idempotent."""
+        """Deregister the node. Called before it leaves, and whenever its start fails. Idempotent."""
 
 
 @runtime_checkable
 class Discovery(Protocol):
-    """Where the members of one cluster are found."""
+    """A source of the addresses of a cluster's members."""
 
     def presence(self) -> Presence:
-        """Return one node's part in it; no files or connections are opened yet."""
+        """Return the state for one node, without opening files or connections."""
         ...

@@ -1,4 +1,10 @@
-"""The simulated network: hosts, directed links with faults, packets. Streams are in `streams.py`."""
+"""The simulated network: hosts, directed links with faults, packets and streams.
+
+Streams are ordered and reliable like TCP, and as slow to notice that the other end is gone. A segment that
+meets a cut is retransmitted after 0.2 s, then 0.4 s, 0.8 s and so on, so after a heal data flows only from
+the next retransmission. A connection to a paused process succeeds. A killed process resets its connections.
+A host that is cut off sends nothing.
+"""
 
 from __future__ import annotations
 
@@ -22,21 +28,21 @@ class Link:
     """Conditions of one direction between two hosts."""
 
     latency: float = 0.0003
-    """Seconds of the way, at least."""
+    """Minimum one-way delay in seconds."""
     jitter: float = 0.0002
-    """Seconds added at random, at most."""
+    """Maximum random extra delay in seconds."""
     loss: float = 0.0
-    """Part of packets lost; stream segments are delayed by a retransmission instead."""
+    """Fraction of packets that are lost. Stream segments are delayed by a retransmission instead."""
     duplicate: float = 0.0
-    """Part of packets that arrive twice."""
+    """Fraction of packets that arrive twice."""
     reorder: float = 0.0
-    """Part of packets held back by ten times the latency."""
+    """Fraction of packets that are delayed by ten times the latency."""
     bandwidth: float = 0.0
     """Bytes per second of streams; 0 is unlimited."""
 
 
 class SimNetwork:
-    """Who listens where, and how each link fares."""
+    """The listening addresses, open streams and link conditions of one simulated world."""
 
     def __init__(self, kernel: Kernel) -> None:
         self.kernel = kernel
@@ -88,18 +94,18 @@ class SimNetwork:
         self._cuts.clear()
 
     def blocked(self, source: str, target: str) -> bool:
-        """Return whether a direction is cut, and count what that stopped."""
+        """Return whether a direction is cut. If it is, count one blocked transmission."""
         if (source, target) in self._cuts:
             self.count("cut")
             return True
         return False
 
     def count(self, fault: str) -> None:
-        """Note that a fault touched something."""
+        """Count one packet or segment that `fault` affected."""
         self.affected[fault] = self.affected.get(fault, 0) + 1
 
     def delay(self, link: Link) -> float:
-        """Draw the time of one way."""
+        """Draw a one-way delay in seconds."""
         return link.latency + self.rng.uniform(0, link.jitter)
 
     # -- addresses ---------------------------------------------------------------------------
@@ -157,7 +163,7 @@ class SimNetwork:
 
 
 class Delivery:
-    """Something that arrives at a process."""
+    """A network event that the kernel runs on a lane."""
 
     __slots__ = ("_action", "_callback")
 
@@ -166,7 +172,7 @@ class Delivery:
         self._callback = action
 
     def cancelled(self) -> bool:
-        """Return False: what is on the way arrives."""
+        """Return False, because data in flight cannot be recalled."""
         return False
 
     def _run(self) -> None:

@@ -20,10 +20,10 @@ RETRANSMIT_FIRST: Final = 0.2
 RETRANSMIT_MAX: Final = 120.0
 CONNECT_FIRST: Final = 1.0
 CONNECT_TIME: Final = 127.0
-"""Seconds after which a connect to a silent host fails."""
+"""Seconds after which connecting to an unreachable host fails."""
 
 WINDOW_BYTES: Final = 256 * 1024
-"""Bytes on the way or unread by the other process."""
+"""Maximum bytes in flight or unread by the other process."""
 
 HIGH_WATER: Final = 64 * 1024
 
@@ -57,7 +57,7 @@ class SimStream(asyncio.Transport):
         self._high, self._low = HIGH_WATER, HIGH_WATER // 4
 
     def attach(self, protocol: asyncio.Protocol) -> None:
-        """Give this end its protocol and hand over what arrived before."""
+        """Set the protocol of this end and deliver the data that arrived earlier."""
         self._protocol = protocol
         protocol.connection_made(self)
         self._drain_inbox()
@@ -77,7 +77,7 @@ class SimStream(asyncio.Transport):
                 self._protocol.pause_writing()
 
     def writelines(self, list_of_data: Any) -> None:
-        """Send several pieces as one.  # Any: asyncio's iterable of buffers."""
+        """Send several buffers as one segment."""
         self.write(b"".join(list_of_data))
 
     def close(self) -> None:
@@ -108,7 +108,7 @@ class SimStream(asyncio.Transport):
         return self._closing or self._lost
 
     def get_write_buffer_size(self) -> int:
-        """Return the bytes written but not on the way."""
+        """Return the number of bytes written but not yet sent."""
         return self._outbox_bytes
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
@@ -121,20 +121,20 @@ class SimStream(asyncio.Transport):
         return self._low, self._high
 
     def pause_reading(self) -> None:
-        """Keep what arrives."""
+        """Buffer incoming data instead of delivering it."""
         self._reading = False
 
     def resume_reading(self) -> None:
-        """Hand over what was kept."""
+        """Deliver buffered and future data."""
         self._reading = True
         self._loop.call_soon(self._drain_inbox)
 
     def is_reading(self) -> bool:
-        """Return whether data is handed over."""
+        """Return whether incoming data is delivered."""
         return self._reading
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Return "peername" or "sockname".  # Any: as asyncio has it."""
+        """Return "peername" or "sockname", and `default` for any other name."""
         match name:
             case "peername":
                 return parse_address(self._remote)
@@ -156,7 +156,7 @@ class SimStream(asyncio.Transport):
     # -- the wire ----------------------------------------------------------------------------
 
     def _pump(self) -> None:
-        """Put segments on the way, as far as the link and the window let them."""
+        """Send as many segments as the link and the window allow."""
         network, kernel = self._network, self._network.kernel
         here, there = parse_address(self._local)[0], parse_address(self._remote)[0]
         while self._outbox and not self._waiting and self._unread_bytes < WINDOW_BYTES:
@@ -194,11 +194,11 @@ class SimStream(asyncio.Transport):
         kernel.at(self._arrives_at, peer.lane(), Delivery(lambda: peer.arrive(segment)))
 
     def lane(self) -> Any:
-        """The lane on which this end's data arrives.  # Any: Lane, kept by the loop."""
+        """Return the lane on which this end's data arrives."""
         return self._loop.lane
 
-    def _loop_lane(self) -> Any:  # Any: Lane
-        """Where retransmissions run: the kernel's work, also when the process is paused or dead."""
+    def _loop_lane(self) -> Any:
+        """Return the lane for retransmissions, which runs even while the process is paused or dead."""
         return self._network.kernel_lane
 
     def _pump_again(self) -> None:
@@ -206,10 +206,10 @@ class SimStream(asyncio.Transport):
         self._pump()
 
     def arrive(self, segment: bytes | str) -> None:
-        """Take in what the other end sent."""
+        """Receive a segment from the other end."""
         if self._lost:
             if segment != RESET and self.peer is not None:
-                self.reset()  # Nobody is here any more.
+                self.reset()  # This end is closed.
             return
         self._inbox.append(segment)
         if self._protocol is not None:
@@ -231,7 +231,7 @@ class SimStream(asyncio.Transport):
                     self._protocol.data_received(segment)
 
     def consumed(self, size: int) -> None:
-        """The other process read bytes: the window opens."""
+        """Open the window by `size` bytes that the other process has read."""
         self._unread_bytes -= size
         if self._outbox and not self._waiting:
             kernel = self._network.kernel
@@ -245,7 +245,7 @@ class SimStream(asyncio.Transport):
                 self._protocol.connection_lost(error)
 
     def die(self) -> None:
-        """The process of this end was killed: its kernel resets the other end."""
+        """Reset the other end, as the kernel does for a killed process."""
         self._lost = self._closing = True
         self.reset()
 
@@ -274,7 +274,7 @@ class SimTransport:
             self._network.send_packet(self._address, to, payload)
 
     def receive_packet(self, source: Address, payload: bytes) -> None:
-        """A packet arrived."""
+        """Pass an incoming packet to the handler."""
         if self._on_packet is not None and self._listening:
             self._on_packet(source, payload)
 
@@ -307,7 +307,7 @@ class SimTransport:
         return mine
 
     def accept(self, stream: SimStream) -> None:
-        """Somebody connected; a paused process will see it when it runs again."""
+        """Accept a stream. A paused process sees it when it resumes."""
         on_stream = self._on_stream
         assert on_stream is not None, "only a listening transport is connected to"
         kernel = self._network.kernel
