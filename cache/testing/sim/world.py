@@ -29,8 +29,7 @@ from cache.storage import Identity, Storage
 from cache.testing.sim.disk import SimDisk, SimStorage
 from cache.testing.sim.kernel import Kernel
 from cache.testing.sim.loop import SimLoop
-from cache.testing.sim.network import SimNetwork
-from cache.testing.sim.streams import SimTransport
+from cache.testing.sim.network import SimNetwork, SimTransport
 
 T = TypeVar("T")
 

@@ -11,8 +11,7 @@ import pytest
 
 from cache.cluster.ids import Address
 from cache.cluster.transport.base import Transport
-from cache.testing.sim.network import Link
-from cache.testing.sim.streams import CONNECT_TIME, HIGH_WATER, WINDOW_BYTES
+from cache.testing.sim.network import CONNECT_TIME, HIGH_WATER, WINDOW_BYTES, Link
 from cache.testing.sim.world import SimProcess, World, run_simulation
 
 T = TypeVar("T")
