@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Final
+from typing import Any, Final, Protocol, runtime_checkable
 
 from cache.cluster.config.checks import (
     check_address,
@@ -22,7 +22,6 @@ from cache.cluster.config.limits import KIB, LimitsConfig
 from cache.cluster.config.maps import MapPolicy, check_maps
 from cache.cluster.config.stores import StoreConfig
 from cache.cluster.config.tls import TlsConfig
-from cache.cluster.discovery.base import Discovery
 from cache.cluster.ids import GENERATION_SEPARATOR, Address, parse_address
 from cache.errors import ConfigError
 
@@ -36,6 +35,15 @@ OPERATION_TIMEOUT_MAX: Final = 60.0
 
 Secret = str | tuple[str, ...]
 """One secret, or a tuple of secrets during rotation: a member sends with the first and accepts all."""
+
+
+@runtime_checkable
+class DiscoverySetting(Protocol):
+    """A `Discovery` as the configuration stores it. The full interface depends on `ClusterConfig`."""
+
+    def presence(self) -> object:
+        """Return the `Presence` of one node."""
+        ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,7 +68,7 @@ class ClusterConfig:
     peers: tuple[Address, ...] = ()
     """Addresses of some members to join through. The node keeps retrying them, which also heals a split."""
 
-    discovery: Discovery | None = None
+    discovery: DiscoverySetting | None = None
     """Source of further peers, polled while the node runs. `Siblings("app")` finds the worker processes of
     one application on one host. By default only `peers` are used.
     """
@@ -275,7 +283,7 @@ class ClusterConfig:
     def _check_discovery(self) -> None:
         given = self.discovery
         rule = "must be a Discovery, for example Siblings('app')"
-        whole = not isinstance(given, type) and isinstance(given, Discovery)
+        whole = not isinstance(given, type) and isinstance(given, DiscoverySetting)
         require(given is None or whole, "discovery", given, rule)
 
     def _check_consistent(self) -> None:

@@ -15,13 +15,11 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol, runtime_checkable
+from typing import Protocol, runtime_checkable
 
+from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address
 from cache.cluster.transport.base import StreamPaths
-
-if TYPE_CHECKING:
-    from cache.cluster.config import ClusterConfig
 
 
 class Presence(ABC):

@@ -55,7 +55,9 @@ class Finder:
     ) -> None:
         self._standbys = standbys
         self._peers = config.peers
-        self._presence = (config.discovery or StaticPeers()).presence()
+        discovery = config.discovery or StaticPeers()
+        assert isinstance(discovery, Discovery), "ClusterConfig has checked it"
+        self._presence = discovery.presence()
         self._failures = metrics.counter("discovery.failures")
         self._found: tuple[Address, ...] = ()
         self._is_failing = False
