@@ -89,7 +89,7 @@ async def hold(grid: Consistent, recorder: Recorder, rng: Random) -> None:
     while True:
         operation = recorder.begin("acquire", "l")
         try:
-            async with grid.lock("l").held(wait=60) as token:
+            async with grid.lock("l", wait=60) as token:
                 recorder.end(operation, Outcome.OK, int(token))
                 await pause(rng.uniform(0, 0.02))
         except CacheError:

@@ -52,7 +52,7 @@ class Worker:
     async def lock(self) -> int:
         """Take a lock and give it back; return its fencing token."""
         assert self.node is not None
-        async with self.node.consistent.lock("nightly").held(wait=20) as token:
+        async with self.node.consistent.lock("nightly", wait=20) as token:
             return int(token)
 
     async def stands_for_host(self) -> bool:

@@ -193,7 +193,7 @@ async def test_members_that_hold_nothing_write_nothing(cluster: TestCluster) -> 
     leader = cluster.member(await leader_of(cluster))
 
     async def use(node: Node) -> None:
-        async with node.consistent.lock("x").held(wait=0.5):
+        async with node.consistent.lock("x", wait=0.5):
             pass
 
     await cluster.member(0).run(use)
@@ -232,12 +232,12 @@ async def test_many_watchers_leave_room_for_other_calls(cluster: TestCluster) ->
     """There are more of them than calls may be under way; each still sees the change."""
 
     async def take_turn(node: Node) -> None:
-        async with node.consistent.lock("y", lease=0.5).held(wait=0.5):
+        async with node.consistent.lock("y", lease=0.5, wait=0.5):
             pass
 
     async def watch(node: Node) -> None:
         register = node.consistent.register("r")
-        async with node.consistent.lock("x").held():
+        async with node.consistent.lock("x"):
             watching = asyncio.gather(*(anext(register.watch(0)) for _ in range(200)))
             await asyncio.wait([watching], timeout=5 * AT_START.session_ttl)
             await asyncio.gather(*(take_turn(node) for _ in range(10)))
@@ -272,7 +272,7 @@ async def test_a_holder_that_is_cancelled_during_a_keep_alive_releases_its_lock(
 
     async def hold(node: Node) -> None:
         with suppress(TimeoutError):
-            async with asyncio.timeout(None) as limit, node.consistent.lock("x").held():
+            async with asyncio.timeout(None) as limit, node.consistent.lock("x"):
                 due_in = AT_START.session_ttl / KEEP_ALIVES - 0.025
                 limit.reschedule(asyncio.get_running_loop().time() + due_in)
                 await asyncio.Event().wait()

@@ -57,7 +57,7 @@ async def hold_and_write(
     async def work(node: Node) -> None:
         while cluster.now() < until:
             with suppress(CacheError):
-                async with node.consistent.lock("x").held(wait="2s") as token:
+                async with node.consistent.lock("x", wait="2s") as token:
                     store.holder = member.index
                     await cluster.sleep(0.2)
                     store.write(token, member.index)
@@ -119,7 +119,7 @@ async def test_tokens_rise_for_ever(cluster: TestCluster) -> None:
     async def use(member: MemberHandle, count: int) -> None:
         async def work(node: Node) -> None:
             for _ in range(count):
-                async with node.consistent.lock("x").held(wait="30s") as token:
+                async with node.consistent.lock("x", wait="30s") as token:
                     tokens.append(int(token))
 
         await member.run(work)
@@ -147,7 +147,7 @@ async def test_tokens_rise_also_when_every_log_was_lost(cluster: TestCluster) ->
     """Members in memory that all stop leave nothing behind; the store that a lock protects remembers."""
 
     async def use(node: Node) -> int:
-        async with node.consistent.lock("x").held(wait="30s") as token:
+        async with node.consistent.lock("x", wait="30s") as token:
             return int(token)
 
     leader = await cluster.wait_for_consensus()

@@ -90,16 +90,20 @@ class Consistent:
         return ConsistentCounter(self._access("counter", name))
 
     def lock(
-        self, name: str, *, reentrant: bool = False, lease: Wait | None = None
+        self, name: str, *, reentrant: bool = False, lease: Wait | None = None, wait: Wait = "1m"
     ) -> ConsistentLock:
-        """Return a handle of the lock of that name.
+        """Return a handle of the lock `name`, to be held in `async with`, which gives its fencing token.
 
         Args:
-            name: what all members call it.
-            reentrant: the task that holds it by this handle may acquire it again; the group sees one hold.
+            name: identifies the lock on all members.
+            reentrant: lets the holding task acquire it again through this handle; the group sees one hold.
             lease: the longest hold without `renew`, 0.1 s to a day; None: as long as this node's session.
+            wait: the longest wait for the lock; 0: do not wait. The default exceeds `session_ttl` of all
+                presets, so a waiter outlasts a holder that died.
         """
-        return ConsistentLock(self._access("lock", name), reentrant=reentrant, lease=lease)
+        return ConsistentLock(
+            self._access("lock", name), reentrant=reentrant, lease=lease, wait=wait
+        )
 
     def semaphore(self, name: str, permits: int) -> ConsistentSemaphore:
         """Return a handle of the semaphore of that name; all its users give the same number of permits."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AbstractAsyncContextManager
+from types import TracebackType
 
 from cache.cluster.consistent.access import GroupAccess, Wait
 from cache.cluster.consistent.claims import Claims
@@ -35,20 +36,52 @@ class ConsistentLock:
     """
 
     def __init__(
-        self, access: GroupAccess, *, reentrant: bool = False, lease: Wait | None = None
+        self,
+        access: GroupAccess,
+        *,
+        reentrant: bool = False,
+        lease: Wait | None = None,
+        wait: Wait = "1m",
     ) -> None:
         self._access = access
         self._claims = Claims(access, StructureKind.LOCK, lease=lease, reentrant=reentrant)
+        self._wait = wait
+        self._blocks: list[tuple[object, AbstractAsyncContextManager[LockToken]]] = []
+        """The open `async with` blocks, oldest first, each with the task that entered it."""
 
     def __repr__(self) -> str:
         return f"<ConsistentLock {self._access.label}>"
+
+    async def __aenter__(self) -> LockToken:
+        """Acquire the lock; return its fencing token. See `acquire` for the errors."""
+        block = self.held()
+        token = await block.__aenter__()
+        self._blocks.append((asyncio.current_task(), block))
+        return token
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        """Release the lock.
+
+        Raises:
+            SessionLostError, LockLostError: the lock was lost during a block that raised nothing.
+        """
+        # If this task has lost the lock, another task may have entered a block of the same handle.
+        task = asyncio.current_task()
+        own = (place for place, (entered_by, _) in enumerate(self._blocks) if entered_by is task)
+        _, block = self._blocks.pop(max(own, default=0))
+        await block.__aexit__(kind, error, traceback)
 
     @property
     def lost(self) -> asyncio.Event:
         """Set when the latest hold of this handle was lost before it was given back, or there is none."""
         return self._claims.lost
 
-    async def acquire(self, *, wait: Wait = "1m") -> LockToken:
+    async def acquire(self, *, wait: Wait | None = None) -> LockToken:
         """Wait for the lock, `wait` at most (0: now or not at all); return its fencing number.
 
         The default is longer than the sessions of all presets, so that it outlasts a holder that died.
@@ -64,16 +97,16 @@ class ConsistentLock:
             SessionLostError: this node's session ended while it waited.
             IndeterminateError: nothing is known; the claim is withdrawn.
         """
-        return await self._claims.acquire(wait=wait)
+        return await self._claims.acquire(wait=self._wait if wait is None else wait)
 
-    def held(self, *, wait: Wait = "1m") -> AbstractAsyncContextManager[LockToken]:
+    def held(self, *, wait: Wait | None = None) -> AbstractAsyncContextManager[LockToken]:
         """Return what holds the lock for an `async with` block, and gives its fencing number.
 
         Raises:
             SessionLostError, LockLostError: at the end of the block, if that raised nothing: it was lost
                 meanwhile.
         """
-        return self._claims.held(wait=wait)
+        return self._claims.held(wait=self._wait if wait is None else wait)
 
     async def release(self, token: LockToken | None = None) -> None:
         """Give back the latest hold of this handle, or that of `token`; once for each time it was taken.

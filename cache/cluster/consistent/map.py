@@ -54,14 +54,25 @@ class _Cell(Generic[V]):
         entry = await self._access.ask(MapGet(self._name, self._key), MapEntry, lease=lease)
         return self._versioned(entry)
 
-    async def set(self, value: V) -> int:
-        command = MapSet(self._name, self._key, self._access.encode(value))
-        return (await self._access.tell(command, CommandResult)).number
+    async def set(self, value: V, if_version: int | None) -> int:
+        encoded = self._access.encode(value)
+        command = (
+            MapSet(self._name, self._key, encoded)
+            if if_version is None
+            else MapExchangeVersion(self._name, self._key, if_version, encoded)
+        )
+        result = await self._access.tell(command, CommandResult)
+        return result.number if result.done else 0
 
-    async def delete(self) -> bool:
-        return (await self._access.tell(MapDelete(self._name, self._key), CommandResult)).done
+    async def delete(self, if_version: int | None) -> bool:
+        command = (
+            MapDelete(self._name, self._key)
+            if if_version is None
+            else MapExchangeVersion(self._name, self._key, if_version, None)
+        )
+        return (await self._access.tell(command, CommandResult)).done
 
-    async def put_if_absent(self, value: V) -> bool:
+    async def add(self, value: V) -> bool:
         command = MapPutIfAbsent(self._name, self._key, self._access.encode(value))
         return (await self._access.tell(command, CommandResult)).done
 
@@ -70,12 +81,6 @@ class _Cell(Generic[V]):
             self._name, self._key, self._or_absent(expected), self._or_absent(value)
         )
         return (await self._access.tell(command, CommandResult)).done
-
-    async def set_if_version(self, version: int, value: V | None) -> int | None:
-        new = self._or_absent(value)
-        command = MapExchangeVersion(self._name, self._key, version, new)
-        outcome = await self._access.tell(command, CommandResult)
-        return outcome.number if outcome.done else None
 
     def watch(self, known: int) -> AsyncIterator[Versioned[V]]:
         def advance(query: MapGet, entry: MapEntry) -> tuple[list[Versioned[V]], MapGet]:
@@ -124,17 +129,23 @@ class ConsistentRegister(Generic[V]):
         """Return the value with its version."""
         return await self._cell.get(lease=lease)
 
-    async def set(self, value: V) -> int:
-        """Store a value; return its version."""
-        return await self._cell.set(value)
+    async def set(self, value: V, *, if_version: int | None = None) -> int:
+        """Store `value`; return its version, which is above 0.
 
-    async def delete(self) -> bool:
-        """Remove the value; return whether there was one."""
-        return await self._cell.delete()
+        With `if_version`, store it only if that is the current version (0: absent); otherwise return 0.
+        """
+        return await self._cell.set(value, if_version)
 
-    async def put_if_absent(self, value: V) -> bool:
+    async def delete(self, *, if_version: int | None = None) -> bool:
+        """Remove the value; return whether it was present.
+
+        With `if_version`, remove it only if that is the current version; return whether the version matched.
+        """
+        return await self._cell.delete(if_version)
+
+    async def add(self, value: V) -> bool:
         """Store a value if there is none; return whether it was stored."""
-        return await self._cell.put_if_absent(value)
+        return await self._cell.add(value)
 
     async def compare_and_set(self, expected: V | None, value: V | None) -> bool:
         """Store `value` if the present one is `expected`; None is "no value" in both. Return whether it did.
@@ -143,10 +154,6 @@ class ConsistentRegister(Generic[V]):
         are equal in the same order only.
         """
         return await self._cell.compare_and_set(expected, value)
-
-    async def set_if_version(self, version: int, value: V | None) -> int | None:
-        """Store `value` if the version is still this one (0: no value); return the new version, or None."""
-        return await self._cell.set_if_version(version, value)
 
     def watch(self, version: int = -1) -> AsyncIterator[Versioned[V]]:
         """Yield the value when its version is not `version`, and then after each change.
@@ -190,31 +197,33 @@ class ConsistentMap(Generic[V]):
         """Return the value of a key with its version."""
         return await self._cell(key).get(lease=lease)
 
-    async def set(self, key: Key, value: V) -> int:
-        """Store a value; return its version."""
-        return await self._cell(key).set(value)
+    async def set(self, key: Key, value: V, *, if_version: int | None = None) -> int:
+        """Store `value`; return its version, which is above 0.
 
-    async def delete(self, key: Key) -> bool:
-        """Remove a key; return whether it was there."""
-        return await self._cell(key).delete()
+        With `if_version`, store it only if that is the current version (0: absent); otherwise return 0.
+        """
+        return await self._cell(key).set(value, if_version)
 
-    async def put_if_absent(self, key: Key, value: V) -> bool:
+    async def delete(self, key: Key, *, if_version: int | None = None) -> bool:
+        """Remove `key`; return whether it was present.
+
+        With `if_version`, remove it only if that is the current version; return whether the version matched.
+        """
+        return await self._cell(key).delete(if_version)
+
+    async def add(self, key: Key, value: V) -> bool:
         """Store a value if the key is absent; return whether it was stored."""
-        return await self._cell(key).put_if_absent(value)
+        return await self._cell(key).add(value)
 
     async def compare_and_set(self, key: Key, expected: V | None, value: V | None) -> bool:
         """Store `value` if the key holds `expected`; see `ConsistentRegister.compare_and_set`."""
         return await self._cell(key).compare_and_set(expected, value)
 
-    async def set_if_version(self, key: Key, version: int, value: V | None) -> int | None:
-        """Store `value` if the version is still this one (0: absent); return the new version, or None."""
-        return await self._cell(key).set_if_version(version, value)
-
     def watch(self, key: Key, version: int = -1) -> AsyncIterator[Versioned[V]]:
         """Yield the value of a key, and then each change; see `ConsistentRegister.watch`."""
         return self._cell(key).watch(version)
 
-    async def entries(self) -> AsyncIterator[tuple[Key, V]]:
+    async def items(self) -> AsyncIterator[tuple[Key, V]]:
         """Yield all entries, page by page, in the order of their encoded keys."""
         after, more = b"", True
         while more:
@@ -225,7 +234,7 @@ class ConsistentMap(Generic[V]):
                 after = key
             more = page.more
 
-    async def destroy(self) -> bool:
+    async def clear(self) -> bool:
         """Remove all entries at once; return whether there were any."""
         return (
             await self._access.tell(Destroy(self._access.name, StructureKind.MAP), CommandResult)

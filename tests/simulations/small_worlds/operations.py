@@ -110,7 +110,7 @@ OPERATIONS: Final[Mapping[str, KeyOperation]] = {
     "invalidate": KeyOperation(
         "invalidate_tags", _invalidate, lambda k, v: (TAG,), fits_pipelines=False
     ),
-    "add": KeyOperation("add", _add, consistent="put_if_absent"),
+    "add": KeyOperation("add", _add, consistent="add"),
     "replace": KeyOperation("replace", _replace),
     "cas": KeyOperation(
         "compare_and_set", _compare_and_set, lambda k, v: (k, *v), consistent="compare_and_set"

@@ -283,7 +283,7 @@ class _Caller:
                     "map",
                     name,
                     value,
-                    lambda node: node.consistent.map("m").put_if_absent(key, value),
+                    lambda node: node.consistent.map("m").add(key, value),
                 )
             case _:
                 old = self._seen.get(("map", key))

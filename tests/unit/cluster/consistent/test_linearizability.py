@@ -101,7 +101,7 @@ async def turn_of_map(worker: Worker, number: int) -> None:
         case 2:
             await note("delete", key, None, table.delete(key))
         case 3:
-            await note("put_if_absent", key, value, table.put_if_absent(key, value))
+            await note("put_if_absent", key, value, table.add(key, value))
         case _:
             expected = await last_seen(worker, key, "get")
             call = table.compare_and_set(key, expected, value)

@@ -53,7 +53,7 @@ def test_a_lock_has_one_holder_and_tokens_rise() -> None:
 
     async def scene(replicas: Ground) -> None:
         one, other = two(replicas)
-        async with one.lock("x").held() as first:
+        async with one.lock("x") as first:
             assert await other.lock("x").locked()
             with pytest.raises(LockTimeoutError):
                 await other.lock("x").acquire(wait=0)
@@ -84,7 +84,7 @@ def test_who_waits_is_granted_when_the_holder_gives_it_back() -> None:
             async with grid.lock("x").held(wait="20s"):
                 order.append(number)
 
-        async with asyncio.TaskGroup() as tasks, one.lock("x").held():
+        async with asyncio.TaskGroup() as tasks, one.lock("x"):
             for number, grid in enumerate((other, one, other)):
                 tasks.create_task(work(number, grid))
                 await until_waiting(client, number + 1)
@@ -106,8 +106,8 @@ def test_a_lock_in_the_same_task_is_reentrant_only_if_wanted() -> None:
             with pytest.raises(RejectedError, match="reentrant=True"):
                 await plain.acquire()
         lock = grid.lock("x", reentrant=True)
-        async with lock.held() as first:
-            async with lock.held() as second:
+        async with lock as first:
+            async with lock as second:
                 assert second is first
             assert await other.lock("x").locked()
             (refused,) = await asyncio.gather(lock.acquire(wait="100ms"), return_exceptions=True)
@@ -319,7 +319,7 @@ def test_a_cancelled_block_gives_the_lock_back() -> None:
         inside = asyncio.Event()
 
         async def work() -> None:
-            async with one.lock("x", reentrant=True).held():
+            async with one.lock("x", reentrant=True):
                 inside.set()
                 await asyncio.Event().wait()
 
@@ -554,3 +554,26 @@ def test_locks_work_through_kills_and_losses(seed: int) -> None:
         assert replicas.counts["lost"] > 0
 
     play(scene, seed=seed)
+
+
+def test_a_block_that_lost_the_lock_does_not_release_the_hold_of_another_task() -> None:
+    """Two tasks share a handle; the lease of the first one expires inside its block."""
+
+    async def scene(replicas: Ground) -> None:
+        lock = consistent(replicas, replicas.client()).lock("x", lease=0.5, wait=10)
+        entered, overtaken = asyncio.Event(), asyncio.Event()
+
+        async def overstay() -> None:
+            async with lock:
+                entered.set()
+                await overtaken.wait()
+
+        first = asyncio.ensure_future(overstay())
+        await entered.wait()
+        async with lock:
+            overtaken.set()
+            with pytest.raises(LockLostError):
+                await first
+            assert await lock.locked()
+
+    play(scene)

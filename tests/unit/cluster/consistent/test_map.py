@@ -28,10 +28,11 @@ def test_a_register_holds_what_was_set_last() -> None:
         version = await one.set({"level": 3})
         assert {"level": 3} == await two.get() == await two.get(lease=True)
         assert Versioned({"level": 3}, version) == await two.get_entry()
-        assert not await two.put_if_absent("x")
+        assert not await two.add("x")
         assert await two.compare_and_set({"level": 3}, "b")
         assert not await one.compare_and_set({"level": 3}, "c")
-        assert await one.set_if_version(version, "c") is None
+        assert not await one.set("c", if_version=version)
+        assert not await one.delete(if_version=version)
         assert await one.delete()
         assert not await one.delete()
         assert await one.compare_and_set(None, "d")
@@ -49,16 +50,17 @@ def test_a_map_and_a_register_of_one_name_are_two_things() -> None:
         await grid.register("x").set("register")
         await table.set("k", 1)
         await table.set(b"k", 2)
-        assert await table.set_if_version("new", 0, 3)
-        assert await table.put_if_absent("other", 4)
+        assert await table.set("new", 3, if_version=0)
+        assert await table.add("other", 4)
         assert await table.compare_and_set("k", 1, 5)
         assert not await table.compare_and_set("k", True, 6)
         assert await table.delete("other")
-        assert [(b"k", 2), ("k", 5), ("new", 3)] == [item async for item in table.entries()]
+        assert await table.delete("other", if_version=await table.set("other", 4))
+        assert [(b"k", 2), ("k", 5), ("new", 3)] == [item async for item in table.items()]
         assert 5 == await table.get("k")
         assert (await table.get_entry("absent")) == Versioned(None, 0)
-        assert await table.destroy()
-        assert [] == [item async for item in table.entries()]
+        assert await table.clear()
+        assert [] == [item async for item in table.items()]
         assert "register" == await grid.register("x").get()
 
     play(scene)

@@ -441,7 +441,7 @@ def test_a_large_state_is_written_and_read_in_a_thread(
                 await grids[number].map("m").set(f"{number}.{key}", "x" * 20)
 
         await asyncio.gather(write(0), write(1))
-        entries = [item async for item in machine.process().map("m").entries()]
+        entries = [item async for item in machine.process().map("m").items()]
         assert len(entries) == 200
 
     play(tmp_path, scene)
