@@ -6,7 +6,6 @@
     cluster://siblings/app              the same, shared by the processes of one application on a host
     client://10.0.0.1:7400/users        a map of a cluster, this process being no member
     redis://127.0.0.1:6379/0            a Redis or Valkey server (`rediss`, `redis+unix`, `redis+cluster`)
-    olric://127.0.0.1:3320/users        a map of an Olric cluster
 
 What a mode needs is imported when that mode is asked for.
 """
@@ -118,12 +117,6 @@ def _open_redis(parts: SplitResult, options: Mapping[str, Any]) -> Cache[Any]:  
     return open_redis(parts, options)
 
 
-def _open_olric(parts: SplitResult, options: Mapping[str, Any]) -> Cache[Any]:  # Any: as above
-    from cache.adapters.urls import open_olric  # noqa: PLC0415  # as each mode
-
-    return open_olric(parts, options)
-
-
 def _open_client(parts: SplitResult, options: Mapping[str, Any]) -> Cache[Any]:  # Any: as above
     from cache.cluster.urls import client_from_url  # noqa: PLC0415  # heavy
 
@@ -146,7 +139,6 @@ SCHEMES: Final[Mapping[str, Opener]] = {
     "cluster": _open_cluster,
     "local": _open_local,
     "null": _open_null,
-    "olric": _open_olric,
     **dict.fromkeys(
         (
             f"{engine}{kind}"

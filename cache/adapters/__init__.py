@@ -1,1 +1,1 @@
-"""Existing engines behind `Cache`: Redis and Valkey (one server or a cluster), and Olric."""
+"""The `Cache` interface on Redis and Valkey, with one server or a cluster."""

@@ -16,7 +16,6 @@ import contextlib
 import logging
 import math
 import secrets
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, Final
@@ -51,14 +50,23 @@ class Busy(Exception):  # noqa: N818  # no error: somebody else loads
         self.holder = holder
 
 
-class Load(ABC):
+class Load:
     """One attempt to get an absent key."""
 
-    def __init__(self, life: Life, tags: tuple[str, ...]) -> None:
+    def __init__(
+        self, life: Life, tags: tuple[str, ...], *, bucket: int, base: bytes, keys: Sequence[bytes]
+    ) -> None:
         self.life = life
         self.tags = tags
         self.token = secrets.token_hex(TOKEN_BYTES).encode()
         self._rng = Random(self.token)
+        self._bucket = bucket
+        self._base = base
+        self._keys = keys
+
+    async def _run_script(self, script: Script, *arguments: Word) -> Any:  # Any: as `Reply`
+        command = ("EVALSHA", script.digest, 2, *self._keys, self._base, self.token, *arguments)
+        return await self.life.router.one(self._bucket, command)
 
     async def turn(self, min_ttl: float) -> bytes | None:
         """Wait until there is a value, or this attempt is the one to load (None).
@@ -78,13 +86,24 @@ class Load(ABC):
             await asyncio.sleep(pause * self._rng.uniform(0.8, 1.2))
             pause = min(1.5 * pause, WAIT_MAX)
 
-    @abstractmethod
     async def _begin(self, min_ttl: float, seen: bytes) -> bytes | None:
         """Ask once for the value or the lease; what the load `seen` brought will do, too.
 
         Raises:
             Busy: neither.
         """
+        least: Word = "" if min_ttl <= 0 else "inf" if min_ttl == math.inf else int(min_ttl * 1000)
+        state, payload = await self._run_script(BEGIN_LOAD, LEASE_MS, least, seen, *self.tags)
+        match state:
+            case b"Y":
+                return None
+            case b"V":
+                value: bytes = payload
+                return value
+            case b"O":
+                return brought(payload[:1].decode(), payload[1:])
+            case _:
+                raise Busy(payload)
 
     async def run(self, factory: Factory[Any], on_outdated: Callable[[], None]) -> Loaded[Any]:
         """Run the factory while the lease is renewed; if it fails, those who wait are told.
@@ -119,15 +138,17 @@ class Load(ABC):
                 on_outdated()
                 return
 
-    @abstractmethod
     async def _extend(self) -> bool:
         """Renew the lease; return whether it was still there."""
+        return bool(await self._run_script(RENEW_LOAD, LEASE_MS))
 
-    @abstractmethod
     async def keep(
         self, encoded: bytes, ttl_ms: int | None, tags: Sequence[str], *, store: bool
     ) -> bool:
         """Bring what was loaded to the server; return whether it is kept."""
+        packed = msgpack.packb(list(tags)) if tags else b""
+        outcome, ttl = STORED if store else PASSED, "" if ttl_ms is None else ttl_ms
+        return bool(await self._run_script(END_LOAD, outcome, ttl, packed, encoded))
 
     def give_up(self) -> None:
         """Let somebody else load."""
@@ -146,9 +167,9 @@ class Load(ABC):
         except CacheError as error:
             logger.debug("adapters.load_not_ended error=%s", error)
 
-    @abstractmethod
     async def _end(self, outcome: str, payload: bytes) -> None:
         """End the lease without a value to store."""
+        await self._run_script(END_LOAD, outcome, "", "", payload)
 
 
 def brought(outcome: str, payload: bytes) -> bytes:
@@ -160,47 +181,3 @@ def brought(outcome: str, payload: bytes) -> bytes:
     if outcome == FAILED:
         raise unpack_error(payload, LoaderError, "the loader in another process")
     return payload
-
-
-class RedisLoad(Load):
-    """A load whose lease is kept by the scripts."""
-
-    def __init__(
-        self, life: Life, tags: tuple[str, ...], *, bucket: int, base: bytes, keys: Sequence[bytes]
-    ) -> None:
-        super().__init__(life, tags)
-        self._bucket = bucket
-        self._base = base
-        self._keys = keys
-
-    async def _run(self, script: Script, *arguments: Word) -> Any:  # Any: as `Reply`
-        command = ("EVALSHA", script.digest, 2, *self._keys, self._base, self.token, *arguments)
-        return await self.life.router.one(self._bucket, command)
-
-    async def _begin(self, min_ttl: float, seen: bytes) -> bytes | None:
-        least: Word = "" if min_ttl <= 0 else "inf" if min_ttl == math.inf else int(min_ttl * 1000)
-        state, payload = await self._run(BEGIN_LOAD, LEASE_MS, least, seen, *self.tags)
-        match state:
-            case b"Y":
-                return None
-            case b"V":
-                value: bytes = payload
-                return value
-            case b"O":
-                return brought(payload[:1].decode(), payload[1:])
-            case _:
-                raise Busy(payload)
-
-    async def _extend(self) -> bool:
-        return bool(await self._run(RENEW_LOAD, LEASE_MS))
-
-    async def keep(
-        self, encoded: bytes, ttl_ms: int | None, tags: Sequence[str], *, store: bool
-    ) -> bool:
-        """Bring what was loaded to the server; return whether it is kept."""
-        packed = msgpack.packb(list(tags)) if tags else b""
-        outcome, ttl = STORED if store else PASSED, "" if ttl_ms is None else ttl_ms
-        return bool(await self._run(END_LOAD, outcome, ttl, packed, encoded))
-
-    async def _end(self, outcome: str, payload: bytes) -> None:
-        await self._run(END_LOAD, outcome, "", "", payload)

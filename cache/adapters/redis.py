@@ -7,18 +7,19 @@ keeps the records of its tags; see `scripts.py` for what is kept, `layout.py` fo
 
 from __future__ import annotations
 
+import asyncio
+import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final, TypeVar, cast, overload
+from typing import Any, Final, Self, TypeVar, cast, overload
 
 import msgpack
 
-from cache.adapters.attached import AttachedCache
 from cache.adapters.batches import Batch, batches_of
 from cache.adapters.connection import Command, Server, Word
-from cache.adapters.layout import LEASE, REGISTER, Layout, milliseconds, seconds_left
+from cache.adapters.layout import LEASE, REGISTER, Layout, Values, milliseconds, seconds_left
 from cache.adapters.life import Life, Target
-from cache.adapters.loads import Load, RedisLoad
+from cache.adapters.loads import Load
 from cache.adapters.looks import Look, parse_info, total
 from cache.adapters.routing import Call, Router
 from cache.adapters.scripts import (
@@ -34,12 +35,24 @@ from cache.adapters.scripts import (
     Script,
 )
 from cache.cluster.routing.outcomes import raise_failed
+from cache.cluster.transport.inherited import let_go
 from cache.codec import TAGGED
-from cache.durations import DEFAULT
-from cache.errors import CacheError, ConfigError, UnavailableError, WrongTypeError
-from cache.interface import CacheEntry, CacheStats
+from cache.durations import DEFAULT, Default, parse_ttl
+from cache.errors import (
+    CacheError,
+    ClosedError,
+    ConfigError,
+    UnavailableError,
+    WrongLoopError,
+    WrongTypeError,
+)
+from cache.flights import Factory, Flight, Loaded, check_factory
+from cache.forks import watch
+from cache.interface import Cache, CacheEntry, CacheStats
 from cache.keys import INT64_MAX, INT64_MIN, K, Key, Ttl, check_keys, check_tags, has_prefix
 from cache.serializers import Serializer
+
+logger = logging.getLogger(__name__)
 
 V = TypeVar("V")
 D = TypeVar("D")
@@ -50,7 +63,7 @@ TAG_NAMES_MAX: Final = 500
 """Keys of a tag that are removed in one step."""
 
 
-class RedisCache(AttachedCache[V]):
+class RedisCache(Cache[V]):
     """A cache whose data is on Redis (6.2 or later) or Valkey, shared by all who use the same prefix there.
 
     Guarantees:
@@ -83,11 +96,95 @@ class RedisCache(AttachedCache[V]):
         ttl: Ttl = None,
         serializer: Serializer | None = None,
     ) -> None:
-        super().__init__(target, name=prefix, ttl=ttl, serializer=serializer)
+        self.target = target
+        self.name = prefix
+        self._values = Values(serializer, prefix)
+        self._ttl = _default_ttl(ttl)
+        self._life: Life | None = None
+        self._closed = False
+        self._parents: list[Life] = []  # in a child: kept, lest the end of their tasks be reported
+        self._hits = self._misses = self._sets = self._deletes = 0
+        watch(self, RedisCache._in_child)
         self._layout = Layout(prefix, is_spread=target.is_cluster)
         self._first: Look | None = None
         self._last = Look()
         self._entries = 0  # when they were last counted
+
+    def __repr__(self) -> str:
+        state = "closed" if self._closed else "not open" if self.loop is None else "open"
+        return f"<{type(self).__name__} {self.name!r} at {self.target} {state}>"
+
+    # -- life ------------------------------------------------------------------------------------
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop | None:
+        """The event loop it lives on; None while it is not open."""
+        return None if self._life is None or self._life.loop.is_closed() else self._life.loop
+
+    async def __aenter__(self) -> Self:
+        await self.open()
+        return self
+
+    async def open(self) -> None:
+        """Connect now, where others do so with their first call.
+
+        Raises:
+            UnavailableError, ConfigError: there is no server, or it refuses us.
+            ClosedError, WrongLoopError: as every call.
+        """
+        await self._begun(self._here())
+
+    async def _begun(self, life: Life) -> Life:
+        if life.is_begun:
+            return life
+        async with life.beginning:
+            if not life.is_begun:
+                await self._begin(life)
+                life.is_begun = True
+        return life
+
+    def _here(self) -> Life:
+        """Return what there is on this loop.
+
+        Raises:
+            ClosedError: the cache was closed.
+            WrongLoopError: it lives on another loop.
+        """
+        life = self._life
+        if life is not None and life.loop is asyncio._get_running_loop() and not self._closed:
+            return life
+        if self._closed:
+            raise ClosedError(f"{self!r}: open another")
+        if life is not None and not life.loop.is_closed():
+            raise WrongLoopError(
+                f"{self!r} lives on another event loop; use `cache.SyncCache` from threads, or one "
+                "cache for each loop"
+            )
+        life = self._life = Life(f"cache.{self.name}", self._router)
+        return life
+
+    def _in_child(self) -> None:
+        if self._life is not None:
+            let_go(self._life.router.sockets())
+            self._parents.append(self._life)
+            self._life = None
+
+    async def close(self) -> None:
+        """End loads and connections; what is on the server stays. Idempotent.
+
+        Raises:
+            WrongLoopError: it lives on another thread's loop.
+        """
+        life = self._life
+        if life is not None and not life.loop.is_closed():
+            if life.loop is not asyncio.get_running_loop():
+                raise WrongLoopError(f"{self!r} lives on another event loop; close it there")
+            self._closed = True
+            await life.flights.close()
+            await life.close()
+            await asyncio.sleep(0)  # Let transports end in this turn, not after their loop.
+        self._closed = True
+        self._life = None
 
     # -- the server ------------------------------------------------------------------------------
 
@@ -283,10 +380,69 @@ class RedisCache(AttachedCache[V]):
         self._sets += 1
         return total
 
+    # -- loads -----------------------------------------------------------------------------------
+
+    async def get_or_set(
+        self,
+        key: Key,
+        factory: Factory[V],
+        *,
+        ttl: Ttl = DEFAULT,
+        tags: Iterable[str] = (),
+        min_ttl: float = 0.0,
+    ) -> V:
+        """Return the value of `key`; if it is absent, what `factory` makes, and store that.
+
+        Of all callers in all processes one runs `factory`, by a lease on the server, renewed while it runs.
+        When its process dies another one takes over, 10 seconds later at most. Callers in other processes
+        learn of the value within 0.2 seconds. An error reaches them as the same exception where its class
+        is known, else as `LoaderError`.
+
+        Raises:
+            RejectedError, IndeterminateError: the server does not answer; `factory` did not run.
+            CodecError: the value cannot be stored.
+        """
+        check_factory(factory)
+        if min_ttl <= 0 and (raw := await self._get(key)) is not None:
+            self._hits += 1
+            return cast(V, self._values.decode(raw))
+        bears, life = check_tags(tags), self._here()
+        milliseconds(ttl, self._ttl)  # A bad one is refused before anything runs.
+
+        async def load() -> V:
+            await self._begun(life)
+            return await self._load(self._new_load(life, key, bears), key, factory, ttl, min_ttl)
+
+        return cast(V, await life.flights.run(key, load, _keep_nothing, bears))
+
+    async def _load(self, load: Load, key: Key, factory: Factory[V], ttl: Ttl, min_ttl: float) -> V:
+        found = await load.turn(min_ttl)
+        if found is not None:
+            self._hits += 1
+            return cast(V, self._values.decode(found))
+        self._misses += 1
+        loaded = await load.run(factory, lambda: load.life.flights.outdate(key))
+        try:
+            bears = check_tags((*load.tags, *loaded.tags))
+            encoded = self._values.encode(loaded.value, bears)
+            left = milliseconds(ttl if loaded.ttl is DEFAULT else loaded.ttl, self._ttl)
+        except ValueError:
+            load.give_up()
+            raise
+        try:
+            self._sets += await load.keep(encoded, left, bears, store=loaded.store)
+        except CacheError as error:
+            logger.warning("adapters.loaded_not_stored cache=%s error=%s", self.name, error)
+        return cast(V, loaded.value)
+
+    def _outdate_loads(self, prefix: str) -> None:
+        if self._life is not None:
+            self._life.flights.outdate_all(prefix)
+
     def _new_load(self, life: Life, key: Key, tags: tuple[str, ...]) -> Load:
         bucket, base, data = self._place(key)
         keys = (data, base + LEASE + data[len(base) :])
-        return RedisLoad(life, tags, bucket=bucket, base=base, keys=keys)
+        return Load(life, tags, bucket=bucket, base=base, keys=keys)
 
     # -- many keys -------------------------------------------------------------------------------
 
@@ -473,9 +629,26 @@ class RedisCache(AttachedCache[V]):
         cache was opened, `bytes` what they hold in all: Redis does not count by prefix.
         """
         first = self._first or self._last
-        return self._counted(
+        return CacheStats(
+            hits=self._hits,
+            misses=self._misses,
+            sets=self._sets,
+            deletes=self._deletes,
             evictions=max(0, self._last.evicted - first.evicted),
             expired=max(0, self._last.expired - first.expired),
             entries=self._entries,
-            size=self._last.data_bytes,
+            bytes=self._last.data_bytes,
         )
+
+
+def _keep_nothing(loaded: Loaded[Any], flight: Flight[Any]) -> None:  # Any: values of the cache
+    """The server keeps what was loaded."""
+
+
+def _default_ttl(ttl: Ttl) -> float | None:
+    if isinstance(ttl, Default):
+        return None
+    try:
+        return parse_ttl(ttl)
+    except ValueError as error:
+        raise ConfigError(f"ttl: {error}") from error

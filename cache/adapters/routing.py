@@ -20,7 +20,7 @@ from typing import Any, Final
 from hiredis import ReplyError
 
 from cache.adapters.connection import Access, Command, Place, Reply, Server
-from cache.adapters.failures import ABSENT, NO_SCRIPT, PASSING, REDIRECTIONS, failure_of, kind_of
+from cache.adapters.failures import NO_SCRIPT, PASSING, REDIRECTIONS, failure_of, kind_of
 from cache.adapters.scripts import TEXTS
 from cache.errors import (
     CacheError,
@@ -120,8 +120,6 @@ class Router:
             if not isinstance(reply, ReplyError):
                 return reply
             kind = kind_of(reply)
-            if kind == ABSENT:
-                return None
             if kind == NO_SCRIPT:
                 command = ("EVAL", TEXTS[str(command[1])], *command[2:])
             elif kind == "MOVED":
@@ -184,7 +182,7 @@ class Router:
     def _outcome(self, reply: Reply) -> Reply:
         if not isinstance(reply, ReplyError):
             return reply
-        return None if kind_of(reply) == ABSENT else failure_of(reply, str(self._seeds[0]))
+        return failure_of(reply, str(self._seeds[0]))
 
     # -- owners ----------------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""URLs of caches on servers: `redis://`, `rediss://` (TLS), `redis+unix://`, `redis+cluster://`, `olric://`.
+"""URLs of caches on servers: `redis://`, `rediss://` (TLS), `redis+unix://`, `redis+cluster://`.
 
 `valkey` may stand wherever `redis` does.
 """
@@ -30,9 +30,8 @@ if TYPE_CHECKING:
     from cache.adapters.life import Target
 
 REDIS_PORT: Final = 6379
-OLRIC_PORT: Final = 3320
 
-OPTIONS: Final[Mapping[str, Option]] = {
+REDIS_OPTIONS: Final[Mapping[str, Option]] = {
     "ttl": or_none(SECONDS),
     "serializer": OBJECT,
     "operation_timeout": SECONDS,
@@ -41,21 +40,17 @@ OPTIONS: Final[Mapping[str, Option]] = {
     "secret": SECRET,
     "secret_env": TEXT,
     "secret_file": TEXT,
-}
-REDIS_OPTIONS: Final[Mapping[str, Option]] = {
-    **OPTIONS,
     "prefix": TEXT,
     "db": WHOLE,
     "username": TEXT,
 }
-OLRIC_OPTIONS: Final[Mapping[str, Option]] = {**OPTIONS, "clock": OBJECT}
 TLS_OPTIONS: Final[Mapping[str, Option]] = {
     "tls.ca": TEXT,
     "tls.certificate": TEXT,
     "tls.key": TEXT,
     "tls.check_hostname": FLAG,
 }
-OF_CACHE: Final = ("prefix", "ttl", "serializer", "clock")
+OF_CACHE: Final = ("prefix", "ttl", "serializer")
 OF_ACCESS: Final = ("connections_max", "in_flight_max")
 
 Values = dict[str, Any]
@@ -80,7 +75,7 @@ def open_redis(parts: SplitResult, given: Mapping[str, Any]) -> Cache[Any]:
         del table["db"]  # A cluster has one.
     values = read_options(parts.scheme, parts.query, given, table)
     of_cache = {name: values.pop(name) for name in OF_CACHE if name in values}
-    places = _socket(parts) if is_unix else _places(parts, REDIS_PORT)
+    places = _socket(parts) if is_unix else _places(parts)
     if is_cluster:
         _require_no_path(parts)
     elif len(places) > 1:
@@ -89,25 +84,6 @@ def open_redis(parts: SplitResult, given: Mapping[str, Any]) -> Cache[Any]:
     tls = _tls(values) if uses_tls else None
     hello = _hello(parts.scheme, values, database)
     return RedisCache(_target(values, places, hello, tls, is_cluster=is_cluster), **of_cache)
-
-
-def open_olric(parts: SplitResult, given: Mapping[str, Any]) -> Cache[Any]:
-    """Return the cache of an `olric://` URL. Any: as above.
-
-    Raises:
-        ConfigError: as above.
-    """
-    _require_extra(parts.scheme)
-    from cache.adapters.olric import OlricCache  # noqa: PLC0415  # as every mode
-
-    values = read_options(parts.scheme, parts.query, given, OLRIC_OPTIONS)
-    of_cache = {name: values.pop(name) for name in OF_CACHE if name in values}
-    names = [unquote(name) for name in parts.path.split("/")[1:]]
-    if len(names) != 1 or not names[0] or "," in parts.netloc:
-        raise ConfigError("olric://: write olric://HOST:3320/MAP")
-    hello = _hello(parts.scheme, values, 0)
-    target = _target(values, _places(parts, OLRIC_PORT), hello, None, is_cluster=False)
-    return OlricCache(target, name=names[0], **of_cache)
 
 
 def _require_extra(scheme: str) -> None:
@@ -133,7 +109,7 @@ def _target(
     return Target(places=places, is_cluster=is_cluster, access=access, **values)
 
 
-def _places(parts: SplitResult, port: int) -> tuple[Place, ...]:
+def _places(parts: SplitResult) -> tuple[Place, ...]:
     from cache.adapters.connection import Place  # noqa: PLC0415  # as every mode
 
     places = []
@@ -141,7 +117,7 @@ def _places(parts: SplitResult, port: int) -> tuple[Place, ...]:
         one = urlsplit(f"//{text}")
         if not one.hostname:
             raise ConfigError(f"{parts.scheme}://{parts.netloc}: needs a host")
-        places.append(Place(one.hostname, port if one.port is None else one.port))
+        places.append(Place(one.hostname, REDIS_PORT if one.port is None else one.port))
     return tuple(places)
 
 

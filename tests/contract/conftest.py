@@ -27,7 +27,6 @@ from cache.local import LocalCache, NullCache
 from cache.local.cache import PolicyName
 from cache.sync import SyncCache
 from tests.contract.blocking import NOT_FOR_THREADS, Awaited
-from tests.olric_server import olric_server
 from tests.redis_servers import RedisServer, RedisServers, cluster_url
 from tests.unit.cluster.transport.support import eventually
 
@@ -229,17 +228,6 @@ async def blocking_on_one_server(servers: RedisServers) -> AsyncIterator[Subject
         yield Subject(awaited, advance, elapsed=4.0)
 
 
-@asynccontextmanager
-async def on_what_answers_as_olric() -> AsyncIterator[Subject]:
-    """Not Olric itself: a server that does what its protocol says."""
-    clock = ShiftedClock()
-    async with (
-        olric_server(clock.monotonic) as server,
-        open_cache(f"olric://127.0.0.1:{server.port}/contract", clock=clock) as cache,
-    ):
-        yield Subject(cache, clock.advance, elapsed=4.0)
-
-
 ON_SERVERS: Final[Mapping[str, Callable[[RedisServers], Any]]] = {  # Any: as a `Maker` returns
     "redis": on_one_server,
     "redis cluster": on_a_cluster,
@@ -258,7 +246,6 @@ KEEPING: Final[Mapping[str, Maker]] = {
     "opened map": opened_map,
     "blocking": blocking_local,
     "blocking map": blocking_map,
-    "olric, as described": on_what_answers_as_olric,
     "map of one member": partial(distributed, 1),
     "map of two members": partial(distributed, 2),
     "map through a client": through_a_client,
@@ -270,15 +257,7 @@ KEEPING: Final[Mapping[str, Maker]] = {
 EVERY: Final[Mapping[str, Maker]] = {**KEEPING, "null": null}
 
 
-NOT_FOR_OLRIC: Final[Mapping[str, str]] = {
-    "test_stats_count": "Olric does not tell what ended in a map, nor its bytes",
-}
-
-
 def subject_of(request: pytest.FixtureRequest) -> AbstractAsyncContextManager[Subject]:
-    test = request.function.__name__
-    if request.param.startswith("olric") and test in NOT_FOR_OLRIC:
-        pytest.skip(NOT_FOR_OLRIC[test])
     if request.param in EVERY:
         return EVERY[request.param]()
     servers = request.getfixturevalue("redis_servers")

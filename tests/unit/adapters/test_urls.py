@@ -75,8 +75,6 @@ def test_tls_is_a_matter_of_the_scheme() -> None:
         ("redis://h?tls.ca=x", "no option 'tls.ca'"),
         ("rediss://h?tls.ca=/no/such/file", "cannot be read"),
         ("rdis://h", "did you mean 'redis'"),
-        ("olric://h", "olric://HOST:3320/MAP"),
-        ("olric://h/m?prefix=a", "no option 'prefix'"),
     ],
 )
 def test_a_bad_url_is_told_what_there_is(url: str, said: str) -> None:
