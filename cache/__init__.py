@@ -92,9 +92,9 @@ __all__ = [
 def __getattr__(name: str) -> object:
     homes = {
         "Cache": ("cache.interface", "Cache"),
-        "CacheEntry": ("cache.interface", "CacheEntry"),
+        "CacheEntry": ("cache.entries", "CacheEntry"),
         "CacheInfo": ("cache.decorator", "CacheInfo"),
-        "CacheStats": ("cache.interface", "CacheStats"),
+        "CacheStats": ("cache.entries", "CacheStats"),
         "ClusterCache": ("cache.cluster.opened", "ClusterCache"),
         "Loaded": ("cache.flights", "Loaded"),
         "SignedPickle": ("cache.serializers", "SignedPickle"),

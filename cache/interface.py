@@ -9,63 +9,21 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Iterable, Mapping
-from dataclasses import dataclass
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Self, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack, overload
 
 from cache.durations import DEFAULT, Default, parse_ttl
+from cache.entries import CacheEntry, CacheStats, V
 from cache.errors import ConfigError
 from cache.flights import Factory
 from cache.keys import K, Key, Ttl, check_keys, check_plain_key, has_prefix
 
 if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-
     from cache.decorator import AsyncDecorator, CachedOptions
 
-    V = TypeVar("V", default=Any)  # So that `LocalCache()` needs no annotation.
-else:
-    from typing import TypeVar  # Its `default` came with Python 3.13.
-
-    V = TypeVar("V")
+__all__ = ["Cache", "CacheEntry", "CacheStats", "NamespacedCache", "V"]
 
 D = TypeVar("D")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CacheStats:
-    """Counts since the cache was made, and what it holds now."""
-
-    hits: int
-    """Keys found by get, get_many and get_or_set."""
-    misses: int
-    """Keys not found by them."""
-    sets: int
-    """Values stored, by whatever operation."""
-    deletes: int
-    """Keys removed by delete, delete_many, pop and clear."""
-    evictions: int
-    """Keys removed to make room; a value too large to be stored at all counts too."""
-    expired: int
-    """Keys removed because their time to live or idle time had passed."""
-    entries: int
-    """Keys held, ended ones that were not swept yet included."""
-    bytes: int
-    """Bytes held, as the cache weighs them."""
-
-
-class CacheEntry(NamedTuple, Generic[V]):
-    """A value and how long it lives on; a tuple, because decorated calls make one each."""
-
-    value: V
-    ttl: float
-    """Seconds left; `math.inf` without end."""
-    version: str | None = None
-    """Of a map: which write stored it, for `set(…, if_version=…)`."""
-    age: float | None = None
-    """Of a map: seconds since it was written, by the clocks of two members."""
-    size: int | None = None
-    """Of a map: bytes of the encoded value, tags included."""
 
 
 class Cache(ABC, Generic[V]):

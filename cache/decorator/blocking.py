@@ -17,8 +17,8 @@ from cache.decorator.arguments import copy_containers
 from cache.decorator.calls import Args, Call, Kwargs, Plan
 from cache.decorator.policy import FAULTS, MISSING, REFRESHES_MAX, CacheInfo, Freshness
 from cache.durations import DEFAULT
+from cache.entries import CacheEntry
 from cache.flights import Loaded
-from cache.interface import CacheEntry
 from cache.keys import Key, Ttl
 
 REFRESH_THREADS: Final = 4

@@ -25,12 +25,11 @@ from typing import (
 )
 
 from cache.decorator.blocking import BlockingCache, BlockingCalls
-from cache.decorator.calls import AsyncCalls, Call, Plan
+from cache.decorator.calls import AsyncCache, AsyncCalls, Call, Plan
 from cache.decorator.options import CachedOptions, Settings, check_options
 from cache.decorator.policy import MISSING, CacheInfo
 from cache.errors import ConfigError
 from cache.flights import Loaded
-from cache.interface import Cache
 from cache.keys import Key
 
 P = ParamSpec("P")
@@ -236,7 +235,7 @@ if TYPE_CHECKING:
 class AsyncDecorator:
     """Makes `Cached` of functions, with the options `cached` was given."""
 
-    def __init__(self, cache: Cache[Any], settings: Settings) -> None:  # Any: values of any type
+    def __init__(self, cache: AsyncCache, settings: Settings) -> None:
         self._cache = cache
         self._settings = settings
 
@@ -296,13 +295,13 @@ class BlockingDecorator:
 
 @overload
 def cached(
-    cache: Cache[Any],  # Any: one cache may serve functions of several types
+    cache: AsyncCache,
     **options: Unpack[CachedOptions],
 ) -> AsyncDecorator: ...
 @overload
 def cached(cache: BlockingCache, **options: Unpack[CachedOptions]) -> BlockingDecorator: ...
 def cached(
-    cache: Cache[Any] | BlockingCache,  # Any: as above
+    cache: AsyncCache | BlockingCache,
     **options: Unpack[CachedOptions],
 ) -> AsyncDecorator | BlockingDecorator:
     """Return a decorator that keeps what functions return in `cache`.
@@ -325,7 +324,7 @@ def cached(
         TypeError: `cache` is no cache, or there is no such option.
     """
     settings = check_options(options)
-    if isinstance(cache, Cache):
+    if isinstance(cache, AsyncCache) and not isinstance(cache, type):
         return AsyncDecorator(cache, settings)
     is_blocking = isinstance(cache, BlockingCache) and not inspect.iscoroutinefunction(cache.get)
     if isinstance(cache, type) or not is_blocking:

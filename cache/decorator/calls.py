@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
 from weakref import WeakSet
 
 from cache.decorator.arguments import Arguments, copy_containers
@@ -19,15 +19,46 @@ from cache.decorator.keys import KeyMaker, Template
 from cache.decorator.options import Settings
 from cache.decorator.policy import FAULTS, MISSING, REFRESHES_MAX, Freshness, Policy
 from cache.decorator.waiting import within
+from cache.entries import CacheEntry
 from cache.errors import ConfigError
 from cache.flights import Flight, Loaded, SingleFlight
-from cache.interface import Cache, CacheEntry
-from cache.keys import Key
+from cache.keys import Key, Ttl
 
 Args = tuple[Any, ...]  # Any: arguments and results of functions of any kind, in this whole module
 Kwargs = dict[str, Any]
 
 TASK_NAME: Final = "cache.refresh"
+
+
+@runtime_checkable
+class AsyncCache(Protocol):
+    """The methods of `Cache` that the decorator needs."""
+
+    async def __aenter__(self) -> object:
+        """Distinguishes an async cache from a blocking one, whose other methods have the same names."""
+
+    async def get(self, key: Key, default: Any, /) -> Any:
+        """Return the value of `key`, or `default`."""
+
+    async def get_entry(self, key: Key) -> CacheEntry[Any] | None:
+        """Return the value of `key` with the seconds it has left."""
+
+    async def delete(self, key: Key) -> bool:
+        """Remove `key`; return whether it was present."""
+
+    async def invalidate_tags(self, *tags: str) -> int:
+        """Remove every key that has one of `tags`."""
+
+    async def get_or_set(
+        self,
+        key: Key,
+        factory: Callable[[], Any],
+        *,
+        ttl: Ttl,
+        tags: Iterable[str],
+        min_ttl: float = 0.0,
+    ) -> Any:
+        """Return the value of `key`. If it is absent, call `factory` and store the result."""
 
 
 class Call(NamedTuple):
@@ -140,7 +171,7 @@ class AsyncCalls:
     with nothing in the background.
     """
 
-    def __init__(self, cache: Cache[Any], plan: Plan, *, is_async: bool) -> None:
+    def __init__(self, cache: AsyncCache, plan: Plan, *, is_async: bool) -> None:
         self.cache = cache
         self.plan = plan
         self._policy = plan.policy

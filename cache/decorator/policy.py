@@ -20,9 +20,9 @@ from typing import Any, Final
 
 from cache.decorator.options import Settings
 from cache.durations import Default, parse_ttl
+from cache.entries import CacheEntry
 from cache.errors import IndeterminateError, RejectedError
 from cache.flights import Loaded
-from cache.interface import CacheEntry
 from cache.keys import Key, Ttl
 
 logger = logging.getLogger(__name__)
