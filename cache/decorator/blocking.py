@@ -7,15 +7,14 @@ the cache is bounded by the cache, and while that fails each thread calls the fu
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from functools import partial
 from threading import RLock
 from typing import Any, Final, Protocol, runtime_checkable
 
-from cache.decorator.arguments import copy_containers
-from cache.decorator.calls import Args, Call, Kwargs, Plan
-from cache.decorator.policy import FAULTS, MISSING, REFRESHES_MAX, CacheInfo, Freshness
+from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan
+from cache.decorator.policy import FAULTS, MISSING, REFRESHES_MAX, Freshness
 from cache.durations import DEFAULT
 from cache.entries import CacheEntry
 from cache.flights import Loaded
@@ -58,62 +57,15 @@ class BlockingCache(Protocol):
         ...
 
 
-class BlockingLoad:
-    """A factory for `get_or_set`: runs the function once and keeps what came out."""
-
-    __slots__ = ("_args", "_calls", "_kwargs", "loaded")
-
-    def __init__(self, calls: BlockingCalls, call: Call) -> None:
-        self._calls = calls
-        self._args: Args = copy_containers(call.args)
-        self._kwargs: Kwargs = copy_containers(call.kwargs)
-        self.loaded: Loaded[Any] | None = None  # Any: what the function made
-        """Set when the function has returned here, and not to another caller."""
-
-    def __call__(self) -> Loaded[Any]:  # Any: as above
-        """Run the function, and say how to keep its value."""
-        plan = self._calls.plan
-        monotonic = plan.settings.clock.monotonic
-        self._calls.count("loads")
-        started_at = monotonic()
-        try:
-            made = plan.function(*self._args, **self._kwargs)
-            with self._calls.lock:
-                self.loaded = plan.policy.loaded(made, monotonic() - started_at)
-        except Exception as error:
-            with self._calls.lock:
-                plan.raised(error)
-            raise
-        return self.loaded
-
-
-class BlockingCalls:
+class BlockingCalls(Decisions[Future[Any]]):
     """Serves the calls of one sync function; `close` waits for what runs in the background."""
 
     def __init__(self, cache: BlockingCache, plan: Plan) -> None:
+        super().__init__(plan, RLock())  # The lock also guards `_refreshes`.
         self.cache = cache
-        self.plan = plan
-        self._needs_entry = plan.settings.needs_entry
-        self.lock = RLock()
-        """Guards counts, pauses and `_refreshes`; never held while anything is waited for."""
         self._refreshes: dict[Key, Future[Any]] = {}  # Any: values, as everywhere here
         self._threads: ThreadPoolExecutor | None = None
         self._process = 0
-
-    def replanned(self, plan: Plan) -> None:
-        """Go by another plan for the same function."""
-        self.plan = plan
-
-    def count(self, name: str) -> None:
-        """Add one to a count."""
-        with self.lock:
-            counts = self.plan.policy.counts
-            setattr(counts, name, getattr(counts, name) + 1)
-
-    def info(self) -> CacheInfo:
-        """Return the counts as they are now."""
-        with self.lock:
-            return self.plan.policy.counts.snapshot()
 
     def value(self, args: Args, kwargs: Kwargs) -> Any:  # Any: as above
         """Return the value of a call, from wherever."""
@@ -126,98 +78,53 @@ class BlockingCalls:
             else:
                 found = self.cache.get(call.key, MISSING)
                 if found is not MISSING:
-                    with self.lock:
-                        plan.policy.counts.hits += 1
+                    with self._lock:
+                        self.counts.hits += 1
                     return found
                 entry = None
         except FAULTS as error:
-            self.count("misses")
-            return self._without_cache(call, error)
-        if entry is not None:
-            return self._judged(call, entry)
-        self.count("misses")
-        return self._load(call)
-
-    def _judged(self, call: Call, entry: CacheEntry[Any]) -> Any:  # Any: as above
-        policy = self.plan.policy
-        with self.lock:
-            freshness = policy.judge(entry)
-        if freshness is Freshness.SPARE:
-            return self._load_or_spare(call, entry)
-        if freshness is Freshness.FRESH:
-            self.count("hits")
-            return entry.value
-        refresh = self._refresh_soon(call, policy.min_ttl(entry, freshness))
-        if freshness is Freshness.EARLY:
-            self.count("hits")
-            return entry.value
-        if refresh is not None and policy.settings.soft_timeout > 0:
-            try:
-                value = refresh.result(policy.settings.soft_timeout)
-            except (TimeoutError, CancelledError):  # too slow, or `close`
-                value = MISSING
-            if value is not MISSING:
-                self.count("misses")
-                return value
-        self.count("stale")
-        return entry.value
+            return _finish(self._serve_after_failed_read(call, error))
+        if entry is None:
+            return _finish(self._serve_missing(call))
+        with self._lock:
+            freshness = self._policy.judge(entry)
+            if freshness is Freshness.FRESH:
+                self.counts.hits += 1
+                return entry.value
+        return _finish(self._serve_old(call, entry, freshness))
 
     # -- loads -------------------------------------------------------------------------------
 
-    def _load(self, call: Call) -> Any:  # Any: as above
-        load = BlockingLoad(self, call)
-        tags = self.plan.tags(call)
+    def _load(self, load: Load) -> Loaded[Any]:
+        """Run the function, and return its value with the time to live and tags."""
+        monotonic = self.plan.settings.clock.monotonic
+        with self._lock:
+            self.counts.loads += 1
+        started_at = monotonic()
         try:
-            return self.cache.get_or_set(call.key, load, ttl=self.plan.settings.ttl, tags=tags)
-        except FAULTS as error:
-            if not self.plan.is_fault(error):
-                raise
-            if load.loaded is not None:  # It could not be stored.
-                self._cache_failed(error)
-                return load.loaded.value
-            return self._without_cache(call, error)
+            made = self.plan.function(*load.args, **load.kwargs)
+            with self._lock:
+                load.loaded = self._policy.loaded(made, monotonic() - started_at)
+        except Exception as error:
+            with self._lock:
+                self.plan.count_error(error)
+            raise
+        return load.loaded
 
-    def _load_or_spare(self, call: Call, entry: CacheEntry[Any]) -> Any:  # Any: as above
-        policy = self.plan.policy
-        with self.lock:
-            may_reload = policy.may_reload(call.key)
-        if may_reload:
-            try:
-                value = self._reload(call, policy.min_ttl(entry, Freshness.SPARE))
-            except Exception as error:  # noqa: BLE001  # whatever the function raises
-                self._reload_failed(call.key, error)
-            else:
-                self.count("misses")
-                return value
-        self.count("stale")
-        return entry.value
+    async def _get_or_set(self, call: Call, load: Load, min_ttl: float) -> Any:
+        factory, ttl, tags = partial(self._load, load), self.plan.settings.ttl, self.plan.tags(call)
+        return self.cache.get_or_set(call.key, factory, ttl=ttl, tags=tags, min_ttl=min_ttl)
 
-    def _reload(self, call: Call, min_ttl: float) -> Any:  # Any: as above
-        load = BlockingLoad(self, call)
-        ttl, tags = self.plan.settings.ttl, self.plan.tags(call)
-        value = self.cache.get_or_set(call.key, load, ttl=ttl, tags=tags, min_ttl=min_ttl)
-        if load.loaded is not None and not load.loaded.store:
-            self.cache.delete(call.key)  # What is there is no longer the answer.
-        return value
+    async def _delete(self, key: Key) -> None:
+        self.cache.delete(key)
 
-    def _without_cache(self, call: Call, error: Exception) -> Any:  # Any: as above
-        self._cache_failed(error)
-        return BlockingLoad(self, call)().value
-
-    def _cache_failed(self, error: Exception) -> None:
-        with self.lock:
-            self.plan.policy.cache_failed(error)
-
-    def _reload_failed(self, key: Key, error: Exception) -> None:
-        with self.lock:
-            if self.plan.is_fault(error):
-                self.plan.policy.cache_failed(error)
-            self.plan.policy.reload_failed(key, error)
+    async def _call_without_cache(self, call: Call) -> Any:
+        return self._load(Load(call)).value
 
     # -- in the background -------------------------------------------------------------------
 
     def _refresh_soon(self, call: Call, min_ttl: float) -> Future[Any] | None:  # Any: as above
-        with self.lock:
+        with self._lock:
             if self._process != os.getpid():  # A forked child has none of its parent's threads.
                 self._process = os.getpid()
                 self._refreshes, self._threads = {}, None
@@ -229,26 +136,25 @@ class BlockingCalls:
                 return None
             if self._threads is None:
                 self._threads = ThreadPoolExecutor(REFRESH_THREADS, "cache.refresh")
-            refresh = self._threads.submit(self._refreshed, call, min_ttl)
+            refresh = self._threads.submit(lambda: _finish(self._try_reload(call, min_ttl)))
             self._refreshes[call.key] = refresh
         refresh.add_done_callback(partial(self._forget, call.key))
         return refresh
 
-    def _refreshed(self, call: Call, min_ttl: float) -> Any:  # Any: as above
+    async def _wait_for(self, refresh: Future[Any], seconds: float) -> Any:
         try:
-            return self._reload(call, min_ttl)
-        except Exception as error:  # noqa: BLE001  # the root of the thread's work
-            self._reload_failed(call.key, error)
+            return refresh.result(seconds)
+        except (TimeoutError, CancelledError):  # `close` cancels reloads.
             return MISSING
 
     def _forget(self, key: Key, refresh: Future[Any]) -> None:  # Any: as above
-        with self.lock:
+        with self._lock:
             if self._refreshes.get(key) is refresh:
                 del self._refreshes[key]
 
     def close(self) -> None:
         """Drop reloads that wait for a thread, and wait for the others; calls may follow."""
-        with self.lock:
+        with self._lock:
             threads, self._threads = self._threads, None
             process = self._process
         if threads is not None and process == os.getpid():
@@ -267,4 +173,18 @@ class BlockingCalls:
     def refresh(self, args: Args, kwargs: Kwargs) -> Any:  # Any: as above
         """Load the value of a call anew and return it."""
         call = self.plan.call(args, kwargs)
-        return self._reload(call, float("inf"))
+        return _finish(self._reload(call, float("inf")))
+
+
+def _finish(decision: Coroutine[Any, Any, Any]) -> Any:
+    """Run a coroutine of `Decisions` without an event loop. Its I/O blocks, so it never suspends."""
+    try:
+        decision.send(None)
+    except StopIteration as done:
+        return done.value
+    except RuntimeError as error:
+        # Python wraps a `StopIteration` of the function when it leaves a coroutine (PEP 479).
+        if error.args == ("coroutine raised StopIteration",) and error.__cause__ is not None:
+            raise error.__cause__ from None
+        raise
+    raise AssertionError("a blocking call never suspends")

@@ -25,7 +25,8 @@ from typing import (
 )
 
 from cache.decorator.blocking import BlockingCache, BlockingCalls
-from cache.decorator.calls import AsyncCache, AsyncCalls, Call, Plan
+from cache.decorator.calls import AsyncCache, AsyncCalls
+from cache.decorator.decisions import Call, Plan
 from cache.decorator.options import CachedOptions, Settings, check_options
 from cache.decorator.policy import MISSING, CacheInfo
 from cache.errors import ConfigError
@@ -65,7 +66,7 @@ class Decorated(Generic[Calls]):
         function_place = f"{plan.function.__module__}.{plan.name}"
         # A function of elsewhere that a class merely gives another name keeps its keys.
         if self._wrapper is None and not plan.is_method and function_place.startswith(place):
-            self._calls.replanned(Plan(plan.function, plan.settings, is_method=True))
+            self._calls.use_plan(Plan(plan.function, plan.settings, is_method=True))
 
     def _bind(self, instance: object, owner: type | None) -> Self:
         if self._wrapper is classmethod:
@@ -162,7 +163,7 @@ class Cached(Decorated[AsyncCalls], Generic[P, R]):
 
     def cache_info(self) -> CacheInfo:
         """Return what was counted in this process; all instances of a class together."""
-        return self._calls.plan.policy.counts.snapshot()
+        return self._calls.info()
 
     async def close(self) -> None:
         """End reloads in the background; idempotent, calls may follow. Closing the cache ends them too."""

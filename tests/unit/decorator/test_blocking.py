@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from cache import SyncCache
 from cache.decorator import BlockingCache, BlockingCached, cached
 from cache.durations import DEFAULT, Default, parse_ttl
 from cache.errors import ConfigError
@@ -264,3 +265,12 @@ def test_the_fake_is_what_the_decorator_needs() -> None:
     needed: BlockingCache = FakeCache()
 
     assert isinstance(needed, BlockingCache)
+
+
+def test_stop_iteration_of_the_function_reaches_the_caller_unchanged() -> None:
+    @SyncCache[int]("local://").cached()
+    def first(numbers: list[int]) -> int:
+        return next(iter(numbers))
+
+    with pytest.raises(StopIteration):
+        first([])

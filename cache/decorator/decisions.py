@@ -1,0 +1,232 @@
+"""The decisions behind a decorated call, shared by async and blocking caches.
+
+A call binds its arguments, builds its key and reads the cache. Then:
+
+- A fresh value is returned.
+- A stale value is returned and reloaded in the background.
+- A missing value is loaded with `get_or_set`, which runs one load for all processes that share the cache.
+- If the cache fails, the function is called without it.
+
+`AsyncCalls` and `BlockingCalls` serve fresh hits themselves, for speed, and provide the I/O for the rest.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Any, Generic, NamedTuple, TypeVar
+from weakref import WeakSet
+
+from cache.decorator.arguments import Arguments, copy_containers
+from cache.decorator.keys import KeyMaker, Template
+from cache.decorator.options import Settings
+from cache.decorator.policy import FAULTS, MISSING, CacheInfo, Freshness, Policy
+from cache.entries import CacheEntry
+from cache.errors import ConfigError
+from cache.flights import Loaded
+from cache.keys import Key
+
+Args = tuple[Any, ...]  # Any: arguments and results of functions of any kind, in this whole module
+Kwargs = dict[str, Any]
+
+Refresh = TypeVar("Refresh")
+"""A reload in the background: a task, or the future of a thread."""
+
+
+class Call(NamedTuple):
+    """One call, from its arguments to what the cache calls it."""
+
+    args: Args
+    kwargs: Kwargs
+    values: Args
+    """The bound arguments, one for each parameter."""
+    key: Key
+
+
+class Plan:
+    """Names, keys and tags of the calls of one function, and how their values are kept.
+
+    Args:
+        function: what is decorated.
+        settings: the checked options.
+        is_method: the first parameter is `self` or `cls`, and no part of a default key.
+    """
+
+    def __init__(
+        self, function: Callable[..., Any], settings: Settings, *, is_method: bool
+    ) -> None:
+        self.function = function
+        self.name: str = getattr(function, "__qualname__", None) or repr(type(function))
+        self.settings = settings
+        self.is_method = is_method
+        self.policy = Policy(settings, self.name)
+        self._arguments = Arguments(function, self.name)
+        keys = KeyMaker(function, self._arguments, settings.key, skips_first=is_method)
+        self.bind, self.key = self._arguments.bind, keys.make
+        self._tags = [Template("tags", tag, self._arguments) for tag in settings.tags]
+        self._function_errors: WeakSet[BaseException] = WeakSet()
+
+    def call(self, args: Args, kwargs: Kwargs) -> Call:
+        """Return a call with its key.
+
+        Raises:
+            CodecError: an argument makes no key.
+            TypeError: the function cannot be called so.
+        """
+        values = self.bind(args, kwargs)
+        return Call(args, kwargs, values, self.key(args, kwargs, values))
+
+    def tags(self, call: Call) -> list[str]:
+        """Return the tags of a call's value."""
+        return [template.fill(call.values) for template in self._tags]
+
+    def group_tags(self) -> list[str]:
+        """Return the tags that every value bears.
+
+        Raises:
+            ConfigError: there is none.
+        """
+        tags = [template.fill(()) for template in self._tags if not template.names]
+        if not tags:
+            raise ConfigError(
+                f"{self.name}: no tag is common to all its values; add one, as in "
+                f"tags=['{self.name}']"
+            )
+        return tags
+
+    def count_error(self, error: Exception) -> None:
+        """Count an error of the function, and remember that it is one of the cache's only in kind."""
+        self.policy.counts.errors += 1
+        if isinstance(error, FAULTS):
+            self._function_errors.add(error)
+
+    def is_fault(self, error: Exception) -> bool:
+        """Return whether the cache failed, and not the function."""
+        return isinstance(error, FAULTS) and error not in self._function_errors
+
+
+class Load:
+    """One run of the decorated function, and its result."""
+
+    __slots__ = ("args", "kwargs", "loaded")
+
+    def __init__(self, call: Call) -> None:
+        # The caller may change its lists before the load starts. The key describes their old contents.
+        self.args: Args = copy_containers(call.args)
+        self.kwargs: Kwargs = copy_containers(call.kwargs)
+        self.loaded: Loaded[Any] | None = None
+        """The result. Stays None if another caller's load provided the value."""
+
+
+class Decisions(ABC, Generic[Refresh]):
+    """Decides how to serve the calls of one function that find no fresh value.
+
+    Args:
+        plan: the function and its settings.
+        lock: guards the counts and pauses of the policy. It is never held during a wait.
+    """
+
+    def __init__(self, plan: Plan, lock: AbstractContextManager[object]) -> None:
+        self._lock = lock
+        self._needs_entry = plan.settings.needs_entry
+        self.use_plan(plan)
+
+    def use_plan(self, plan: Plan) -> None:
+        """Use `plan` from now on. It must be for the same function and settings."""
+        self.plan = plan
+        self._policy = plan.policy
+        self.counts = plan.policy.counts
+
+    def info(self) -> CacheInfo:
+        """Return the current counts."""
+        with self._lock:
+            return self.counts.snapshot()
+
+    async def _serve_missing(self, call: Call) -> Any:
+        with self._lock:
+            self.counts.misses += 1
+        load = Load(call)
+        try:
+            return await self._get_or_set(call, load, 0.0)
+        except FAULTS as error:
+            if not self.plan.is_fault(error):
+                raise
+            with self._lock:
+                self._policy.cache_failed(error)
+            if load.loaded is not None:  # The function returned, but its value could not be stored.
+                return load.loaded.value
+            return await self._call_without_cache(call)
+
+    async def _serve_after_failed_read(self, call: Call, error: Exception) -> Any:
+        with self._lock:
+            self.counts.misses += 1
+            self._policy.cache_failed(error)
+        return await self._call_without_cache(call)
+
+    async def _serve_old(self, call: Call, entry: CacheEntry[Any], freshness: Freshness) -> Any:
+        """Reload a value that is due. Return the new value if the caller gets one in time, else the old."""
+        policy = self._policy
+        min_ttl = policy.min_ttl(entry, freshness)
+        value = MISSING
+        if freshness is Freshness.SPARE:
+            with self._lock:
+                may_reload = policy.may_reload(call.key)
+            if may_reload:
+                value = await self._try_reload(call, min_ttl)
+        else:
+            refresh = self._refresh_soon(call, min_ttl)
+            soft_timeout = policy.settings.soft_timeout
+            if soft_timeout > 0 and refresh is not None and freshness is Freshness.STALE:
+                value = await self._wait_for(refresh, soft_timeout)
+        with self._lock:
+            if value is not MISSING:
+                self.counts.misses += 1
+                return value
+            if freshness is Freshness.EARLY:
+                self.counts.hits += 1
+            else:
+                self.counts.stale += 1
+        return entry.value
+
+    async def _reload(self, call: Call, min_ttl: float) -> Any:
+        """Reload a value that has under `min_ttl` seconds left. The old one stays during the load."""
+        load = Load(call)
+        value = await self._get_or_set(call, load, min_ttl)
+        if load.loaded is not None and not load.loaded.store:
+            await self._delete(call.key)  # The stored value is outdated, and nothing replaces it.
+        return value
+
+    async def _try_reload(self, call: Call, min_ttl: float) -> Any:
+        """Reload a value. On an error, pause reloads of its key and return `MISSING`."""
+        try:
+            return await self._reload(call, min_ttl)
+        except Exception as error:  # noqa: BLE001  # The function may raise anything.
+            with self._lock:
+                if self.plan.is_fault(error):
+                    self._policy.cache_failed(error)
+                self._policy.reload_failed(call.key, error)
+            return MISSING
+
+    @abstractmethod
+    async def _get_or_set(self, call: Call, load: Load, min_ttl: float) -> Any:
+        """Call `get_or_set` of the cache, with a factory that runs `load`."""
+
+    @abstractmethod
+    async def _delete(self, key: Key) -> None:
+        """Remove `key` from the cache."""
+
+    @abstractmethod
+    async def _call_without_cache(self, call: Call) -> Any:
+        """Call the function and store nothing."""
+
+    @abstractmethod
+    def _refresh_soon(self, call: Call, min_ttl: float) -> Refresh | None:
+        """Run `_try_reload` in the background, unless it already runs for this key. Return that reload.
+
+        Returns None if the key is paused after an error, or if `REFRESHES_MAX` reloads are running.
+        """
+
+    @abstractmethod
+    async def _wait_for(self, refresh: Refresh, seconds: float) -> Any:
+        """Return the value of a reload, or `MISSING` if it fails, is cancelled or takes over `seconds`."""
