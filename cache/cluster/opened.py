@@ -19,7 +19,7 @@ from abc import abstractmethod
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final, Generic, Protocol, Self, TypeVar, overload
+from typing import Any, Final, Generic, Protocol, Self, TypeVar
 
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.hosts import settings_of_door
@@ -33,16 +33,14 @@ from cache.cluster.node import Node
 from cache.cluster.scope import Scope
 from cache.durations import DEFAULT
 from cache.errors import ClosedError, UnavailableError
-from cache.flights import Factory
 from cache.forks import watch
-from cache.interface import Cache, CacheEntry, CacheStats
+from cache.interface import Cache, CacheStats, ForwardingCache
 from cache.keys import K, Key, Ttl
 from cache.serializers import Serializer
 
 logger = logging.getLogger(__name__)
 
 V = TypeVar("V")
-D = TypeVar("D")
 
 BOUND: Final = (
     "add",
@@ -124,7 +122,7 @@ def _look_at(ready: asyncio.Future[Any]) -> None:  # Any: the result is not look
         ready.exception()
 
 
-class OpenedCache(Cache[V], Generic[V, L]):
+class OpenedCache(ForwardingCache[V], Generic[V, L]):
     """A map of the cluster with what reaches it, opened by the first awaited call or `async with`.
 
     `ClusterCache` opens a node, `ClientCache` a client. Either lives on the event loop of that call: from
@@ -306,84 +304,10 @@ class OpenedCache(Cache[V], Generic[V, L]):
             self._hits_here += 1
         return opened._value_of(key, found)
 
-    # -- one key ---------------------------------------------------------------------------------
+    # -- operations before the map is open -----------------------------------------------------------
 
-    @overload
-    async def get(self, key: Key) -> V | None: ...
-    @overload
-    async def get(self, key: Key, default: D) -> V | D: ...
-    async def get(self, key: Key, default: object = None) -> object:
-        """Return the value of `key`, or `default`."""
-        return await (await self.open()).get(key, default)
-
-    async def get_entry(self, key: Key) -> CacheEntry[V] | None:
-        """Return the value of `key` with the seconds it has left."""
-        return await (await self.open()).get_entry(key)
-
-    async def exists(self, key: Key) -> bool:
-        """Return whether `key` is present."""
-        return await (await self.open()).exists(key)
-
-    async def ttl(self, key: Key) -> float | None:
-        """Return the seconds `key` has left."""
-        return await (await self.open()).ttl(key)
-
-    async def set(
-        self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
-    ) -> bool:
-        """Store `value`."""
-        return await (await self.open()).set(key, value, ttl=ttl, tags=tags)
-
-    async def add(
-        self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
-    ) -> bool:
-        """Store `value` only if `key` is absent."""
-        return await (await self.open()).add(key, value, ttl=ttl, tags=tags)
-
-    async def replace(
-        self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
-    ) -> bool:
-        """Store `value` only if `key` is present."""
-        return await (await self.open()).replace(key, value, ttl=ttl, tags=tags)
-
-    async def delete(self, key: Key) -> bool:
-        """Remove `key`."""
-        return await (await self.open()).delete(key)
-
-    @overload
-    async def pop(self, key: Key) -> V | None: ...
-    @overload
-    async def pop(self, key: Key, default: D) -> V | D: ...
-    async def pop(self, key: Key, default: object = None) -> object:
-        """Remove `key` and return its value, or `default`."""
-        return await (await self.open()).pop(key, default)
-
-    async def touch(self, key: Key, ttl: Ttl = DEFAULT) -> bool:
-        """Give `key` a new time to live."""
-        return await (await self.open()).touch(key, ttl)
-
-    async def persist(self, key: Key) -> bool:
-        """Let `key` never expire."""
-        return await (await self.open()).persist(key)
-
-    async def incr(self, key: Key, delta: int = 1, *, initial: int = 0, ttl: Ttl = DEFAULT) -> int:
-        """Add `delta` to a whole number."""
-        return await (await self.open()).incr(key, delta, initial=initial, ttl=ttl)
-
-    async def get_or_set(
-        self,
-        key: Key,
-        factory: Factory[V],
-        *,
-        ttl: Ttl = DEFAULT,
-        tags: Iterable[str] = (),
-        min_ttl: float = 0.0,
-    ) -> V:
-        """Return the value of `key`, or make and store it; one load in the cluster."""
-        opened = await self.open()
-        return await opened.get_or_set(key, factory, ttl=ttl, tags=tags, min_ttl=min_ttl)
-
-    # -- many keys -------------------------------------------------------------------------------
+    async def _open_cache(self) -> Cache[V]:
+        return await self.open()
 
     async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
         """Return the values of those `keys` that are present."""
@@ -411,10 +335,6 @@ class OpenedCache(Cache[V], Generic[V, L]):
     async def clear(self) -> int:
         """Remove every key that is present now."""
         return await (await self.open()).clear()
-
-    async def invalidate_tags(self, *tags: str) -> int:
-        """Remove every key that bears one of `tags`."""
-        return await (await self.open()).invalidate_tags(*tags)
 
     def _outdate_loads(self, prefix: str) -> None:
         if self._open_map is not None:
