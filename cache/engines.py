@@ -27,7 +27,6 @@ from cache.forks import watch
 from cache.interface import Cache, CacheEntry, CacheStats, NamespacedCache
 from cache.keys import Key, Ttl, check_plain_key, check_tags
 from cache.local import LocalCache, NullCache
-from cache.local.eviction import USES_MAX
 
 R = TypeVar("R")
 
@@ -83,8 +82,7 @@ class Engine(Protocol):
 def root_of(cache: Cache[Any], key: Key) -> tuple[Cache[Any], Key]:  # Any: values of every type
     """Return the cache that a view is of, and the key's name there."""
     while isinstance(cache, NamespacedCache):
-        key = cache._outer(key)
-        cache = cache._cache
+        cache, key = cache.locate(key)
     return cache, check_plain_key(key)
 
 
@@ -150,8 +148,7 @@ class LocalEngine:
     def __init__(self, root: LocalCache[Any] | NullCache[Any]) -> None:  # Any: as in `Engine`
         self.root = root
         self.lock = _locks().setdefault(root, threading.RLock())
-        self._flights = root._flights
-        self._take_hits: list[Callable[[], int]] = []  # of the readers, since they were last taken
+        self._flights = root.flights
         watch(
             self,
             LocalEngine._in_child,
@@ -188,11 +185,9 @@ class LocalEngine:
             return self.run(cache.get, key, default)
 
         root = self.root
-        if cache is not root or not isinstance(root, LocalCache) or not root._is_fast:
+        if cache is not root or not isinstance(root, LocalCache):
             return get
-        read, take_hits = _fast_reader(root, self.lock, get)
-        self._take_hits.append(take_hits)
-        return read
+        return root.locked_reader(self.lock, get)
 
     def load(
         self,
@@ -252,7 +247,7 @@ class LocalEngine:
         tags: tuple[str, ...],
     ) -> None:
         bears = check_tags((*tags, *loaded.tags))
-        if loaded.store and not self.root._closed and flight.may_keep(bears):
+        if loaded.store and not self._flights.is_closed and flight.may_keep(bears):
             own = ttl if isinstance(loaded.ttl, Default) else loaded.ttl
             self.run(cache.set, key, loaded.value, ttl=own, tags=bears)
 
@@ -261,14 +256,12 @@ class LocalEngine:
             del self._flights.loading[key]
 
     def _out(self, value: Any) -> Any:  # Any: as in `Engine`
-        copies = isinstance(self.root, LocalCache) and self.root._copy
+        copies = isinstance(self.root, LocalCache) and self.root.copies_values
         return deepcopy(value) if copies else value
 
     def stats(self, cache: Cache[Any]) -> CacheStats:
         """Return the statistics of the cache."""
         with self.lock:
-            if isinstance(self.root, LocalCache):
-                self.root._fast_hits += sum(take() for take in self._take_hits)
             return cache.stats()
 
     def forget(self, keys: AsyncIterator[Key]) -> None:
@@ -292,35 +285,6 @@ def _finish(coroutine: Coroutine[Any, Any, R]) -> R:  # Any: nothing is sent or 
         return cast(R, done.value)
     coroutine.close()
     raise AssertionError("a cache of this process never waits")
-
-
-def _fast_reader(
-    root: LocalCache[Any],  # Any: as in `Engine`
-    lock: threading.RLock,
-    slow: Reader,
-) -> tuple[Reader, Callable[[], int]]:
-    """Return `LocalCache.get_nowait` for threads, and what tells its hits since the last time."""
-    lookup, record = root._lookup, root._record
-    monotonic = root._clock.monotonic
-    hits = 0
-
-    def get(key: Key, default: object = None) -> Any:  # Any: as in `Engine`
-        nonlocal hits
-        with lock:
-            entry = lookup(key)
-            if entry is None or type(key) is not str or entry[1] <= monotonic():
-                return slow(key, default)
-            if entry[3] != USES_MAX:
-                record(key)
-            hits += 1
-            return entry[0]
-
-    def take_hits() -> int:
-        nonlocal hits
-        taken, hits = hits, 0
-        return taken
-
-    return get, take_hits
 
 
 # -- on the loop -----------------------------------------------------------------------------------

@@ -62,7 +62,7 @@ class SingleFlight(Generic[V]):
     def __init__(self) -> None:
         self.loading: dict[Key, Flight[V]] = {}  # that a caller may still join
         self._tasks: dict[asyncio.Task[V], None] = {}  # also those of outdated loads
-        self._closed = False
+        self.is_closed = False
 
     async def run(
         self,
@@ -91,7 +91,7 @@ class SingleFlight(Generic[V]):
         except asyncio.CancelledError:
             current = asyncio.current_task()
             if flight.task.cancelled() and current is not None and not current.cancelling():
-                if self._closed:
+                if self.is_closed:
                     raise ClosedError("the cache was closed during the load") from None
                 raise CacheError("the load was cancelled from inside; nothing stored") from None
             raise
@@ -131,7 +131,7 @@ class SingleFlight(Generic[V]):
         async def load() -> V:
             try:
                 loaded = await load_value(factory)
-                if not self._closed:
+                if not self.is_closed:
                     self._part(key, flight)  # `keep` writes the key: that outdates others only.
                     keep(loaded, flight)
                 return loaded.value
@@ -172,7 +172,7 @@ class SingleFlight(Generic[V]):
 
     async def close(self) -> None:
         """Cancel every load and wait until all have ended; idempotent."""
-        self._closed = True
+        self.is_closed = True
         for task in tuple(self._tasks):
             if task.get_loop().is_closed():
                 del self._tasks[task]  # It never ends.

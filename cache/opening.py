@@ -92,7 +92,9 @@ def _open_local(parts: SplitResult, options: Mapping[str, Any]) -> Cache[Any]:  
     _require_no_place(parts)
     values = read_options("local", parts.query, options, LOCAL_OPTIONS)
     cache: LocalCache[Any] = LocalCache(**values)
-    watch(cache, LocalCache._end_turn)  # The loop whose turn it is does not run in a child.
+    watch(
+        cache, LocalCache.discard_clock_reading
+    )  # The loop whose turn it is does not run in a child.
     return cache
 
 

@@ -73,7 +73,9 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
         self._timeout = plan.settings.timeout
         # A function that blocks would block the loop, and a member whose loop stands still counts as dead.
         function = plan.function
-        self._run = function if is_async else partial(asyncio.to_thread, _run_blocking, function)
+        self._run: Callable[..., Any] = (
+            function if is_async else partial(asyncio.to_thread, _run_blocking, function)
+        )
         self._loop: asyncio.AbstractEventLoop | None = None
         self._refreshes: dict[Key, asyncio.Task[Any]] = {}
         self._flights: SingleFlight[Any] = SingleFlight()

@@ -12,6 +12,7 @@ import math
 import sys
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import AbstractContextManager
 from copy import deepcopy
 from random import Random
 from typing import Any, Final, Literal, TypeVar, cast, overload
@@ -104,8 +105,8 @@ class LocalCache(Cache[V]):
         )
         self._ttl = _check_ttl("ttl", ttl)
         self._clock: Clock = clock or SystemClock()
-        self._copy = copy
-        self._flights: SingleFlight[V] = SingleFlight()
+        self.copies_values = copy
+        self.flights: SingleFlight[V] = SingleFlight()
         self._closed = False
         self._reading: float | None = None  # of the clock, in this turn of the loop
         self._timer: asyncio.TimerHandle | None = None
@@ -113,7 +114,7 @@ class LocalCache(Cache[V]):
         # The fast path of reading. `_fast_now` is the reading where it may be used, else infinity:
         # then every entry looks ended, and the slow path finds out what is the matter.
         if isinstance(self._clock, FrozenClock):
-            self._clock.on_advance(self._end_turn)
+            self._clock.on_advance(self.discard_clock_reading)
         self._is_fast = idle is None and not copy
         self._fast_now = math.inf
         self._fast_hits = 0
@@ -136,7 +137,7 @@ class LocalCache(Cache[V]):
             assert self._loop is not None, "a reading belongs to a turn of a loop"
             if not self._loop.is_closed():
                 return self._reading
-            self._end_turn()  # The loop was torn down before it could say so.
+            self.discard_clock_reading()  # The loop was torn down before it could say so.
         if self._closed:
             raise ClosedError("this cache was closed")
         now = self._clock.monotonic()
@@ -149,21 +150,22 @@ class LocalCache(Cache[V]):
         self._reading = now
         if self._is_fast:
             self._fast_now = now
-        loop.call_soon(self._end_turn)
+        loop.call_soon(self.discard_clock_reading)
         if self._timer is None and self._store.is_expiring:
             delay = 0.0 if self._store.is_due(now) else SWEEP_INTERVAL
             # Weak: a cache that is dropped without `close` does not live on in its timer.
             self._timer = loop.call_later(delay, _sweep, weakref.ref(self))
         return now
 
-    def _end_turn(self) -> None:
+    def discard_clock_reading(self) -> None:
+        """Make the next operation read the clock again."""
         self._reading = None
         self._fast_now = math.inf
 
     def _on_timer(self) -> None:
         self._timer = None
         if not self._closed:
-            self._end_turn()
+            self.discard_clock_reading()
             self._now()
 
     # -- one key, read -----------------------------------------------------------------------
@@ -183,13 +185,36 @@ class LocalCache(Cache[V]):
         self._fast_hits += 1
         return entry[0]
 
+    def locked_reader(
+        self, lock: AbstractContextManager[object], slow: Callable[..., object]
+    ) -> Callable[..., object]:
+        """Return a `get` for the threads of a `SyncCache`.
+
+        It serves hits of text keys under `lock`, and calls `slow(key, default)` for everything else.
+        """
+        if not self._is_fast:
+            return slow
+        lookup, record, monotonic = self._lookup, self._record, self._clock.monotonic
+
+        def get(key: Key, default: object = None) -> object:
+            with lock:
+                entry = lookup(key)
+                if entry is None or type(key) is not str or entry[1] <= monotonic():
+                    return slow(key, default)
+                if entry[3] != USES_MAX:
+                    record(key)
+                self._fast_hits += 1
+                return entry[0]
+
+        return get
+
     def _get(self, key: Key, default: object) -> object:
         now = self._now()
         entry = self._store.get(check_plain_key(key), now)
         return default if entry is None else self._out(entry)
 
     def _out(self, entry: Entry[V]) -> V:
-        return deepcopy(entry[0]) if self._copy else entry[0]
+        return deepcopy(entry[0]) if self.copies_values else entry[0]
 
     @overload
     async def get(self, key: Key) -> V | None: ...
@@ -244,9 +269,9 @@ class LocalCache(Cache[V]):
         self, key: Key, value: V, expires_at: float, now: float, tags: tuple[str, ...] = ()
     ) -> None:
         """Store under a plain key; every value comes in through here."""
-        if self._flights.loading:
-            self._flights.outdate(key)
-        kept = deepcopy(value) if self._copy else value
+        if self.flights.loading:
+            self.flights.outdate(key)
+        kept = deepcopy(value) if self.copies_values else value
         self._store.put(key, kept, expires_at=expires_at, now=now, tags=tags)
 
     async def set(
@@ -296,7 +321,7 @@ class LocalCache(Cache[V]):
     def _delete(self, key: Key) -> Entry[V] | None:
         now = self._now()
         key = check_plain_key(key)
-        self._flights.outdate(key)
+        self.flights.outdate(key)
         return self._store.delete(key, now)
 
     async def touch(self, key: Key, ttl: Ttl = DEFAULT) -> bool:
@@ -347,8 +372,8 @@ class LocalCache(Cache[V]):
             if loaded.store and flight.may_keep(all_tags):
                 self._put(key, loaded.value, self._store.expires_at(own, now), now, all_tags)
 
-        value = await self._flights.run(key, factory, keep, bears)
-        return deepcopy(value) if self._copy else value
+        value = await self.flights.run(key, factory, keep, bears)
+        return deepcopy(value) if self.copies_values else value
 
     def _lasts(self, key: Key, min_ttl: float, now: float) -> bool:
         """Whether a key need not be loaded anew; for `math.inf` no end is late enough."""
@@ -395,19 +420,19 @@ class LocalCache(Cache[V]):
     async def clear(self) -> int:
         """Remove every key that is present now; return how many."""
         now = self._now()
-        self._flights.outdate_all()
+        self.flights.outdate_all()
         return self._store.clear(now)
 
     async def invalidate_tags(self, *tags: str) -> int:
         """Remove every key that bears one of `tags`; return how many."""
         now = self._now()
         bears = check_tags(tags)
-        self._flights.invalidate(bears)
+        self.flights.invalidate(bears)
         keys = [key for tag in bears for key in self._store.tagged(tag)]
         return sum([self._store.delete(key, now) is not None for key in keys])
 
     def _outdate_loads(self, prefix: str) -> None:
-        self._flights.outdate_all(prefix)
+        self.flights.outdate_all(prefix)
 
     def stats(self) -> CacheStats:
         """Return counts since the cache was made, and what it holds now."""
@@ -428,11 +453,11 @@ class LocalCache(Cache[V]):
         if not self._closed:
             self._store.clear(self._now())
         self._closed = True
-        self._end_turn()
+        self.discard_clock_reading()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        await self._flights.close()
+        await self.flights.close()
 
 
 def _sweep(reference: weakref.ref[LocalCache[Any]]) -> None:  # Any: values are not looked at

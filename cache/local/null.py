@@ -22,7 +22,7 @@ class NullCache(Cache[V]):
     """
 
     def __init__(self) -> None:
-        self._flights: SingleFlight[V] = SingleFlight()
+        self.flights: SingleFlight[V] = SingleFlight()
         self._misses = 0
         self._sets = 0
         self._closed = False
@@ -126,7 +126,7 @@ class NullCache(Cache[V]):
         """Return what `factory` makes; callers at the same time share one load."""
         self._check(key, ttl, tags)
         self._misses += 1
-        return await self._flights.run(check_plain_key(key), factory, self._forget)
+        return await self.flights.run(check_plain_key(key), factory, self._forget)
 
     def _forget(self, loaded: Loaded[V], flight: Flight[V]) -> None:
         self._sets += 1
@@ -144,14 +144,14 @@ class NullCache(Cache[V]):
         """Forget all `items`."""
         for key in items:
             self._check(key, ttl, tags)
-            self._flights.outdate(check_plain_key(key))
+            self.flights.outdate(check_plain_key(key))
             self._sets += 1
 
     async def delete_many(self, keys: Iterable[K]) -> int:
         """Return 0."""
         for key in check_keys(keys):
             self._check(key)
-            self._flights.outdate(check_plain_key(key))
+            self.flights.outdate(check_plain_key(key))
         return 0
 
     async def scan(self, prefix: str = "") -> AsyncIterator[Key]:
@@ -169,17 +169,17 @@ class NullCache(Cache[V]):
     async def clear(self) -> int:
         """Return 0."""
         self._check("")
-        self._flights.outdate_all()
+        self.flights.outdate_all()
         return 0
 
     async def invalidate_tags(self, *tags: str) -> int:
         """Return 0."""
         self._check("", tags=tags)
-        self._flights.invalidate(tags)
+        self.flights.invalidate(tags)
         return 0
 
     def _outdate_loads(self, prefix: str) -> None:
-        self._flights.outdate_all(prefix)
+        self.flights.outdate_all(prefix)
 
     def stats(self) -> CacheStats:
         """Return what was asked for and forgotten."""
@@ -197,4 +197,4 @@ class NullCache(Cache[V]):
     async def close(self) -> None:
         """End loads; idempotent."""
         self._closed = True
-        await self._flights.close()
+        await self.flights.close()

@@ -9,7 +9,6 @@ from tests.mutations.catalogue import (
     HOLDER,
     OWNERSHIP,
     SENDING,
-    SERVICE,
     STRUCTURES,
     Mutation,
 )

@@ -50,7 +50,7 @@ def test_a_load_of_a_loop_that_is_gone_starts_anew(run: Runner) -> None:
 
     assert asyncio.run(again()) == "new"
     gc.collect()
-    assert (cache._flights.loading, cache._flights._tasks) == ({}, {})
+    assert (cache.flights.loading, cache.flights._tasks) == ({}, {})
 
 
 def test_a_load_of_a_loop_that_is_gone_does_not_hold_up_the_end() -> None:
@@ -60,7 +60,7 @@ def test_a_load_of_a_loop_that_is_gone_does_not_hold_up_the_end() -> None:
 
     asyncio.run(asyncio.wait_for(cache.close(), 10))
 
-    assert cache._flights._tasks == {}
+    assert cache.flights._tasks == {}
 
 
 async def test_a_load_of_a_loop_that_runs_is_not_joined_from_another() -> None:
