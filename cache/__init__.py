@@ -45,6 +45,8 @@ if TYPE_CHECKING:
     from cache.serializers import SignedPickle
     from cache.sync import SyncCache
 
+__version__ = "0.1.0"
+
 __all__ = [
     "DEFAULT",
     "BatchError",
