@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
+from importlib.util import find_spec
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -37,6 +39,7 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.fixture
 def frozen_clock() -> FrozenClock:
     """A clock that stands still until `frozen_clock.advance(seconds)`."""
+    _check_not_hidden()
     from cache.clock import FrozenClock  # noqa: PLC0415  See the module's docstring.
 
     return FrozenClock()
@@ -46,6 +49,7 @@ def frozen_clock() -> FrozenClock:
 def local_cache(frozen_clock: FrozenClock) -> LocalCache[Any]:
     """An empty `LocalCache` whose time goes by `frozen_clock`."""
     # Any: the test decides what it stores.
+    _check_not_hidden()
     from cache.local import LocalCache  # noqa: PLC0415  See the module's docstring.
 
     return LocalCache(clock=frozen_clock)
@@ -60,6 +64,7 @@ def cache_cluster() -> ClusterMaker:
     has a `.node`; the rest is `cache.testing.TestCluster`: add, kill, drain and restart members, see who
     holds what.
     """
+    _check_not_hidden()
     from cache.cluster import ClusterConfig  # noqa: PLC0415  See the module's docstring.
     from cache.testing import TestCluster  # noqa: PLC0415
     from cache.testing.worlds.sockets import SocketsWorld  # noqa: PLC0415
@@ -74,3 +79,17 @@ def cache_cluster() -> ClusterMaker:
         return TestCluster(size, world=world, config=ClusterConfig.local(**config))
 
     return start
+
+
+def _check_not_hidden() -> None:
+    """Fail the test if `import cache` would find another module than the package of cachegrid."""
+    spec = find_spec("cache")
+    if spec is None:
+        return
+    folders = spec.submodule_search_locations or ()
+    if not any(Path(folder, "testing", "worlds").is_dir() for folder in folders):
+        pytest.fail(
+            f"{spec.origin or ', '.join(folders)} hides the package `cache` of cachegrid, which this "
+            "fixture needs: rename your module, or move it into a package",
+            pytrace=False,
+        )

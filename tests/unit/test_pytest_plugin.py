@@ -13,6 +13,9 @@ from cache import store
 
 def test_own_module():
     assert store == {}
+
+def test_fixture(local_cache):
+    pass
 """
 
 
@@ -33,3 +36,4 @@ def test_a_project_may_have_a_module_called_cache(command: str, tmp_path: Path) 
     )
 
     assert "1 passed" in done.stdout, done.stdout + done.stderr
+    assert "cache.py hides the package `cache` of cachegrid" in done.stdout
