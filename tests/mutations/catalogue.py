@@ -636,7 +636,7 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "begin a half listed partition again",
-        "cluster/routing/whole.py",
+        "cluster/routing/fan_out.py",
         "                cursors[reply.halfway] = reply.after\n",
         "                pass\n",
         "tests/integration/test_loads.py",

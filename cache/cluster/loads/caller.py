@@ -192,7 +192,7 @@ class Load:
             self._map, self._partition, self._key, self._token, min_ttl, list(self._tags)
         )
         while True:
-            reply = await self._router.write(self._partition, request, until)
+            reply = await self._router.call_owner(self._partition, request, until)
             assert isinstance(reply, LoadTurn)
             if reply.turn == LOAD_FAILED:
                 raise unpack_error(reply.value, LoaderError, "the loader on another member")
@@ -228,7 +228,7 @@ class Load:
         while True:
             await asyncio.sleep(RENEW_SECONDS)
             try:
-                reply = await self._router.write(self._partition, request)
+                reply = await self._router.call_owner(self._partition, request)
             except CacheError:
                 continue  # The owner cannot be reached; the lease may end, which is safe.
             assert isinstance(reply, LoadTurn)
@@ -243,7 +243,7 @@ class Load:
             False if the lease was lost with the ownership in which it was given: load again.
         """
         outcome = LOADED_STORE if store else LOADED_PASS
-        reply = await self._router.write(self._partition, self._end(outcome, encoded, ttl))
+        reply = await self._router.call_owner(self._partition, self._end(outcome, encoded, ttl))
         return not store or isinstance(reply, Done)
 
     def give_up(self) -> None:

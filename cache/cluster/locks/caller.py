@@ -208,7 +208,7 @@ class DistributedLock:
     async def locked(self) -> bool:
         """Return whether somebody holds the lock."""
         request = CheckLock(self._access.name, self._partition, self._key)
-        reply = await self._router.write(self._partition, request)
+        reply = await self._router.call_owner(self._partition, request)
         assert isinstance(reply, LockTurn)
         return reply.turn == LOCK_HELD
 

@@ -55,7 +55,7 @@ class KeyOperations(OwnedReads[V]):
     async def get_entry(self, key: Key) -> CacheEntry[V] | None:
         """Return the value of `key` with its time left, version, age and size, None if it is absent."""
         encoded, partition = self._access.locate(key)
-        reply = await self._access.router.write(
+        reply = await self._access.router.call_owner(
             partition, GetEntry(self._access.name, partition, encoded)
         )
         assert isinstance(reply, Found)
@@ -79,7 +79,7 @@ class KeyOperations(OwnedReads[V]):
         """Return the seconds `key` has left, `math.inf` if it does not expire, None if absent."""
         encoded, partition = self._access.locate(key)
         request = TimeToLive(self._access.name, partition, encoded)
-        reply = await self._access.router.write(partition, request)
+        reply = await self._access.router.call_owner(partition, request)
         assert isinstance(reply, Remaining)
         if not reply.exists:
             return None

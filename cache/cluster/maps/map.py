@@ -13,15 +13,15 @@ from cache.cluster.entry_events.caller import EntryEvents, EventKind
 from cache.cluster.ids import MemberId
 from cache.cluster.loads.caller import Loader
 from cache.cluster.locks.caller import DistributedLock
+from cache.cluster.maps.all_keys import AllKeysOperations
 from cache.cluster.maps.keyed import KeyOperations
 from cache.cluster.maps.pipeline import Pipeline
-from cache.cluster.maps.wide import WideOperations
 from cache.cluster.near.settings import MapStats
 from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.batches import Batches
+from cache.cluster.routing.fan_out import FanOut
 from cache.cluster.routing.state import CLOSED, MapState
 from cache.cluster.routing.updates import Updates
-from cache.cluster.routing.whole import WholeMap
 from cache.durations import DEFAULT
 from cache.interface import Cache
 from cache.keys import K, Key, Ttl, check_keys, check_tags
@@ -29,7 +29,7 @@ from cache.keys import K, Key, Ttl, check_keys, check_tags
 V = TypeVar("V")
 
 
-class DistributedMap(KeyOperations[V], WideOperations[V], Cache[V]):
+class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
     """A map of the cluster; get one from `Node.map`.
 
     Keys are `str`, `bytes` or `int`; values any MessagePack type, `bytes` (kept as they are) or None.
@@ -61,7 +61,7 @@ class DistributedMap(KeyOperations[V], WideOperations[V], Cache[V]):
 
     def __init__(self, access: MapAccess, state: MapState) -> None:
         KeyOperations.__init__(self, access, state)
-        WideOperations.__init__(self, access, state)
+        AllKeysOperations.__init__(self, access, state)
         self._state = state
         self._batches = Batches(access.name, access.router)
 
@@ -225,5 +225,5 @@ class DistributedMap(KeyOperations[V], WideOperations[V], Cache[V]):
         self._recent = {}
         self._loader = cast(Loader, CLOSED)
         self._updates = cast(Updates, CLOSED)
-        self._whole = cast(WholeMap, CLOSED)
+        self._fan_out = cast(FanOut, CLOSED)
         self._indexes = cast(MapAccess, CLOSED)

@@ -92,7 +92,7 @@ class Recorder:
         self.router = router
         self.clock = router.clock
 
-    async def write(self, partition: int, request: Any) -> Reply:  # Any: a map request
+    async def call_owner(self, partition: int, request: Any) -> Reply:  # Any: a map request
         """Ask for a write."""
         return await _Request(partition, request)
 
@@ -343,7 +343,7 @@ class Pipeline(Generic[V]):
                     continue
                 partition, request = operation.request.partition, operation.request.message
                 try:
-                    reply = await self._router.write(partition, request, deadline)
+                    reply = await self._router.call_owner(partition, request, deadline)
                 except CacheError as error:
                     operation.fail(error)
                     before = error if isinstance(error, RETRIED) else None

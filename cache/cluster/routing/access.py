@@ -301,7 +301,7 @@ class MapAccess:
             request = Modify(
                 self.name, partition, encoded, operation, name, value, seconds, number, over
             )
-            reply = await self.router.write(partition, request)
+            reply = await self.router.call_owner(partition, request)
         finally:
             self.operations.end(operation)
         assert isinstance(reply, Value)

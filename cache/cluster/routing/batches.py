@@ -145,7 +145,7 @@ class Batches:
             encoded, partition = places[key]
             asked = request(key, encoded, partition, operation)
             try:
-                reply = await self._router.write(partition, asked, deadline)
+                reply = await self._router.call_owner(partition, asked, deadline)
             except RejectedError as error:
                 raise (uncertain(key, error) if code == -CODE_INDETERMINATE else error) from error
             return not isinstance(reply, Value) or reply.value is not None

@@ -143,7 +143,9 @@ class Router:
         if self._next_table is not None and not self._next_table.done():
             self._next_table.set_result(None)
 
-    async def write(self, partition: int, request: Any, deadline: float | None = None) -> Reply:
+    async def call_owner(
+        self, partition: int, request: Any, deadline: float | None = None
+    ) -> Reply:
         """Carry out a write on its owner, within the operation timeout or by `deadline`."""
         # Any: a map request.
         if deadline is None:

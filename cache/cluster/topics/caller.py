@@ -136,7 +136,7 @@ class ReliableTopic:
                 capacity_bytes=self._capacity_bytes,
                 over=operations.lowest(),
             )
-            reply = await self._router.write(self._partition, request)
+            reply = await self._router.call_owner(self._partition, request)
         finally:
             operations.end(operation)
         assert isinstance(reply, Appended)

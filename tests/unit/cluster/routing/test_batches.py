@@ -51,7 +51,7 @@ class Owner:
         ((_, self.sent),) = requests
         return [self._reply]
 
-    async def write(self, partition: int, request: Any, deadline: float) -> Reply:
+    async def call_owner(self, partition: int, request: Any, deadline: float) -> Reply:
         # Any: a map request
         self.asked.append(request)
         reply = self._alone.pop(0)

@@ -10,9 +10,9 @@ from cache.cluster.owner.builtin import ADD_INDEX, REMOVE_INDEX
 from cache.cluster.queries.conditions import conditions_of
 from cache.cluster.queries.owner import PAGE_MAX
 from cache.cluster.routing.access import MapAccess
+from cache.cluster.routing.fan_out import FanOut
 from cache.cluster.routing.state import MapState
 from cache.cluster.routing.updates import Updates
-from cache.cluster.routing.whole import WholeMap
 from cache.cluster.wire.messages import (
     NEVER,
     ClearEntries,
@@ -39,7 +39,7 @@ PATH_MAX: Final = 256
 """Characters of a path, or of the name of an index."""
 
 
-class WideOperations(Generic[V]):
+class AllKeysOperations(Generic[V]):
     """The part of `DistributedMap` that is about all of its keys."""
 
     def __init__(self, access: MapAccess, state: MapState) -> None:
@@ -47,7 +47,7 @@ class WideOperations(Generic[V]):
         self._access = access
         self._flights = state.flights
         self._counts = state.counts
-        self._whole = WholeMap(access.name, access.router)
+        self._fan_out = FanOut(access.name, access.router)
         indexes = MapAccess(INDEXES, access.router, ttl=DEFAULT)
         self._indexes = indexes
 
@@ -93,7 +93,7 @@ class WideOperations(Generic[V]):
         def request(partitions: list[int], after: bytes) -> ScanEntries:
             return ScanEntries(self._name, partitions, after, start, pattern, limit, with_values)
 
-        async for page in self._whole.pages(request, "scan"):
+        async for page in self._fan_out.pages(request, "scan"):
             yield page.keys, page.values
 
     async def keys_of(self, partitions: Sequence[int]) -> dict[int, list[bytes]]:
@@ -103,7 +103,7 @@ class WideOperations(Generic[V]):
         def request(listed: list[int], after: bytes) -> ScanEntries:
             return ScanEntries(self._name, listed, after, b"", "", BATCH, False)
 
-        async for page in self._whole.pages(request, "scan", partitions):
+        async for page in self._fan_out.pages(request, "scan", partitions):
             for key in page.keys:
                 found[self._access.partition_of(key)].append(key)
         return found
@@ -174,7 +174,7 @@ class WideOperations(Generic[V]):
         def request(partitions: list[int], after: bytes) -> FindEntries:
             return FindEntries(self._name, partitions, after, records, asked)
 
-        async for page in self._whole.pages(request, "find"):
+        async for page in self._fan_out.pages(request, "find"):
             for key, value in zip(page.keys, page.values, strict=True):
                 if left == 0:
                     return
@@ -185,12 +185,12 @@ class WideOperations(Generic[V]):
 
     async def size(self) -> int:
         """Return the number of keys: a sum over members, not a snapshot at one instant."""
-        return await self._whole.everywhere(lambda owned: CountEntries(self._name, owned), "size")
+        return await self._fan_out.count(lambda owned: CountEntries(self._name, owned), "size")
 
     async def clear(self) -> int:
         """Remove every key that is present now; return how many. Later writes stay, and so do locks."""
         self._flights.outdate_all()
-        count = await self._whole.remove(
+        count = await self._fan_out.remove(
             lambda owned, operation, over: ClearEntries(self._name, owned, operation, over), "clear"
         )
         self._counts.deletes += count
@@ -200,7 +200,7 @@ class WideOperations(Generic[V]):
         """Remove every key that bears one of `tags`, on all members; return how many."""
         gone = list(check_tags(tags))
         self._flights.invalidate(gone)
-        count = await self._whole.remove(
+        count = await self._fan_out.remove(
             lambda owned, operation, over: InvalidateTags(self._name, owned, gone, operation, over),
             "invalidate_tags",
         )

@@ -27,7 +27,7 @@ class _Progress:
         return self.total > 0 or self.is_unknown
 
 
-class WholeMap:
+class FanOut:
     """Operations on all partitions of one map."""
 
     def __init__(self, name: str, router: Router) -> None:
@@ -35,7 +35,7 @@ class WholeMap:
         self._router = router
         self._partition_count = router.config.partition_count
 
-    async def everywhere(self, request: Callable[[list[int]], Any], what: str) -> int:
+    async def count(self, request: Callable[[list[int]], Any], what: str) -> int:
         """Send a request to every owner, for its partitions; return the sum of what they counted.
 
         Raises:
