@@ -15,20 +15,28 @@ from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.discovery.siblings import host_label
 from cache.cluster.dumps.service import Dumps, dump_folder
+from cache.cluster.entry_events.owner import EventOwner
 from cache.cluster.environment import Environment
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.inspection import Inspection
 from cache.cluster.leaving import Leaving
+from cache.cluster.loads.owner import LoadService
+from cache.cluster.locks.owner import LockService
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.maps.gateway import Gateway
 from cache.cluster.maps.map import DistributedMap
 from cache.cluster.maps.open_maps import OpenMaps
 from cache.cluster.maps.owner import MapOwner
+from cache.cluster.maps.removals import Removals
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.messaging import MessagingService
 from cache.cluster.near.caller import NearReader
+from cache.cluster.near.owner import NearOwner
+from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.processors import Processors
+from cache.cluster.owner.writes import Writes
 from cache.cluster.partitions.service import PartitionService
+from cache.cluster.queries.owner import QueryService
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.handover import Handover
 from cache.cluster.replication.holder import Holder
@@ -39,9 +47,14 @@ from cache.cluster.replication.upkeep import Upkeep
 from cache.cluster.routing.router import Router
 from cache.cluster.routing.state import OperationIds
 from cache.cluster.scope import Scope
+from cache.cluster.stores.behind import WriteBehind
+from cache.cluster.stores.loading import Loading
+from cache.cluster.stores.stores import Stores
+from cache.cluster.stores.through import WriteThrough
 from cache.cluster.timekeeping import Timekeeping
 from cache.cluster.transport.base import Transport
 from cache.cluster.transport.rpc import RpcEndpoint
+from cache.cluster.wire.messages import ClearEntries, InvalidateTags
 from cache.metrics import Metrics
 
 if TYPE_CHECKING:
@@ -224,12 +237,37 @@ def _build_structures(
 
 
 def _structures(around: NodeContext, replication: ReplicationService, commits: Commits) -> MapOwner:
+    metrics, rng = around.metrics, around.environment.seed("journal")
+    writes = Writes(replication, commits)
+    loads = LoadService(replication, writes, metrics)
+    changes = ChangeFeed(replication)
+    near = NearOwner(replication, changes, metrics, rng)
+    events = EventOwner(replication, changes, metrics, rng)
+    stores = Stores(replication, writes, loads.leases, metrics)
+    through = WriteThrough(replication, stores, writes, loads.leases)
+    behind = WriteBehind(replication, commits, stores, rng, metrics)
+    removals = Removals(replication, writes, stores, loads.leases, events, through)
     return MapOwner(
         replication=replication,
         commits=commits,
         processors=around.processors,
-        metrics=around.metrics,
-        rng=around.environment.seed("journal"),
+        writes=writes,
+        leases=loads.leases,
+        changes=changes,
+        near=near,
+        stores=stores,
+        through=through,
+        behind=behind,
+        handlers={
+            ClearEntries: removals.clear,
+            InvalidateTags: removals.invalidate,
+            **loads.handlers,
+            **QueryService(replication, metrics).handlers,
+            **LockService(replication, writes, metrics).handlers,
+            **near.handlers,
+            **events.handlers,
+        },
+        loading=Loading(replication, stores),
     )
 
 

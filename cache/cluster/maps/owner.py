@@ -10,13 +10,9 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from random import Random
 from typing import Any, Final
 
-from cache.cluster.entry_events.owner import EventOwner
-from cache.cluster.loads.owner import LoadService
-from cache.cluster.locks.owner import LockService
-from cache.cluster.maps.removals import Removals
+from cache.cluster.loads.leases import Leases
 from cache.cluster.near.owner import NearOwner
 from cache.cluster.owner.answers import (
     Answer,
@@ -39,7 +35,6 @@ from cache.cluster.owner.operations import (
 from cache.cluster.owner.processors import ExecutionError, MutableEntry, Processors
 from cache.cluster.owner.quorum import read_quorum
 from cache.cluster.owner.writes import Writes
-from cache.cluster.queries.owner import QueryService
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.ownership import Ownership
@@ -57,7 +52,6 @@ from cache.cluster.wire.messages import (
     MODIFY_DELETE,
     MODIFY_POP,
     NEVER,
-    ClearEntries,
     Counted,
     CountEntries,
     DeleteMany,
@@ -68,7 +62,6 @@ from cache.cluster.wire.messages import (
     Get,
     GetEntry,
     GetMany,
-    InvalidateTags,
     Many,
     Modify,
     OperationRecord,
@@ -90,7 +83,6 @@ from cache.errors import (
     RemoteProtocolError,
     UnavailableError,
 )
-from cache.metrics import Metrics
 
 PIPELINED: Final = (Get, Set, Modify, Execute, TimeToLive, GetEntry)
 """What may be part of a pipeline."""
@@ -107,24 +99,24 @@ class MapOwner:
         replication: ReplicationService,
         commits: Commits,
         processors: Processors,
-        metrics: Metrics,
-        rng: Random,
+        writes: Writes,
+        leases: Leases,
+        changes: ChangeFeed,
+        near: NearOwner,
+        stores: Stores,
+        through: WriteThrough,
+        behind: WriteBehind,
+        handlers: Mapping[type, Callable[[Any, Peer | None], Answer]],
+        loading: Loading,
     ) -> None:
         self._replication = replication
         self._commits = commits
         self._processors = processors
-        self._writes = Writes(replication, commits)
-        loads = LoadService(replication, self._writes, metrics)
-        self._leases = loads.leases
-        self.changes = ChangeFeed(replication)
-        self.near = NearOwner(replication, self.changes, metrics, rng)
-        self.events = EventOwner(replication, self.changes, metrics, rng)
-        self._stores = Stores(replication, self._writes, self._leases, metrics)
-        self.through = WriteThrough(replication, self._stores, self._writes, self._leases)
-        self.behind = WriteBehind(replication, commits, self._stores, rng, metrics)
-        removals = Removals(
-            replication, self._writes, self._stores, self._leases, self.events, self.through
-        )
+        self._writes = writes
+        self._leases = leases
+        self._stores = stores
+        self.changes, self.near = changes, near
+        self.through, self.behind = through, behind
         self._config = replication.config
         self._clock = replication.clock
         self._now = replication.clock.monotonic
@@ -141,16 +133,10 @@ class MapOwner:
             DeleteMany: self._on_delete_many,
             TimeToLive: self._on_time_to_live,
             CountEntries: self._on_count,
-            ClearEntries: removals.clear,
             GetEntry: self._on_get_entry,
-            InvalidateTags: removals.invalidate,
-            **loads.handlers,
-            **QueryService(replication, metrics).handlers,
-            **LockService(replication, self._writes, metrics).handlers,
-            **self.near.handlers,
-            **self.events.handlers,
+            **handlers,
         }
-        Loading(replication, self._stores).wrap(self._handlers)
+        loading.wrap(self._handlers)
         self._uncommitted = self._handlers
         self._handlers = read_committed(replication, self._uncommitted)
         for message_type, handler in self._handlers.items():
