@@ -27,7 +27,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from benchmarks.support import print_table, run, write_json
 from cache.clock import SystemClock
 from cache.cluster.scope import Scope
-from cache.demo.cluster import DemoCluster, DemoNode, Sight, is_settled
+from cache.demo.cluster import DemoCluster, DemoNode, NodeReport, is_settled
 from cache.demo.processes import ProcessGroup
 from cache.demo.steps import CrashTimes
 from cache.demo.view import PlainView
@@ -137,7 +137,7 @@ class Bench:
             self.note("join: process started and serving", self.clock.monotonic() - started_at)
             ids = self.ids()
 
-            def balanced(sights: Sequence[Sight]) -> bool:
+            def balanced(sights: Sequence[NodeReport]) -> bool:
                 least = min(sights[0].owned_by(member) for member in ids)
                 return is_settled(sights, ids) and least >= len(sights[0].rows) // len(ids) - 1
 

@@ -1,4 +1,4 @@
-"""The demo's proofs: every key read and compared through one node, and every copy counted."""
+"""The demo's checks: reads every key through each node, and counts the replicas."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def batches(keys: Sequence[str]) -> Iterator[Sequence[str]]:
 async def read_everything(
     cluster: DemoCluster, records: Mapping[str, Record], summary: Summary, view: View, step: str
 ) -> None:
-    """Read all keys through each node and compare every value; note which are lost."""
+    """Read all keys through each node, compare every value, and record the lost keys."""
     started_at = cluster.clock.monotonic()
     for node in cluster.nodes:
         wrong = 0
@@ -59,9 +59,9 @@ async def count_copies(
     step: str,
     copies: int,
 ) -> None:
-    """Ask every node which keys it holds; each key must be on exactly `copies` distinct nodes."""
+    """Check that each key is stored on exactly `copies` distinct nodes."""
     holders = dict.fromkeys((encode_key(key) for key in records), 0)
-    strangers = 0
+    unknown = 0
     for node in cluster.nodes:
         by_partition = await node.client.inspect(f"keys:{MAP}")
         for keys in by_partition.values():
@@ -69,19 +69,19 @@ async def count_copies(
                 if key in holders:
                     holders[key] += 1
                 else:
-                    strangers += 1
+                    unknown += 1
     exact = sum(count == copies for count in holders.values())
     view.say(f"{exact:,} of {len(records):,} keys are on exactly {copies} nodes")
     summary.add(step, f"keys on exactly {copies} nodes", exact)
     summary.require(
-        exact == len(records) and strangers == 0,
+        exact == len(records) and unknown == 0,
         f"{step}: {len(records) - exact:,} keys are not on exactly {copies} nodes "
-        f"({strangers} unknown keys)",
+        f"({unknown} unknown keys)",
     )
 
 
 class Reader:
-    """Reads one key after the other, all the time, to see whether readers notice a fault."""
+    """Reads keys continuously, to measure how a fault affects readers."""
 
     def __init__(
         self, nodes: Sequence[DemoNode], records: Mapping[str, Record], clock: Clock

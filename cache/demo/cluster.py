@@ -1,4 +1,4 @@
-"""The demo's cluster as seen from outside: what each node says, and waiting until they say it."""
+"""Starts the demo's nodes, polls their state, and waits for conditions on it."""
 
 from __future__ import annotations
 
@@ -14,37 +14,37 @@ from cache.errors import CacheError
 from cache.member_client import MemberClient
 
 POLL_INTERVAL: Final = 0.02
-"""Seconds between two looks: the resolution of every measured time."""
+"""Seconds between polls, which is the resolution of every measured time."""
 
 WAIT_TIMEOUT: Final = 90.0
-"""Seconds until a wait is given up; far above what is expected."""
+"""Seconds until a wait fails; far longer than any expected wait."""
 
 
 class DemoError(Exception):
-    """The cluster did not do what the demo shows."""
+    """The cluster did not reach the state that the demo expects."""
 
 
 @dataclass(frozen=True, slots=True)
-class Sight:
-    """What one node said at one time."""
+class NodeReport:
+    """The state that one node reported at one instant."""
 
     name: str
     at: float
     status: dict[str, Any]  # Any: MessagePack values, see `cache.cluster.inspection`
-    members: list[dict[str, Any]]  # Any: as above
+    members: list[dict[str, Any]]  # Any: MessagePack values
     rows: list[tuple[int, list[str], list[str]]]
-    """The partition table: epoch, complete copies (the owner's first), copies being made."""
+    """The partition table: epoch, complete replicas (owner first), replicas being filled."""
 
     def member_ids(self) -> list[str]:
-        """Return the ids of the members it sees, sorted."""
+        """Return the sorted ids of the members that the node sees."""
         return sorted(member["id"] for member in self.members)
 
     def owned_by(self, member: str) -> int:
-        """Return how many partitions `member` owns in its table."""
+        """Return how many partitions `member` owns in the node's table."""
         return sum(bool(replicas) and replicas[0] == member for _, replicas, _ in self.rows)
 
     def mentions(self, member: str) -> bool:
-        """Return whether its table lists `member` at all."""
+        """Return whether the node's table lists `member`."""
         return any(member in replicas or member in joining for _, replicas, joining in self.rows)
 
     def describe(self) -> str:
@@ -82,7 +82,7 @@ class DemoCluster:
         self._gone: list[NodeRow] = []
 
     async def start_node(self, name: str) -> DemoNode:
-        """Start a node that joins those that run."""
+        """Start a node that joins the running nodes."""
         process = await self._processes.start(name, [node.process.address for node in self.nodes])
         client = MemberClient(process.address, cluster_name=self._cluster_name, secret=self._secret)
         node = DemoNode(process, client)
@@ -90,73 +90,73 @@ class DemoCluster:
         return node
 
     async def forget(self, node: DemoNode, state: str) -> None:
-        """Take a node that has ended off the list; `state` is what the view says of it."""
+        """Remove a stopped node, and show it as `state` in the view."""
         self.nodes.remove(node)
         self._gone.append(NodeRow(node.name, node.process.address, node.process.pid, state))
         await node.client.close()
 
-    async def look(self) -> list[Sight]:
-        """Ask every node what it sees, and show it."""
-        sights = [await self._look_at(node) for node in self.nodes]
-        rows = [_row(node, sight) for node, sight in zip(self.nodes, sights, strict=True)]
+    async def look(self) -> list[NodeReport]:
+        """Poll every node, and update the view."""
+        reports = [await self._look_at(node) for node in self.nodes]
+        rows = [_row(node, report) for node, report in zip(self.nodes, reports, strict=True)]
         self._view.show([*rows, *self._gone])
-        return sights
+        return reports
 
-    async def _look_at(self, node: DemoNode) -> Sight:
+    async def _look_at(self, node: DemoNode) -> NodeReport:
         status = await node.client.inspect("status")
         members = await node.client.inspect("members")
         table = await node.client.inspect("table")
-        return Sight(node.name, self.clock.monotonic(), status, members, table["rows"])
+        return NodeReport(node.name, self.clock.monotonic(), status, members, table["rows"])
 
-    async def until(self, what: str, check: Callable[[Sequence[Sight]], bool]) -> float:
-        """Wait until `check` accepts what all nodes say; return the instant of that look.
+    async def until(self, what: str, check: Callable[[Sequence[NodeReport]], bool]) -> float:
+        """Wait until `check` accepts the nodes' reports; return the instant of that poll.
 
         Raises:
-            DemoError: it did not within `WAIT_TIMEOUT`; says what each node said last.
+            DemoError: `WAIT_TIMEOUT` passed. The message includes each node's last report.
         """
         deadline = self.clock.monotonic() + WAIT_TIMEOUT
         said = "nothing yet"
         while self.clock.monotonic() < deadline:
             try:
-                sights = await self.look()
+                reports = await self.look()
             except CacheError as error:
                 said = f"{type(error).__name__}: {error}"
             else:
-                if check(sights):
-                    return max(sight.at for sight in sights)
-                said = "\n  ".join(sight.describe() for sight in sights)
+                if check(reports):
+                    return max(report.at for report in reports)
+                said = "\n  ".join(report.describe() for report in reports)
             await asyncio.sleep(POLL_INTERVAL)
         logs = "\n  ".join(f"{n.name} logged: {n.process.log_tail()}" for n in self.nodes)
         raise DemoError(f"{what}: not within {WAIT_TIMEOUT:.0f} s\n  {said}\n  {logs}")
 
     async def close(self) -> None:
-        """Close the clients; the processes are the group's to stop."""
+        """Close the clients. `ProcessGroup` stops the processes."""
         for node in self.nodes:
             await node.client.close()
 
 
-def is_settled(sights: Sequence[Sight], ids: Sequence[str]) -> bool:
-    """Return whether all agree on exactly these members and nothing is left to copy or move."""
+def is_settled(reports: Sequence[NodeReport], ids: Sequence[str]) -> bool:
+    """Return whether all nodes see exactly the members `ids`, and nothing is left to copy or migrate."""
     return (
-        len({sight.status["table_id"]: None for sight in sights}) == 1
-        and all(sight.member_ids() == sorted(ids) for sight in sights)
+        len({report.status["table_id"]: None for report in reports}) == 1
+        and all(report.member_ids() == sorted(ids) for report in reports)
         and all(
-            sight.status[name] == 0
-            for sight in sights
+            report.status[name] == 0
+            for report in reports
             for name in ("under_replicated", "migrating", "orphans")
         )
     )
 
 
-def _row(node: DemoNode, sight: Sight) -> NodeRow:
-    status = sight.status
+def _row(node: DemoNode, report: NodeReport) -> NodeRow:
+    status = report.status
     moving = f"{status['migrating']} moving" if status["migrating"] else "serving"
     return NodeRow(
         node.name,
         node.process.address,
         node.process.pid,
         "behind" if status["under_replicated"] and not status["migrating"] else moving,
-        len(sight.members),
+        len(report.members),
         status["owned"],
         status["backups"],
         status["entries"],

@@ -19,11 +19,11 @@ LOG_TAIL_BYTES: Final = 2000
 
 
 class ProcessError(Exception):
-    """A node process did not do what it was asked."""
+    """A node process failed to start or to exit."""
 
 
 class NodeProcess:
-    """One running `cache node`; made by `start_process`."""
+    """One running `cache node`, from `ProcessGroup.start`."""
 
     def __init__(self, process: asyncio.subprocess.Process, name: str, log: Path) -> None:
         self._process = process
@@ -50,7 +50,7 @@ class NodeProcess:
         """Read the ready line and learn the node's id and address.
 
         Raises:
-            ProcessError: the process ended, or was not ready in time; says what it logged.
+            ProcessError: the process exited, or was not ready in time. The message includes its log.
         """
         event = await self._read_event("ready", START_TIMEOUT)
         self.id, self.address = event["id"], event["address"]
@@ -59,16 +59,16 @@ class NodeProcess:
         """Return the exit code; minus the signal's number for a process that was killed.
 
         Raises:
-            ProcessError: it does not end.
+            ProcessError: the process did not exit within `EXIT_TIMEOUT`.
         """
         try:
             async with asyncio.timeout(EXIT_TIMEOUT):
                 return await self._process.wait()
         except TimeoutError as error:
-            raise ProcessError(f"{self.name} (pid {self.pid}) does not end") from error
+            raise ProcessError(f"{self.name} (pid {self.pid}) did not exit") from error
 
     def log_tail(self) -> str:
-        """Return the end of what the process logged."""
+        """Return the end of the process's log."""
         with suppress(OSError):
             return self._log.read_bytes()[-LOG_TAIL_BYTES:].decode("utf-8", "replace").strip()
         return ""
@@ -85,19 +85,19 @@ class NodeProcess:
         try:
             event: dict[str, Any] = json.loads(line)
         except ValueError as error:
-            raise ProcessError(f"{self.name}: ended early\n{self.log_tail()}") from error
+            raise ProcessError(f"{self.name}: exited early\n{self.log_tail()}") from error
         if event.get("event") != kind:
             raise ProcessError(f"{self.name}: {line!r} instead of {kind}\n{self.log_tail()}")
         return event
 
 
 class ProcessGroup:
-    """Starts node processes; leaving the block stops those that still run."""
+    """Starts node processes, and kills the remaining ones in `stop`."""
 
     def __init__(self, folder: Path, *, secret: str, options: Sequence[str]) -> None:
         self._folder = folder
         self._options = options
-        # In the environment, not among the arguments, which everybody on the machine can read.
+        # The secret goes in the environment, because every user of the machine can read arguments.
         self._environment = {**os.environ, "CACHE_SECRET": secret, "PYTHONUNBUFFERED": "1"}
         self._started: list[NodeProcess] = []
 
@@ -124,7 +124,7 @@ class ProcessGroup:
         return node
 
     async def stop(self) -> None:
-        """Kill what still runs, by its id, and wait for the ends."""
+        """Kill the running processes, and wait until they exit."""
         running = [node for node in self._started if node.is_running()]
         for node in running:
             node.kill()

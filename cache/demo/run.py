@@ -47,7 +47,7 @@ async def run_demo(*, key_count: int, as_json: bool) -> int:
 async def _run_steps(summary: Summary, view: View, folder: Path) -> None:
     records = load_records(summary.key_count)
     view.say(f"input: {len(records):,} lines from {count_files(records)} files of Python's library")
-    # A name and a secret of its own: no other cluster on this machine can be in the way.
+    # A random name and secret keep other clusters on this machine from interfering.
     cluster_name = f"demo-{secrets.token_hex(4)}"
     secret = secrets.token_hex(16)
     options = ["--preset", "local", "--replicas", str(COPIES), "--log-level", "warning"]

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 Record = dict[str, Any]
-"""Any: the text and numbers of one line, see `_lines`."""
+"""The file, number and text of one line, and a running word count."""
 
 
 class TooFewLinesError(Exception):
-    """The standard library on this machine has fewer lines than keys were asked for."""
+    """The standard library on this machine has fewer lines than the requested number of keys."""
 
 
 def load_records(count: int) -> dict[str, Record]:
@@ -27,11 +27,11 @@ def load_records(count: int) -> dict[str, Record]:
         records[key] = record
         if len(records) == count:
             return records
-    raise TooFewLinesError(f"{root} has {len(records)} lines of Python source; {count} asked for")
+    raise TooFewLinesError(f"{root} has {len(records)} lines of Python source; {count} are needed")
 
 
 def count_files(records: dict[str, Record]) -> int:
-    """Return from how many files the records are."""
+    """Return the number of files that the records come from."""
     return len({record["file"]: None for record in records.values()})
 
 

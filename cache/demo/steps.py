@@ -1,4 +1,4 @@
-"""The steps of the demo, in order: form, write, crash, join, drain. Each notes what it measured."""
+"""The steps of the demo, in order: form, write, crash, join, drain. Each records its measurements."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 
 from cache.cluster.scope import Scope
 from cache.demo.checks import MAP, Reader, batches, count_copies, read_everything
-from cache.demo.cluster import DemoCluster, Sight, is_settled
+from cache.demo.cluster import DemoCluster, NodeReport, is_settled
 from cache.demo.source import Record
 from cache.demo.summary import Summary
 from cache.demo.view import View
@@ -16,12 +16,12 @@ from cache.demo.view import View
 COPIES: Final = 2
 SIGKILL_EXIT: Final = -9
 FAIR_SHARE_MIN: Final = 0.8
-"""The newcomer counts as in balance when it owns this part of an equal share."""
+"""Fraction of an equal share of partitions that every member must own for the cluster to be balanced."""
 
 
 @dataclass(frozen=True, slots=True)
 class Demo:
-    """What every step works with."""
+    """The state that all steps share."""
 
     cluster: DemoCluster
     records: Mapping[str, Record]
@@ -33,12 +33,12 @@ class Demo:
         return [node.id for node in self.cluster.nodes]
 
     def now(self) -> float:
-        """Return the instant."""
+        """Return the monotonic time."""
         return self.cluster.clock.monotonic()
 
     async def verify(self, step: str) -> None:
-        """Read everything through every node, and count the copies."""
-        self.view.rest()
+        """Read every key through every node, and count the replicas."""
+        self.view.print_nodes()
         await read_everything(self.cluster, self.records, self.summary, self.view, step)
         await count_copies(
             self.cluster, self.records, self.summary, self.view, step=step, copies=COPIES
@@ -46,7 +46,7 @@ class Demo:
 
 
 async def form(demo: Demo) -> None:
-    """Three processes become one cluster."""
+    """Form a cluster of three processes."""
     demo.view.step("1. Three processes form a cluster by gossip")
     started_at = demo.now()
     for number in range(1, 4):
@@ -54,15 +54,15 @@ async def form(demo: Demo) -> None:
         demo.view.say(f"{node.name} serves at {node.process.address} (pid {node.process.pid})")
     ids = demo.ids()
     formed_at = await demo.cluster.until(
-        "three members agree and share the partitions", lambda sights: is_settled(sights, ids)
+        "three members agree and share the partitions", lambda reports: is_settled(reports, ids)
     )
     demo.view.say(f"all three see the same members after {formed_at - started_at:.2f} s")
-    demo.view.rest()
+    demo.view.print_nodes()
     demo.summary.add("form", "three processes started and agreed", formed_at - started_at, "s")
 
 
 async def write(demo: Demo) -> None:
-    """The input goes in through all nodes in turn, and comes out of each."""
+    """Write the input through all nodes in turn, and read it back through each."""
     demo.view.step(f"2. {len(demo.records):,} keys are written, a batch through each node in turn")
     keys = list(demo.records)
     started_at = demo.now()
@@ -73,17 +73,19 @@ async def write(demo: Demo) -> None:
             await node.client.call(MAP, "set_many", items=items)
             advance(len(batch))
     seconds = demo.now() - started_at
-    demo.view.say(f"written and acknowledged by {COPIES} copies: {len(keys) / seconds:,.0f} keys/s")
+    demo.view.say(
+        f"written and acknowledged by {COPIES} replicas: {len(keys) / seconds:,.0f} keys/s"
+    )
     demo.summary.add("write", "keys written", len(keys))
-    demo.summary.add("write", "written and acknowledged by both copies in", seconds, "s")
+    demo.summary.add("write", "written and acknowledged by both replicas in", seconds, "s")
     await demo.cluster.look()
     await demo.verify("write")
 
 
 async def crash(demo: Demo) -> None:
-    """SIGKILL for the node that owns most; the others take over and restore the copies."""
-    sights = await demo.cluster.look()
-    owned = {node.name: sights[0].owned_by(node.id) for node in demo.cluster.nodes}
+    """Kill the node that owns the most partitions, and wait until the others restore the replicas."""
+    reports = await demo.cluster.look()
+    owned = {node.name: reports[0].owned_by(node.id) for node in demo.cluster.nodes}
     victim = max(demo.cluster.nodes, key=lambda node: owned[node.name])
     demo.view.step(f"3. SIGKILL for {victim.name}, which owns {owned[victim.name]} partitions")
     survivors = [node for node in demo.cluster.nodes if node is not victim]
@@ -99,7 +101,7 @@ async def crash(demo: Demo) -> None:
         )
         await demo.cluster.forget(victim, "killed")
         times = CrashTimes(victim.id, demo.ids())
-        await demo.cluster.until("the copies are restored", times.take)
+        await demo.cluster.until("the replicas are restored", times.take)
     finally:
         await scope.close()
     _note_crash(demo, times, killed_at, owned[victim.name])
@@ -108,7 +110,7 @@ async def crash(demo: Demo) -> None:
 
 
 class CrashTimes:
-    """Watches the survivors and keeps the instants at which things were first so."""
+    """Records when the survivors detect a crash, promote backups, and restore the replicas."""
 
     def __init__(self, victim: str, survivors: Sequence[str]) -> None:
         self._victim = victim
@@ -117,17 +119,17 @@ class CrashTimes:
         self.promoted = 0.0
         self.restored = 0.0
 
-    def take(self, sights: Sequence[Sight]) -> bool:
-        """Take one look; return True when the copies are restored."""
-        at = max(sight.at for sight in sights)
-        for sight in sights:
-            if self._victim not in sight.member_ids():
-                self.detected.setdefault(sight.name, sight.at)
-        owns_nothing = all(sight.owned_by(self._victim) == 0 for sight in sights)
+    def take(self, reports: Sequence[NodeReport]) -> bool:
+        """Process one poll; return whether the replicas are restored."""
+        at = max(report.at for report in reports)
+        for report in reports:
+            if self._victim not in report.member_ids():
+                self.detected.setdefault(report.name, report.at)
+        owns_nothing = all(report.owned_by(self._victim) == 0 for report in reports)
         if owns_nothing and not self.promoted:
             self.promoted = at
-        gone = not any(sight.mentions(self._victim) for sight in sights)
-        if gone and is_settled(sights, self._survivors):
+        gone = not any(report.mentions(self._victim) for report in reports)
+        if gone and is_settled(reports, self._survivors):
             self.restored = at
         return bool(self.restored)
 
@@ -140,16 +142,16 @@ def _note_crash(demo: Demo, times: CrashTimes, killed_at: float, owned: int) -> 
         add("crash", f"detected by {name} after", at - killed_at, "s")
     demo.view.say(f"every partition has a live owner after {times.promoted - killed_at:.2f} s")
     add("crash", "every partition has a live owner after", times.promoted - killed_at, "s")
-    demo.view.say(f"{COPIES} copies of everything again after {times.restored - killed_at:.2f} s")
-    add("crash", "all copies restored after", times.restored - killed_at, "s")
+    demo.view.say(f"{COPIES} replicas of everything again after {times.restored - killed_at:.2f} s")
+    add("crash", "all replicas restored after", times.restored - killed_at, "s")
 
 
 def _note_reader(demo: Demo, reader: Reader) -> None:
     demo.view.say(
-        f"{reader.count:,} reads meanwhile: {reader.failed} failed, {len(reader.wrong)} wrong, "
+        f"{reader.count:,} reads during the crash: {reader.failed} failed, {len(reader.wrong)} wrong, "
         f"slowest {reader.slowest * 1000:,.0f} ms"
     )
-    demo.summary.add("crash", "reads through the survivors meanwhile", reader.count)
+    demo.summary.add("crash", "reads through the survivors during the crash", reader.count)
     demo.summary.add("crash", "of these failed", reader.failed)
     demo.summary.add("crash", "slowest of these", reader.slowest * 1000, "ms")
     demo.summary.lost.update(reader.wrong)
@@ -157,7 +159,7 @@ def _note_reader(demo: Demo, reader: Reader) -> None:
 
 
 async def join(demo: Demo) -> None:
-    """A fourth process takes its share."""
+    """Start a fourth process, and wait until it owns its share of the partitions."""
     demo.view.step("4. A fourth process joins")
     started_at = demo.now()
     newcomer = await demo.cluster.start_node("node-4")
@@ -165,14 +167,14 @@ async def join(demo: Demo) -> None:
     demo.view.say(f"{newcomer.name} serves after {served_at - started_at:.2f} s")
     ids = demo.ids()
 
-    def in_balance(sights: Sequence[Sight]) -> bool:
-        share = len(sights[0].rows) / len(ids)
-        least = min(sights[0].owned_by(member) for member in ids)
-        return is_settled(sights, ids) and least >= FAIR_SHARE_MIN * share
+    def in_balance(reports: Sequence[NodeReport]) -> bool:
+        share = len(reports[0].rows) / len(ids)
+        least = min(reports[0].owned_by(member) for member in ids)
+        return is_settled(reports, ids) and least >= FAIR_SHARE_MIN * share
 
-    balanced_at = await demo.cluster.until("the newcomer has its share", in_balance)
-    sights = await demo.cluster.look()
-    owned, partitions = sights[0].owned_by(newcomer.id), len(sights[0].rows)
+    balanced_at = await demo.cluster.until("the new member has its share", in_balance)
+    reports = await demo.cluster.look()
+    owned, partitions = reports[0].owned_by(newcomer.id), len(reports[0].rows)
     demo.view.say(
         f"in balance after {balanced_at - started_at:.2f} s: it owns {owned} of {partitions} "
         f"partitions ({100 * owned / partitions:.1f} %)"
@@ -184,32 +186,34 @@ async def join(demo: Demo) -> None:
 
 
 async def drain(demo: Demo) -> None:
-    """The coordinator leaves gracefully, with a receipt."""
-    sights = await demo.cluster.look()
-    coordinator = sights[0].status["coordinator"]
+    """Drain the coordinator, and check the drain result."""
+    reports = await demo.cluster.look()
+    coordinator = reports[0].status["coordinator"]
     leaver = next(node for node in demo.cluster.nodes if node.id == coordinator)
     demo.view.step(f"5. {leaver.name}, the coordinator, leaves gracefully")
     receipt = await leaver.client.drain()
     receipt_at = demo.now()
     demo.view.say(
-        f"its receipt: complete={receipt['complete']}, {receipt['partitions']} partitions and "
-        f"{receipt['keys']:,} keys handed over in {receipt['seconds']:.2f} s"
+        f"drain result: complete={receipt['complete']}, {receipt['partitions']} partitions and "
+        f"{receipt['keys']:,} keys migrated in {receipt['seconds']:.2f} s"
     )
     await demo.cluster.forget(leaver, "drained")
     ids = demo.ids()
     known_at = await demo.cluster.until(
         "the others know that it has left",
-        lambda sights: all(leaver.id not in sight.member_ids() for sight in sights),
+        lambda reports: all(leaver.id not in report.member_ids() for report in reports),
     )
     await demo.cluster.until(
-        "the copies are complete without it",
-        lambda sights: is_settled(sights, ids) and not any(s.mentions(leaver.id) for s in sights),
+        "the replicas are complete without it",
+        lambda reports: (
+            is_settled(reports, ids) and not any(s.mentions(leaver.id) for s in reports)
+        ),
     )
     code = await leaver.process.wait_exit()
     add = demo.summary.add
-    add("drain", "keys handed over", receipt["keys"])
-    add("drain", "handed over in", receipt["seconds"], "s")
-    add("drain", "all others knew, at most, after the receipt", known_at - receipt_at, "s")
-    demo.summary.require(receipt["complete"], f"the receipt of {leaver.name} is not complete")
-    demo.summary.require(code == 0, f"{leaver.name} ended with exit code {code} after its drain")
+    add("drain", "keys migrated", receipt["keys"])
+    add("drain", "migrated in", receipt["seconds"], "s")
+    add("drain", "all others saw it leave within", known_at - receipt_at, "s")
+    demo.summary.require(receipt["complete"], f"the drain of {leaver.name} is not complete")
+    demo.summary.require(code == 0, f"{leaver.name} exited with code {code} after its drain")
     await demo.verify("drain")

@@ -1,4 +1,4 @@
-"""What the demo found out: every number here was measured in this run."""
+"""The demo's results. Every number was measured in this run."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Finding:
 
 @dataclass(slots=True)
 class Summary:
-    """Findings, in the order they were made, and what is wrong."""
+    """The findings in order of measurement, and the failures."""
 
     key_count: int
     findings: list[Finding] = field(default_factory=list)
@@ -41,24 +41,24 @@ class Summary:
     lost: dict[str, None] = field(default_factory=dict)
     """Keys that were once missing or different."""
     finished: bool = False
-    """True once every step was made."""
+    """Whether every step has run."""
 
     def add(self, step: str, what: str, value: float | str, unit: str = "") -> None:
-        """Note a measured value."""
+        """Record a measured value."""
         self.findings.append(Finding(step, what, value, unit))
 
     def require(self, holds: bool, otherwise: str) -> None:
-        """Note a failure unless it holds."""
+        """Record the failure `otherwise` unless `holds` is true."""
         if not holds:
             self.failures.append(otherwise)
 
     @property
     def proved(self) -> bool:
-        """True only if every step was made and nothing was wrong."""
+        """Whether every step has run without a failure or a lost key."""
         return self.finished and not self.failures and not self.lost
 
     def verdict(self) -> str:
-        """Return the last line."""
+        """Return the final line of the output: PROVED or FAILED, with the reasons."""
         if self.proved:
             return (
                 f"PROVED: 0 of {self.key_count:,} keys lost, in {self.passes} complete reads "

@@ -1,4 +1,4 @@
-"""What the demo shows while it runs: a live table on a terminal, plain lines with times elsewhere."""
+"""The demo's progress display: a live table on a terminal, and timestamped lines elsewhere."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class NodeRow:
 
 
 class View(Protocol):
-    """Where the demo writes to."""
+    """Displays the demo's progress."""
 
     def step(self, text: str) -> None:
         """Begin a step."""
@@ -45,16 +45,16 @@ class View(Protocol):
         ...
 
     def show(self, rows: Sequence[NodeRow]) -> None:
-        """Take the newest state of the nodes; called many times a second while waiting."""
+        """Update the state of the nodes. The demo calls this many times a second while it waits."""
         ...
 
-    def rest(self) -> None:
-        """Print the newest state where it is not visible all the time."""
+    def print_nodes(self) -> None:
+        """Print the state of the nodes, unless the view shows it permanently."""
         ...
 
     @contextmanager
     def progress(self, text: str, total: int) -> Iterator[Advance]:
-        """Show how far a long piece of work is."""
+        """Show the progress of a long task."""
         ...
 
     def close(self) -> None:
@@ -80,10 +80,10 @@ class PlainView:
         self._write(f"   {text}")
 
     def show(self, rows: Sequence[NodeRow]) -> None:
-        """Remember the state for `rest`."""
+        """Store the state for `print_nodes`."""
         self._rows = rows
 
-    def rest(self) -> None:
+    def print_nodes(self) -> None:
         """Print one line per node."""
         for row in self._rows:
             if not row.members:
@@ -111,7 +111,7 @@ class PlainView:
         yield advance
 
     def close(self) -> None:
-        """Nothing to end."""
+        """Do nothing, because there is no live display."""
 
     def _write(self, line: str) -> None:
         seconds = self._clock.monotonic() - self._started_at
@@ -146,8 +146,8 @@ class LiveView:
         """Redraw the table."""
         self._live.update(Group(_table(rows), self._progress))
 
-    def rest(self) -> None:
-        """Nothing to do: the table is on the screen."""
+    def print_nodes(self) -> None:
+        """Do nothing, because the table is always on the screen."""
 
     @contextmanager
     def progress(self, text: str, total: int) -> Iterator[Advance]:

@@ -283,7 +283,7 @@ async def test_a_redis_port_that_another_program_has_is_a_warning(
     assert 2 == len(warnings())
     for text in warnings():
         assert f"resp_bind='{address}': another program has this port" in text
-        assert "end that program, or choose another port" in text
+        assert "stop that program, or choose another port" in text
 
 
 async def test_a_configured_port_is_taken_over_too() -> None:

@@ -294,7 +294,7 @@ async def test_names_of_functions_are_checked(cluster: TestCluster) -> None:
     async def later(entry: MutableEntry) -> None:
         """Come too late."""
 
-    with pytest.raises(ConfigError, match="the library's"):
+    with pytest.raises(ConfigError, match="is reserved"):
         node.register_processor("cache.set", append)
     with pytest.raises(ConfigError, match="1 to 128 characters"):
         node.register_processor("", append)

@@ -49,7 +49,7 @@ CALL_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "loads: a silent owner ends them",
         LOADER,
-        "                    if not isinstance(error, SILENT):\n                        raise\n",
+        "                    if not isinstance(error, NO_RESPONSE):\n                        raise\n",
         "                    raise\n",
         LOAD_TESTS,
     ),

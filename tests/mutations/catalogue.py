@@ -1162,7 +1162,7 @@ MUTATIONS: Final = (
         "take a write out of the queue before the store has it",
         "cluster/stores/behind.py",
         "            await store.write(",
-        "            self._take_out(store, batch)\n            await store.write(",
+        "            self._dequeue(store, batch)\n            await store.write(",
         STORES_TEST,
     ),
     Mutation(

@@ -77,8 +77,8 @@ FEATURE_MUTATIONS: Final = (
     Mutation(
         "report a gap before what is older",
         EVENTS,
-        "        if self._in_round:\n            self._heard.append(_Heard(",
-        "        if False:\n            self._heard.append(_Heard(",
+        "        if self._in_round:\n            self._held_back.append(_HeldBack(",
+        "        if False:\n            self._held_back.append(_HeldBack(",
         FEATURES,
         first=95,
     ),

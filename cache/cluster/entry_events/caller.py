@@ -1,9 +1,11 @@
-"""`EntryEvents`: what happens to the entries of a map, on whichever member owns them.
+"""The caller's side of entry events: receives the changes of a map from all its owners.
 
-The reader keeps one poll on its way to every member. When a partition moved, changes at its new owner have to
-come after those at the old one. So when a member says that a partition begins there, all members are
-asked once more before anything is given on: what they answer then holds everything the old owner noted. It is
-given in the order of versions, up to the first beginning that was heard of only in this round.
+The reader keeps one long poll open to every member. After a partition moves, the new owner's events must
+follow the old owner's. So when a member reports that it starts serving a partition, the reader runs a round:
+
+1. It holds events back, and polls every member once more. The responses include all the old owner logged.
+2. It delivers the events in version order, up to the first partition start that it learned of in this round.
+3. If there was such a start, it runs another round.
 """
 
 from __future__ import annotations
@@ -32,33 +34,33 @@ EventKind = Literal["created", "updated", "removed", "expired", "evicted", "inva
 KINDS: Final[tuple[EventKind, ...]] = get_args(EventKind)
 
 WAIT: Final = 10.0
-"""Seconds that a member keeps a question."""
+"""Seconds that a member may delay its response to a poll."""
 
 ANSWER_TIMEOUT: Final = 1.0
 RETRY_INTERVAL: Final = 0.2
 ALL: Final = -1
-"""Instead of the number of a journal: all that it has."""
+"""Journal number that requests everything in the member's log."""
 
 UNKNOWN: Final = -2
-"""No journal has this number: its member says that something may have been missed, and goes on from there."""
+"""Journal number that matches no log. The member reports a possible gap and continues from the present."""
 
 
 FORMER_MAX: Final = 64
-"""Members that are not there any more and are remembered."""
+"""Maximum number of former members that a reader remembers."""
 
 
 @dataclass(frozen=True, slots=True)
 class EntryEvent:
-    """Something happened to an entry."""
+    """A change of one entry."""
 
     kind: EventKind
     key: Key
     value: Any  # Any: a value of the map
-    """With `include_value`: the new value, or of an entry that ended the last one. Else None."""
+    """The new value, or the last value of an entry that is gone. None without `include_value`."""
 
 
 class _Source:
-    """How far one member was listened to."""
+    """The reader's position in the event log of one member."""
 
     def __init__(self, journal: int, sequence: int = 0, owned: int = 0) -> None:
         self.journal = journal
@@ -68,28 +70,29 @@ class _Source:
         self.poll: asyncio.Future[Reply] | None = None
         self.retry_at = -math.inf
         self.is_due = False
-        """It has not answered in this round yet."""
+        """Whether the current round still waits for this member."""
 
 
 @dataclass(slots=True)
-class _Heard:
+class _HeldBack:
     order: float
     source: _Source
     event: EntryEvent | EventsMissed
 
 
 class EntryEvents:
-    """Events of a map's entries: `async with` it, `async for` over it; get it from `DistributedMap.events`.
+    """The events of a map's entries, from `DistributedMap.events`. Use `async with`, then `async for`.
 
     Guarantees:
-        Consistency: events of one key come in the order in which its owners applied them, each once;
-            between keys there is no order. An event tells what could be read on the owner: also of
-            a write that was never acknowledged because the owner died, or that was undone.
-        Under partition: each side hears its own owners. What a merge changes is heard after the heal.
-        Loss is reported by: `EventsMissed`, before what came later. Owners remember 4,096 changes (8 MiB)
-            of a map; a reader that is slower is told at most how many it missed, and one whose
-            owner died is told that it may have missed some (`count=None`). A graceful leave may say so, too.
-        After `after=…`: at least once; a few events may come again.
+        Consistency: events of one key arrive once each, in the order in which its owners applied them.
+            Different keys have no order. Events report what the owner applied, including a write that
+            was rolled back, or never acknowledged because the owner died.
+        Under partition: each side receives the events of its own owners. Changes made by the merge arrive
+            after the split heals.
+        Loss is reported by: `EventsMissed`, before any later event. An owner keeps 4,096 changes (8 MiB) per
+            map. A slower reader gets an upper bound of how many it missed. If an owner dies, the reader
+            gets `count=None`: it may have missed some. A graceful leave can have the same result.
+            With `after=…` delivery is at least once: a few events may repeat.
         Tested by: tests/integration/test_entry_events.py, tests/unit/cluster/entry_events/test_log.py.
     """
 
@@ -117,27 +120,27 @@ class EntryEvents:
         self._sources = {} if after is None else _parse(after)
         self._resumes = after is not None
         self._former: dict[MemberId, None] = {}
-        """Members that are not there any more; one that comes back is not heard from its beginning."""
+        """Members that left or died. If one returns, the reader does not replay its log."""
         self._queue: deque[tuple[_Source | None, int, EntryEvent | EventsMissed]] = deque()
-        self._heard: list[_Heard] = []
+        self._held_back: list[_HeldBack] = []
         self._beginnings: dict[int, int] = {}
-        """Stamps of partitions that began, and in which round they were heard of."""
+        """The timestamp of each partition start, and the round in which it was received."""
         self._round = 0
         self._in_round = False
         self._state = "new"
 
     @property
     def token(self) -> str:
-        """Where the reader stands, for `events(after=…)`; keep it wherever you like."""
-        heard = [(m, s) for m, s in sorted(self._sources.items()) if s.read[0] != ALL]
-        places = [[m, *(s.read if s.read[0] > 0 else (UNKNOWN, 0)), s.owned] for m, s in heard]
+        """The reader's position. Store it anywhere, and resume with `events(after=…)`."""
+        started = [(m, s) for m, s in sorted(self._sources.items()) if s.read[0] != ALL]
+        places = [[m, *(s.read if s.read[0] > 0 else (UNKNOWN, 0)), s.owned] for m, s in started]
         places += [[member, UNKNOWN, 0, 0] for member in self._former]
         packed: bytes = msgpack.packb(places)
         return urlsafe_b64encode(packed).decode()
 
     async def __aenter__(self) -> Self:
         if self._state != "new":
-            raise ClosedError("these events were entered before; ask for new ones")
+            raise ClosedError("these events were entered before; call `events()` again")
         self._state = "open"
         self._follow_members(at_start=True)
         starting = [source for source in self._sources.values() if source.journal == 0]
@@ -155,7 +158,7 @@ class EntryEvents:
     ) -> None:
         self._state = "closed"
         for source in self._sources.values():
-            self._give_up(source)
+            self._cancel_poll(source)
 
     def __aiter__(self) -> AsyncIterator[EntryEvent | EventsMissed]:
         return self
@@ -168,7 +171,7 @@ class EntryEvents:
                 source, sequence, event = self._queue.popleft()
                 if source is not None:
                     source.read = (source.journal, sequence)
-                if not self._queue and not self._heard:
+                if not self._queue and not self._held_back:
                     for source in self._sources.values():
                         source.read = (source.journal, source.sequence)
                 return event
@@ -178,7 +181,7 @@ class EntryEvents:
     # -- listening ---------------------------------------------------------------------------------
 
     async def _listen(self) -> None:
-        """Wait for the next answers, and take them in."""
+        """Wait for the next responses, and process them."""
         if self._router.is_closed:
             raise ClosedError("the node is closed")
         table = self._router.next_table()
@@ -189,7 +192,7 @@ class EntryEvents:
         await asyncio.wait(waiting, timeout=RETRY_INTERVAL, return_when=asyncio.FIRST_COMPLETED)
         for source in list(self._sources.values()):
             if source.poll is not None and source.poll.done():
-                self._take_in(source, source.poll)
+                self._receive(source, source.poll)
         if self._in_round and not any(s.is_due for s in self._sources.values()):
             self._end_round()
 
@@ -198,11 +201,11 @@ class EntryEvents:
         for member in list(self._sources):
             if member not in addresses:
                 source = self._sources.pop(member)
-                self._give_up(source)
+                self._cancel_poll(source)
                 if source.owned:
-                    # After what it told, which may not have been given on yet.
-                    told = [heard.order for heard in self._heard if heard.source is source]
-                    self._missed(source, None, order=max(told, default=0))
+                    # The gap follows this member's events, which may still be held back.
+                    orders = [held.order for held in self._held_back if held.source is source]
+                    self._missed(source, None, order=max(orders, default=0))
                 self._former[member] = None
                 if len(self._former) > FORMER_MAX:
                     del self._former[next(iter(self._former))]
@@ -211,7 +214,7 @@ class EntryEvents:
                 begins_now = at_start and not self._resumes
                 self._sources[member] = _Source(0 if begins_now else ALL)
             if member in self._former:
-                # It was taken for dead. What it noted before is older than what was heard since.
+                # The member was declared dead. Its log is older than the events received since.
                 del self._former[member]
                 self._sources[member] = _Source(UNKNOWN)
 
@@ -232,18 +235,18 @@ class EntryEvents:
                 )
                 source.poll = self._router.ask(member, request, wait + ANSWER_TIMEOUT)
 
-    def _give_up(self, source: _Source) -> None:
+    def _cancel_poll(self, source: _Source) -> None:
         if source.poll is not None:
             source.poll.cancel()
             source.poll = None
 
-    def _take_in(self, source: _Source, poll: asyncio.Future[Reply]) -> None:
+    def _receive(self, source: _Source, poll: asyncio.Future[Reply]) -> None:
         source.poll = None
         error = poll.exception()
         if isinstance(error, CacheError):
             source.retry_at = self._router.clock.monotonic() + RETRY_INTERVAL
             if source.is_due or source.journal == 0:
-                # The others do not wait for it. What it noted until it answers is reported as missed.
+                # Continue without this member. Events that it logs until it responds count as missed.
                 source.is_due = False
                 source.journal = UNKNOWN
             return
@@ -258,11 +261,11 @@ class EntryEvents:
         source.owned = reply.owned
         source.journal, source.sequence = reply.journal, reply.sequence
         if self._in_round:
-            self._hear(source, reply)
+            self._hold_back(source, reply)
         else:
-            self._give(source, reply)
+            self._deliver(source, reply)
 
-    def _give(self, source: _Source, reply: EntryChanges) -> None:
+    def _deliver(self, source: _Source, reply: EntryChanges) -> None:
         columns = zip(reply.sequences, reply.kinds, reply.keys, reply.values, strict=True)
         for sequence, kind, key, value in columns:
             self._queue.append((source, sequence, self._event(kind, key, value)))
@@ -274,9 +277,9 @@ class EntryEvents:
         return EntryEvent(KINDS[kind - 1], decode_key(key), decoded)
 
     def _missed(self, source: _Source, count: int | None, *, order: float) -> None:
-        """Report a gap; in a round after what is older, so that nothing older comes after the report."""
+        """Report a gap. A round sorts the report by `order`, so that no older event follows it."""
         if self._in_round:
-            self._heard.append(_Heard(order, source, EventsMissed(count)))
+            self._held_back.append(_HeldBack(order, source, EventsMissed(count)))
         else:
             self._queue.append((None, 0, EventsMissed(count)))
 
@@ -286,15 +289,15 @@ class EntryEvents:
         self._in_round = True
         self._round += 1
         for source in self._sources.values():
-            self._give_up(source)
+            self._cancel_poll(source)
             source.is_due = True
 
-    def _hear(self, source: _Source, reply: EntryChanges) -> None:
-        """Keep an answer until the round is over. Versions of a key never go back at one source."""
+    def _hold_back(self, source: _Source, reply: EntryChanges) -> None:
+        """Hold back the events of `reply` until the round ends. Those of one key keep their order."""
         latest: dict[Key, float] = {
-            heard.event.key: heard.order
-            for heard in self._heard
-            if heard.source is source and isinstance(heard.event, EntryEvent)
+            held.event.key: held.order
+            for held in self._held_back
+            if held.source is source and isinstance(held.event, EntryEvent)
         }
         columns = zip(reply.kinds, reply.keys, reply.values, reply.stamps, strict=True)
         for kind, key, value, stamp in columns:
@@ -303,16 +306,16 @@ class EntryEvents:
                 continue
             event = self._event(kind, key, value)
             order = latest[event.key] = max(stamp, latest.get(event.key, 0))
-            self._heard.append(_Heard(order, source, event))
+            self._held_back.append(_HeldBack(order, source, event))
 
     def _end_round(self) -> None:
         new = {stamp: n for stamp, n in self._beginnings.items() if n == self._round}
         self._beginnings = new
         until = min(new, default=math.inf)
-        self._heard.sort(key=lambda heard: heard.order)
-        given = [heard for heard in self._heard if heard.order < until or not new]
-        self._heard = self._heard[len(given) :]
-        self._queue.extend((None, 0, heard.event) for heard in given)
+        self._held_back.sort(key=lambda held: held.order)
+        given = [held for held in self._held_back if held.order < until or not new]
+        self._held_back = self._held_back[len(given) :]
+        self._queue.extend((None, 0, held.event) for held in given)
         if new:
             self._begin_round()
         else:

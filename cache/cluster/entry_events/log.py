@@ -1,6 +1,6 @@
-"""What happened lately to the entries of one map on one owner, for those who listen. Pure.
+"""The log of recent changes to one map on one owner. Pure.
 
-Unlike the journal for near caches it names keys, kinds and values. It exists while somebody listens.
+Unlike the journal of near caches, the log has keys, kinds and values. It exists while the map has listeners.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from cache.cluster.replication.entries import EVICTED, EXPIRED, Entry
 
 EVENT_BEGINS: Final = 0
-"""No change: a partition begins to be served here."""
+"""Marks the point at which this member starts serving a partition. No entry changed."""
 EVENT_CREATED: Final = 1
 EVENT_UPDATED: Final = 2
 EVENT_REMOVED: Final = 3
@@ -22,11 +22,11 @@ EVENT_INVALIDATED: Final = 6
 
 COUNT_MAX: Final = 4096
 BYTES_MAX: Final = 8 * 1024 * 1024
-"""What one log remembers."""
+"""Maximum size of one log."""
 
 
 class LoggedChange(NamedTuple):
-    """One change; `value` is the new one, or for what ended the last one."""
+    """One change. `value` is the new value, or the last value of an entry that is gone."""
 
     kind: int
     key: bytes
@@ -35,11 +35,11 @@ class LoggedChange(NamedTuple):
 
 
 class EventLog:
-    """Numbered changes, from 1 on; the oldest are forgotten.
+    """Changes, numbered from 1. A full log discards the oldest.
 
     Args:
-        number: tells this log from others of the same member.
-        owned: partitions that were served when it began, whose earlier changes are not in it.
+        number: distinguishes this log from others of the same member.
+        owned: how many partitions the member serves already. The log lacks their earlier changes.
     """
 
     def __init__(self, number: int, owned: int) -> None:
@@ -50,7 +50,7 @@ class EventLog:
         self._bytes = 0
 
     def add(self, change: LoggedChange) -> None:
-        """Remember a change."""
+        """Append a change."""
         self._changes.append(change)
         self.sequence += 1
         self._bytes += _size(change)
@@ -60,7 +60,7 @@ class EventLog:
             self._bytes -= _size(self._changes.popleft())
 
     def since(self, sequence: int) -> tuple[int, list[LoggedChange]]:
-        """Return how many changes after `sequence` are forgotten, and those that are not."""
+        """Return how many changes after `sequence` were discarded, and the remaining ones."""
         count = max(0, self.sequence - sequence)
         known = min(count, len(self._changes))
         return count - known, list(islice(self._changes, len(self._changes) - known, None))
@@ -79,7 +79,7 @@ def changes_of(
     now: float,
     invalidating: bool,
 ) -> list[LoggedChange]:
-    """Return what a change of an entry means to a listener: nothing, one thing, or an end and a beginning."""
+    """Return the events for a change of an entry: none, one, or an expiry followed by a creation."""
     changes: list[LoggedChange] = []
     held = before is not None and before.value is not None
     if held and before is not None and (cause == EXPIRED or now >= before.expires_at):

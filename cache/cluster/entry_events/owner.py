@@ -1,4 +1,4 @@
-"""The owner's side of entry events: notes changes of maps that somebody listens to, and tells them."""
+"""The owner's side of entry events: logs the changes of maps that have listeners, and answers their polls."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ from cache.metrics import Metrics
 
 WAIT_MAX: Final = 20.0
 IDLE_SECONDS: Final = 60.0
-"""A map that nobody asked about for so long is not noted any more."""
+"""Seconds without a poll after which the owner stops logging a map."""
 
 IDLE_CHECK: Final = 1024
 MAPS_MAX: Final = 256
-"""Maps listened to at once."""
+"""Maximum number of maps with listeners."""
 
 WAITING_MAX: Final = 10_000
 BATCH_COUNT: Final = 512
 BATCH_BYTES: Final = 1024 * 1024
-"""Changes looked through, and bytes of values given, by one answer."""
+"""Limits of one response: changes examined, and bytes of values sent."""
 
 
 class _Watched:
@@ -63,11 +63,11 @@ class EventOwner:
             WatchEntries: self._on_watch,
         }
 
-    # -- noting ------------------------------------------------------------------------------------
+    # -- logging -----------------------------------------------------------------------------------
 
     @contextmanager
     def invalidating(self) -> Iterator[None]:
-        """What is deleted within this turn is invalidated."""
+        """Report deletes inside this block as invalidations. The block must not await."""
         self._invalidating = True
         try:
             yield
@@ -77,7 +77,7 @@ class EventOwner:
     def on_serving(
         self, partition: int, before: PartitionReplica | None, now: PartitionReplica | None
     ) -> None:
-        """See `Follower`. Readers order what happened here after what happened at former owners."""
+        """Log that a partition starts here, so that readers order its events after the former owner's."""
         if now is not None and self._is_following:
             for name in list(self._maps):
                 self._note(name, LoggedChange(EVENT_BEGINS, b"", None, self._replication.stamp()))
@@ -91,9 +91,9 @@ class EventOwner:
         after: Entry | None,
         cause: int,
     ) -> None:
-        """See `Follower`."""
+        """Log the change if the map has listeners."""
         if map_name in self._maps and self._replication.stalled:
-            # Whoever owns the partition since may have noted this already: readers are told of a gap.
+            # A new owner may have logged this change already. Without the log, readers see a gap.
             self._forget(map_name)
         elif map_name in self._maps:
             now, invalidating = self._clock.monotonic(), self._invalidating
@@ -127,7 +127,9 @@ class EventOwner:
                 if not other.waiting and now - other.used_at > IDLE_SECONDS:
                     self._forget(name)
             if len(self._maps) >= MAPS_MAX:
-                raise OverloadedError(f"{MAPS_MAX} maps are listened to on one member")
+                raise OverloadedError(
+                    f"{MAPS_MAX} maps have listeners on this member, which is the limit"
+                )
             owned = sum(replica is not None for replica in self._replication.serving)
             log = EventLog(1 + self._rng.getrandbits(62), owned)
             watched = self._maps[map_name] = _Watched(log)
@@ -137,7 +139,7 @@ class EventOwner:
         watched.used_at = self._clock.monotonic()
         return watched
 
-    # -- telling -----------------------------------------------------------------------------------
+    # -- polls -------------------------------------------------------------------------------------
 
     def _on_watch(self, message: WatchEntries, peer: Peer | None) -> Answer:
         self._replication.check_current()
@@ -147,7 +149,7 @@ class EventOwner:
         if says_something or message.journal != found.journal or message.wait <= 0:
             return found
         if self._waiting_count >= WAITING_MAX:
-            raise OverloadedError(f"{WAITING_MAX} listeners wait here")
+            raise OverloadedError(f"{WAITING_MAX} listeners wait here, which is the limit")
         poll = LongPoll(
             min(message.wait, WAIT_MAX),
             reply=partial(self._reply, watched, message),
@@ -165,7 +167,7 @@ class EventOwner:
         watched.is_waking = False
         for poll, message in list(watched.waiting.items()):
             found = self._found(watched, message)
-            # What was looked through in vain is not looked through again by every wake.
+            # Also respond after many changes that do not match, or every wake would scan them again.
             if found.kinds or found.missed or found.sequence - message.sequence > BATCH_COUNT // 2:
                 poll.respond()
 

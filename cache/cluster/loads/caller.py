@@ -1,9 +1,9 @@
-"""The caller's side of `get_or_set`: taking turns with every other caller in the cluster.
+"""The caller's side of `get_or_set`: only one caller in the cluster loads an absent key.
 
-A caller asks the key's owner, who answers with the value, with "load it", or keeps the caller waiting.
-Whoever loads renews its lease meanwhile and says how the load ended, also when it was cancelled. When the
-owner is silent the caller loads without a lease: the source of the values need not fail with a member. A
-refusal is raised before the factory runs; afterwards the value is returned in any case.
+The key's owner responds with the value, grants a lease to load it, or keeps the caller waiting. The holder
+renews its lease while it loads, and reports the outcome even if it is cancelled. If the owner does not
+respond, the caller loads without a lease, because the data source may still work. A rejection is raised only
+before the factory runs. After that, the caller always gets the value.
 """
 
 from __future__ import annotations
@@ -47,17 +47,17 @@ from cache.keys import Key, check_tags
 logger = logging.getLogger(__name__)
 
 RENEW_SECONDS: Final = 2.0
-"""Between two renewals of a lease; see `LEASE_SECONDS`."""
+"""Seconds between renewals of a lease; see `LEASE_SECONDS`."""
 
 LOAD_PATIENCE: Final = WAIT_SECONDS + READ_PATIENCE
-"""Seconds an owner has to say who loads: it may keep the question while another caller does."""
+"""Seconds that an owner has to respond, including its long poll while another caller loads."""
 
-SILENT: Final = (IndeterminateError, NotOwnerError, UnavailableError)
-"""What an operation ends with that no owner answered."""
+NO_RESPONSE: Final = (IndeterminateError, NotOwnerError, UnavailableError)
+"""The errors of an operation to which no owner responded."""
 
 
 class Loader:
-    """`get_or_set` of one map on one member."""
+    """Runs `get_or_set` for one map on one member."""
 
     def __init__(self, access: MapAccess, state: MapState) -> None:
         self._access = access
@@ -67,10 +67,10 @@ class Loader:
     async def get_or_set(
         self, key: Key, factory: Factory[Any], ttl: float, tags: tuple[str, ...], min_ttl: float
     ) -> object:
-        """Return the value of a key, or what is loaded by one of all callers in the cluster."""
+        """Return the value of a key. If it is absent, one caller in the cluster loads it."""
         until = self._patience_ends()
         if min_ttl <= 0:
-            with suppress(*SILENT):
+            with suppress(*NO_RESPONSE):
                 raw = await self._access.read(key, until)
                 if raw is not None:
                     self._counts.hits += 1
@@ -82,7 +82,7 @@ class Loader:
         return await self._flights.run(key, load, _nothing, tags)
 
     def _patience_ends(self) -> float:
-        """Return until when the owner may be silent; then the value is loaded without it."""
+        """Return the deadline for the owner's response. After it, the caller loads without a lease."""
         return min(self._access.router.deadline(), self._access.now() + LOAD_PATIENCE)
 
     async def _load(
@@ -94,10 +94,10 @@ class Loader:
         min_ttl: float,
         until: float,
     ) -> object:
-        """Load a key, again when the lease was lost with the ownership in which it was given.
+        """Load a key, and reload it if the partition's ownership changed during the load.
 
-        Only the owner that gave a lease knows whether the key was written or invalidated meanwhile. So the
-        next owner does not store what was loaded, and an old value would stay.
+        Only the owner that granted a lease knows whether the key was written or invalidated during the load.
+        The next owner therefore does not store the result, and without a reload an old value would stay.
         """
         access = self._access
         repeat_until = access.router.deadline()
@@ -108,7 +108,7 @@ class Loader:
                 turn = await load.turn(max(0.0, min_ttl), until)
             except CacheError as error:
                 if loaded is None:
-                    if not isinstance(error, SILENT):
+                    if not isinstance(error, NO_RESPONSE):
                         raise
                     self._counts.misses += 1
                     loaded = await load_value(factory)
@@ -131,7 +131,7 @@ class Loader:
             except CacheError as error:
                 return self._not_stored(loaded, error)
             if access.now() >= repeat_until:
-                return self._not_stored(loaded, "the owner of the key changed meanwhile")
+                return self._not_stored(loaded, "the key's owner changed during the load")
             until = self._patience_ends()
 
     def _attempt(self, key: Key, tags: tuple[str, ...]) -> Load:
@@ -147,16 +147,15 @@ class Loader:
         )
 
     def _not_stored(self, loaded: Loaded[Any], reason: CacheError | str) -> object:
-        """Return a loaded value that only its callers get."""
-        # Any: a value of the map.
+        """Log why a loaded value was not stored, and return the value."""
         if isinstance(reason, CacheError):
-            reason = str(reason.__cause__ or reason)  # What the last attempt ended with.
+            reason = str(reason.__cause__ or reason)  # The error of the last attempt.
         logger.warning("map.loaded_not_stored map=%s error=%s", self._access.name, reason)
         return loaded.value
 
 
 def _nothing(loaded: Loaded[Any], flight: Flight[Any]) -> None:  # Any: values of the map
-    """Keep nothing: the owner did."""
+    """Store nothing, because the owner has stored the value."""
 
 
 class Load:
@@ -179,14 +178,14 @@ class Load:
         self._token = token
         self._tags = tags
         self._epoch = 0
-        """Of the ownership that gave the lease."""
+        """Epoch in which the owner granted the lease."""
 
     async def turn(self, min_ttl: float, until: float) -> LoadTurn:
-        """Ask until there is a value, an error, or this attempt is the one to load.
+        """Poll the owner until it responds with a value, an error, or the lease.
 
         Raises:
-            RejectedError, IndeterminateError: the owner could not be asked by `until`, or was silent later.
-            LoaderError: another member's factory failed, or whatever it raised if that is known here.
+            RejectedError, IndeterminateError: the owner did not respond by `until`, or stopped responding.
+            LoaderError: another member's factory failed. Its own exception is raised if that can be rebuilt.
         """
         request = BeginLoad(
             self._map, self._partition, self._key, self._token, min_ttl, list(self._tags)
@@ -202,11 +201,10 @@ class Load:
             until = self._router.clock.monotonic() + LOAD_PATIENCE
 
     async def run(self, factory: Factory[Any], on_outdated: Callable[[], None]) -> Loaded[Any]:
-        """Run the factory while the lease is renewed; if it fails, those who wait are told.
+        """Run the factory while renewing the lease. Report a failure to the owner, for the waiters.
 
-        `on_outdated` is called when the lease turns out to be gone: the key was written elsewhere.
+        `on_outdated` is called if the lease is lost, for example because another caller wrote the key.
         """
-        # Any: a value of the map.
         failure: BaseException | None = None
         async with asyncio.TaskGroup() as group:
             renewing = group.create_task(self._renew(on_outdated), name="loader.renew")
@@ -218,9 +216,9 @@ class Load:
                 renewing.cancel()
         assert failure is not None, "either a value or a failure"
         if isinstance(failure, Exception):
-            self._tell(LOADED_ERROR, pack_error(failure))
+            self._report(LOADED_ERROR, pack_error(failure))
         else:
-            self._tell(LOADED_NOTHING)
+            self._report(LOADED_NOTHING)
         raise failure
 
     async def _renew(self, on_outdated: Callable[[], None]) -> None:
@@ -230,27 +228,27 @@ class Load:
             try:
                 reply = await self._router.call_owner(self._partition, request)
             except CacheError:
-                continue  # The owner cannot be reached; the lease may end, which is safe.
+                continue  # The owner is unreachable. The lease may expire, which is safe.
             assert isinstance(reply, LoadTurn)
             if reply.turn != LOAD_YOURS:
                 on_outdated()
                 return
 
     async def keep(self, encoded: bytes, ttl: float, *, store: bool) -> bool:
-        """Bring what was loaded to the owner, who stores it unless it has been overtaken.
+        """Send the loaded value to the owner, which stores it unless the key changed during the load.
 
         Returns:
-            False if the lease was lost with the ownership in which it was given: load again.
+            False if the partition's ownership changed. The caller must then reload.
         """
         outcome = LOADED_STORE if store else LOADED_PASS
         reply = await self._router.call_owner(self._partition, self._end(outcome, encoded, ttl))
         return not store or isinstance(reply, Done)
 
     def give_up(self) -> None:
-        """Let somebody else load."""
-        self._tell(LOADED_NOTHING)
+        """Release the lease, so that another caller loads."""
+        self._report(LOADED_NOTHING)
 
-    def _tell(self, outcome: int, value: bytes = b"") -> None:
+    def _report(self, outcome: int, value: bytes = b"") -> None:
         self._router.tell_owner(self._partition, self._end(outcome, value, 0.0))
 
     def _end(self, outcome: int, value: bytes, ttl: float) -> EndLoad:

@@ -1,11 +1,11 @@
-"""Who loads which absent key: one lease per key on its owner. Pure: every method takes `now`.
+"""Leases to load absent keys, at most one per key, kept by the key's owner. Pure: callers pass `now`.
 
-A lease belongs to an attempt, named by a token. It ends with the attempt, when its holder's member is gone,
-or when it was not renewed for `LEASE_SECONDS`. A write or delete of the key, or an invalidation of
-tags, outdates it: those who wait then ask anew, and what the holder loads is not stored.
+A lease belongs to one attempt, which a token identifies. It ends with the attempt, when the holder's member
+is gone, or after `LEASE_SECONDS` without a renewal. A write, a delete or a tag invalidation outdates it: the
+waiters retry, and the owner does not store the holder's result.
 
-Leases live and die with one ownership of the partition. They are not replicated, and neither is what outdates
-them. So the next owner does not store what was loaded by an earlier lease: the key is loaded again.
+A lease is valid for one ownership of the partition, because neither leases nor their outdating is replicated.
+The next owner does not store a value that was loaded under an earlier lease. The caller reloads the key.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from typing import Final
 from cache.cluster.wire.messages import LOAD_BUSY
 
 LEASE_SECONDS: Final = 10.0
-"""A lease that was not renewed for so long is free; a loader that blocks its event loop renews nothing."""
+"""Seconds without a renewal after which a lease expires. A loader that blocks its loop cannot renew."""
 
 LeaseKey = tuple[int, str, bytes]
 """(partition, map, key)."""
 
 Version = tuple[int, int] | None
-"""Of the entry that the lease found, None for no entry."""
+"""The entry's version when the lease was granted; None if there was no entry."""
 
 
 @dataclass(slots=True)
@@ -32,9 +32,9 @@ class Lease:
 
     token: bytes
     holder: str
-    """Member that loads; "" for a caller on no member."""
+    """The member that loads; "" if the caller is not a member."""
     term: object
-    """The ownership in which it was given; compared by identity."""
+    """The ownership in which the lease was granted; compared by identity."""
     version: Version
     tags: frozenset[str]
     renewed_at: float
@@ -43,7 +43,7 @@ class Lease:
     """Called with a `LOAD_…` turn and its value when the lease ends."""
 
     def end(self, turn: int, value: bytes) -> None:
-        """Tell those who wait."""
+        """Notify the waiters."""
         waiters, self.waiters = self.waiters, {}
         for wake in waiters:
             wake(turn, value)
@@ -61,7 +61,7 @@ class Leases:
     def current(
         self, key: LeaseKey, term: object, now: float, is_alive: Callable[[str], bool]
     ) -> Lease | None:
-        """Return the lease of a key; one that has ended by itself is forgotten."""
+        """Return the valid lease of a key, if any. End a lease that is no longer valid."""
         lease = self._leases.get(key)
         if lease is None:
             return None
@@ -71,33 +71,33 @@ class Leases:
         return None
 
     def grant(self, key: LeaseKey, lease: Lease) -> None:
-        """Give a lease on a key that has none."""
+        """Grant a lease on a key that has none."""
         assert key not in self._leases, "one lease per key"
         self._leases[key] = lease
 
     def held(self, key: LeaseKey, token: bytes, term: object) -> Lease | None:
-        """Return the lease if this attempt holds it still."""
+        """Return the lease if the attempt with `token` still holds it."""
         lease = self._leases.get(key)
         return lease if lease and lease.token == token and lease.term is term else None
 
     def finish(self, key: LeaseKey, turn: int = LOAD_BUSY, value: bytes = b"") -> None:
-        """End a lease: those who wait get `turn` and `value`, by default they ask anew."""
+        """End a lease, and pass `turn` and `value` to its waiters. By default they retry."""
         self._leases.pop(key).end(turn, value)
 
     def outdate(self, key: LeaseKey) -> None:
-        """The key was written or deleted."""
+        """End the lease of a key that was written or deleted."""
         if key in self._leases:
             self.finish(key)
 
     def outdate_map(self, partition: int, map_name: str) -> None:
-        """Every key of a map in this partition was deleted."""
+        """End all leases of a map in one partition, because its keys were deleted."""
         for key in [k for k in self._leases if k[0] == partition and k[1] == map_name]:
             self.finish(key)
 
     def invalidate(self, partition: int, map_name: str, tags: Iterable[str]) -> None:
-        """Tags were invalidated: what is being loaded with one of them is old before it is there.
+        """End the leases that have one of the invalidated `tags`, because their values will be stale.
 
-        A load without them goes on. Its loader may still add one of them, so they are remembered.
+        Other leases continue and record the tags, because their loaders may still add one of them.
         """
         gone = dict.fromkeys(tags)
         for key, lease in list(self._leases.items()):

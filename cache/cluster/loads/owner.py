@@ -33,11 +33,11 @@ from cache.codec import tags_of
 from cache.metrics import Metrics
 
 WAIT_SECONDS: Final = 1.0
-"""How long a caller is kept waiting before it has to ask again, which shows that it is still there."""
+"""Seconds of one long poll. The caller then repeats its request, which shows that it is alive."""
 
 
 class LoadService:
-    """Gives leases on absent keys, and takes in what was loaded."""
+    """Grants leases on absent keys, and stores the loaded values."""
 
     def __init__(self, replication: ReplicationService, writes: Writes, metrics: Metrics) -> None:
         self._replication = replication
@@ -104,7 +104,7 @@ class LoadService:
         key = (message.partition, message.map, message.key)
         if lease is None:
             self._outdated.add()
-            # Either the key was written here, or the lease was another owner's: then it is loaded again.
+            # Either the key was written here, or another owner granted the lease and the caller must reload.
             is_overtaken = message.epoch == ownership.epoch
             return Done() if is_overtaken else LoadTurn(LOAD_BUSY, b"")
         match message.outcome:
@@ -129,7 +129,7 @@ class LoadService:
             return Done()
         stamper = self._writes.stamper(message.map)
         has_store = message.map in self._replication.config.stores
-        if has_store:  # A write that waits for the store elsewhere, in a split, is to stand.
+        if has_store:  # A write that waits for the store on the other side of a split must win.
             entry = stamper.loaded(message.value, message.ttl, held)
         else:
             entry = stamper.live(message.value, stamper.expires_at(message.ttl))
@@ -141,7 +141,7 @@ class LoadService:
 
 
 def _wait(lease: Lease) -> Awaitable[Reply]:
-    """Return a future that tells what to do when the lease ends, or to ask again after a while."""
+    """Return a future of the lease's outcome, or of `LOAD_BUSY` after `WAIT_SECONDS`."""
 
     def wake(turn: int, value: bytes) -> None:
         poll.resolve(LoadTurn(turn, value))

@@ -1,8 +1,8 @@
-"""`DistributedLock`: the lock of a key, for whoever gets it first in the whole cluster. The holder's side.
+"""The holder's side of `DistributedLock`, the cluster-wide lock of a key.
 
-The holder counts its lease from before the owner does: from the sending of the request that got the lock,
-plus the seconds that the owner says it kept that request. So the holder's lease ends first, however long the
-messages took, as long as two clocks run about equally fast.
+The holder starts counting its lease before the owner does: from when it sent the successful request, plus the
+seconds that the request waited on the owner. So the lease expires on the holder first, however long the
+messages took, provided that both clocks run at approximately the same speed.
 """
 
 from __future__ import annotations
@@ -38,23 +38,23 @@ logger = logging.getLogger(__name__)
 
 LEASE_MIN: Final = 0.1
 LEASE_MAX: Final = 86_400.0
-"""Seconds of a lease. A shorter one would end while it is being confirmed."""
+"""Range of a lease, in seconds. A shorter lease would expire before it is confirmed."""
 
 RENEWALS: Final = 3
-"""Renewals in one lease: two may be lost."""
+"""Renewals per lease, so that a failed one can be repeated."""
 
 ANSWER_SECONDS: Final = 2.0
-"""As long as an owner keeps a request, see `KEEP_SECONDS`; its answer may take as long as any other's."""
+"""Seconds that the owner may delay a response (`KEEP_SECONDS`). The usual timeout comes on top."""
 
 
 class LockToken(int):
-    """A fencing number: of two holders of a lock, the later one's is higher.
+    """A fencing token: each holder of a lock gets a higher one than the holders before it.
 
-    Hand it to whatever the lock protects, and let that refuse a lower number than it has seen.
+    Pass it to the protected resource, which should reject a token lower than the highest it has seen.
     """
 
     lost: asyncio.Event
-    """Set when the lease has ended, or another holds the lock, before it was given back."""
+    """Set if the lease expires, or another caller acquires the lock, before the release."""
 
     def __new__(cls, number: int) -> Self:
         """Return a token that is not lost."""
@@ -67,7 +67,7 @@ class LockToken(int):
 
 
 class _Hold:
-    """One acquisition that succeeded: its token, and until when it is known to be good."""
+    """A successful acquisition: its token, and when its lease expires."""
 
     def __init__(self, attempt: bytes, token: LockToken) -> None:
         self.attempt = attempt
@@ -77,14 +77,14 @@ class _Hold:
         self._timer: asyncio.TimerHandle | None = None
 
     def extend(self, ends_at: float, now: float) -> None:
-        """The lease goes on until an instant of this member's clock."""
+        """Extend the lease to `ends_at`, an instant of this member's clock."""
         self.ends_at = ends_at
         if self._timer is not None:
             self._timer.cancel()
         self._timer = asyncio.get_running_loop().call_later(ends_at - now, self.token.lost.set)
 
     def end(self) -> None:
-        """The lock is being given back, or was lost."""
+        """Stop the expiry timer and the renewals."""
         if self._timer is not None:
             self._timer.cancel()
         if self.renewing is not None:
@@ -92,29 +92,29 @@ class _Hold:
 
 
 class DistributedLock:
-    """The lock of a key; get one from `DistributedMap.lock`. One handle holds it once.
+    """The lock of a key, from `DistributedMap.lock`. It is not reentrant.
 
     Guarantees:
-        Consistency: while the members can reach each other, at most one holder at a time, also while owners
-            die and partitions move. Whoever waits longest is next; after a change of owner, the first
-            to ask the new one if the lock is free just then, else again in the order of waiting.
-        An ack means: the lease is in memory on every copy of the key that the table lists (or on
+        Consistency: while the members can reach each other, at most one holder at a time, even when owners
+            die and partitions move. The longest waiter is next. If the lock is free just after a change of
+            owner, the first request to reach the new owner wins; otherwise the old order holds.
+        An ack means: the lease is in memory on every replica of the key that the table lists (or on
             `write_quorum`), and the token is higher than that of every earlier holder.
-        Under partition: **each side with `member_quorum` members may give the lock to one holder.** Only
-            the token protects: let what the lock protects refuse a lower one than it has seen. On heal
-            the later holder stays, the other's next renewal says that the lock is lost. Which
-            side's tokens are higher follows wall clocks; in the same millisecond they may be equal.
-        Under pause: a holder that stands still longer than its lease may run on while another holds the
-            lock; `token.lost` is set when it resumes. Only the token protects meanwhile.
-        Clocks: leases need two clocks that run about equally fast. Tokens rise whatever the wall clocks
-            show as long as a copy of the lock lives; after that, and after `tombstone_lifetime`
-            without use, if the members' wall clocks differ by less than the time that has passed.
-        Loss is reported by: `token.lost`, `LockLostError` when the lock is given back; for all copies of a
-            partition that died at once, which frees its locks, the counter `partitions.lost`.
+        Under partition: **each side with `member_quorum` members may grant the lock to one holder.** Only
+            the token protects: the resource must reject a token lower than the highest it has seen. After
+            the split the later holder keeps the lock, and the other's next renewal reports it lost. Wall
+            clocks decide which side's tokens are higher; within one millisecond they may be equal.
+        Under pause: a holder that pauses for longer than its lease may continue while another holds the
+            lock. `token.lost` is set when it resumes. Until then, only the token protects.
+        Clocks: leases need clocks of approximately equal speed. Tokens rise regardless of wall clocks while
+            a replica of the lock survives. If none does, or after `tombstone_lifetime` without use, they
+            rise if the members' wall clocks differ by less than the time that has passed.
+        Loss is reported by: `token.lost`, and `LockLostError` on leaving `async with`. Losing all replicas
+            of a partition at once frees its locks, and increments the counter `partitions.lost`.
         Tested by: tests/integration/test_locks.py.
 
-    A holder that dies holds the lock until its lease ends, and half a second longer, which is for what clocks
-    and copies may differ by. Not shorter: that its member is believed dead does not prove that it is.
+    If a holder dies, the lock stays held until the lease expires, plus half a second for differences between
+    clocks and replicas. It is not freed sooner, because a member that is declared dead may still be running.
     """
 
     def __init__(
@@ -138,18 +138,18 @@ class DistributedLock:
     def __repr__(self) -> str:
         return f"<DistributedLock {self._name} {'held' if self._hold else 'not held'}>"
 
-    # -- getting it --------------------------------------------------------------------------
+    # -- acquiring ---------------------------------------------------------------------------------
 
     async def acquire(self) -> LockToken:
-        """Wait for the lock, `wait` seconds at most; return its fencing number.
+        """Wait up to `wait` seconds for the lock; return its fencing token.
 
-        The lease is not renewed by itself, unlike in `async with`: call `renew`.
+        Unlike `async with`, this method does not renew the lease in the background. Call `renew`.
 
         Raises:
-            LockTimeoutError: another held it all the while.
-            OverloadedError: too many wait for locks already (`limits.lock_waiters_max`).
-            RejectedError: its owner could not be asked, or this handle holds the lock already: locks are not
-                reentrant. A second handle would wait for the first.
+            LockTimeoutError: other callers held the lock for the whole wait.
+            OverloadedError: the owner has too many waiters (`limits.lock_waiters_max`).
+            RejectedError: the owner was unreachable, or this handle already holds or awaits the lock. Locks
+                are not reentrant, so a second handle would wait for the first.
         """
         if self._hold is not None or self._acquiring:
             raise RejectedError(
@@ -161,8 +161,8 @@ class DistributedLock:
         try:
             hold = await self._wait_for(attempt)
         except BaseException:
-            # It may have a place in the queue, or even hold the lock: its answer did not arrive.
-            self._tell_release(attempt)
+            # The attempt may be queued, or may even hold the lock if the response was lost.
+            self._send_release(attempt)
             raise
         finally:
             self._acquiring = False
@@ -182,13 +182,15 @@ class DistributedLock:
                     return hold
             elif reply.turn == LOCK_FULL:
                 raise OverloadedError(
-                    f"{self._name}: too many wait for locks on its owner (limits.lock_waiters_max)"
+                    f"{self._name}: its owner has too many waiters (limits.lock_waiters_max)"
                 )
             if now >= began_at + self._wait:
-                raise LockTimeoutError(f"{self._name}: held by another for wait={self._wait} s")
+                raise LockTimeoutError(
+                    f"{self._name}: held by another caller for wait={self._wait} s"
+                )
 
     async def _ask(self, attempt: bytes, began_at: float) -> tuple[LockTurn, float]:
-        """Ask once, or again where the owner died; return the answer and when it was asked for."""
+        """Request the lock, retrying if the owner dies; return the response and the time of sending."""
         timeout = self._router.config.operation_timeout
 
         def request() -> AcquireLock:
@@ -206,20 +208,20 @@ class DistributedLock:
         return reply, sent_at
 
     async def locked(self) -> bool:
-        """Return whether somebody holds the lock."""
+        """Return whether any caller holds the lock."""
         request = CheckLock(self._access.name, self._partition, self._key)
         reply = await self._router.call_owner(self._partition, request)
         assert isinstance(reply, LockTurn)
         return reply.turn == LOCK_HELD
 
-    # -- keeping it --------------------------------------------------------------------------
+    # -- renewing ----------------------------------------------------------------------------------
 
     async def renew(self) -> None:
-        """Begin the lease anew.
+        """Restart the lease.
 
         Raises:
             LockLostError: this handle does not hold the lock any more.
-            RejectedError: its owner could not be asked; the lease goes on until its end.
+            RejectedError: the owner was unreachable. The current lease stays valid until it expires.
         """
         hold = self._require_held()
         timeout = self._router.config.operation_timeout
@@ -234,7 +236,7 @@ class DistributedLock:
         now = self._clock.monotonic()
         if reply.turn != LOCK_HELD or hold.token.lost.is_set() or now >= sent_at + self._lease:
             hold.token.lost.set()
-            raise LockLostError(f"{self._name}: the lease was over before it was renewed")
+            raise LockLostError(f"{self._name}: the lease expired before it was renewed")
         hold.extend(sent_at + self._lease, now)
 
     def _require_held(self) -> _Hold:
@@ -244,11 +246,11 @@ class DistributedLock:
         if self._clock.monotonic() >= hold.ends_at:
             hold.token.lost.set()
         if hold.token.lost.is_set():
-            raise LockLostError(f"{self._name}: the lease is over")
+            raise LockLostError(f"{self._name}: the lease has expired")
         return hold
 
     async def _keep(self, hold: _Hold) -> None:
-        """Renew the lease for as long as it is held."""
+        """Renew the lease for as long as the lock is held."""
         while not hold.token.lost.is_set():
             await asyncio.sleep(self._lease / RENEWALS)
             try:
@@ -256,13 +258,13 @@ class DistributedLock:
             except CacheError as error:
                 logger.debug("lock.not_renewed lock=%s error=%s", self._name, error)
 
-    # -- giving it back ----------------------------------------------------------------------
+    # -- releasing ---------------------------------------------------------------------------------
 
     async def release(self) -> bool:
-        """Give the lock back; return False if it was lost before, which changes nothing for its holder now.
+        """Release the lock; return False if it was lost or not held. Another holder is never affected.
 
         Raises:
-            UnavailableError: its owner could not be told; the lock is free when its lease ends.
+            UnavailableError: the owner was unreachable. The lock becomes free when its lease expires.
         """
         hold, self._hold = self._hold, None
         if hold is None:
@@ -284,7 +286,7 @@ class DistributedLock:
     def _release(self, attempt: bytes) -> ReleaseLock:
         return ReleaseLock(self._access.name, self._partition, self._key, attempt)
 
-    def _tell_release(self, attempt: bytes) -> None:
+    def _send_release(self, attempt: bytes) -> None:
         self._router.tell_owner(self._partition, self._release(attempt))
 
     async def __aenter__(self) -> LockToken:
@@ -303,25 +305,25 @@ class DistributedLock:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Give the lock back.
+        """Release the lock.
 
         Raises:
-            LockLostError: it was lost while the body ran, and the body raised nothing.
+            LockLostError: the lock was lost while the body ran, and the body raised nothing.
         """
         hold = self._hold
         if hold is None:
-            return  # Given back by the body.
+            return  # The body released the lock.
         if isinstance(error, asyncio.CancelledError):
             self._hold = None
             hold.end()
-            self._tell_release(hold.attempt)
+            self._send_release(hold.attempt)
             return
         try:
             released = await self.release()
         except CacheError as failure:
             logger.debug("lock.not_released lock=%s error=%s", self._name, failure)
-            released = not hold.token.lost.is_set()  # It is free when the lease ends.
+            released = not hold.token.lost.is_set()  # The lease's expiry frees the lock.
         if not released and error is None:
             raise LockLostError(
-                f"{self._name}: the lease ended while the body ran; another may have held the lock"
+                f"{self._name}: the lease expired while the body ran; another may have held the lock"
             )

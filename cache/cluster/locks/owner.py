@@ -1,18 +1,18 @@
-"""The owner's side of locks: who holds which, until when, and who is next.
+"""The owner's side of locks: grants, renews and releases them, and queues the waiters.
 
-A lock that is held is an entry of a hidden map, in the partition of the key it locks. Its value names the
-attempt that holds it, its time to live is the lease and a little more. So it is copied, moves and expires as
-entries do, and a promoted owner knows it. The queue is the owner's alone: those who wait ask again, see
-`lock_queues.py`.
+A held lock is an entry of a hidden map, in the partition of the locked key. Its value identifies the holding
+attempt, and its time to live is slightly longer than the lease. So it is replicated, migrates and expires
+like any entry, and a promoted backup knows it. The queue is not replicated: waiters repeat their requests to
+the new owner (see `queues.py`).
 
-The fencing number of a lock is the version stamp of the entry that gave it. Why it only rises:
+The fencing token is the timestamp of the entry that granted the lock. It only rises, because:
 
-1. The owner stamps the entry with a hybrid clock, later than every stamp that it has given or seen.
-2. The number is told only when every copy (or `write_quorum`) has confirmed the entry; each has then seen
-   the stamp, so that whichever is promoted gives later ones. One that joins sees it with the entry, or
-   with its tombstone, which stays for `tombstone_lifetime` after the release or the end of the lease.
-3. If a copy has a later version, from another side of a split, that one stands: it is a lock that somebody
-   holds, or it is none any more, and then the lock is given again with a later stamp.
+1. The owner's hybrid clock gives the entry a timestamp later than any that the owner has issued or seen.
+2. The owner sends the token only after every replica (or `write_quorum`) has confirmed the entry. Each has
+   then seen the timestamp, and issues later ones if it is promoted. A new replica sees the timestamp in the
+   entry or in its tombstone, which stays for `tombstone_lifetime` after the release or expiry.
+3. If a replica has a later version from another side of a split, that version wins. If it is no longer a held
+   lock, the owner grants the lock again with a later timestamp.
 """
 
 from __future__ import annotations
@@ -52,16 +52,16 @@ from cache.errors import CacheError, NotOwnerError
 from cache.metrics import Metrics
 
 LOCKS: Final = HIDDEN + "lock:"
-"""What the name of the hidden map of a map's locks begins with."""
+"""Name prefix of the hidden map that holds a map's locks."""
 
 KEEP_SECONDS: Final = 2.0
-"""How long a caller is kept waiting before it has to ask again, which shows that it is still there."""
+"""Seconds of one long poll. The caller then repeats its request, which shows that it is alive."""
 
 TIMER_SLACK: Final = 0.001
-"""Seconds after the end of a lease at which it is looked at: a timer may be early by a rounding."""
+"""Seconds added to the timer of a lease, because rounding can make a timer fire early."""
 
 DRIFT_MAX: Final = 0.001
-"""Part by which the clocks of holder and owner may differ in speed."""
+"""Fraction by which the clocks of holder and owner may differ in speed."""
 
 BUSY: Final = LockTurn(LOCK_BUSY, 0, 0.0)
 LOST: Final = LockTurn(LOCK_LOST, 0, 0.0)
@@ -71,7 +71,7 @@ _Verdict = Reply | asyncio.Future[Reply]
 
 
 class LockService:
-    """Gives locks of the keys this member owns."""
+    """Grants the locks of the keys that this member owns."""
 
     def __init__(self, replication: ReplicationService, writes: Writes, metrics: Metrics) -> None:
         self._replication = replication
@@ -112,14 +112,14 @@ class LockService:
         ownership = self._replication.admit(message.partition)
         lock, now = _lock_of(message), self._clock.monotonic()
         if ownership.replica.operations.get(_number(message.attempt)) is not None:
-            return LOST  # Given back already: this request was long on the way.
+            return LOST  # A delayed request of an attempt that has released the lock.
         held = self._held(ownership, lock)
         if held is not None and held.value == message.attempt:
-            # Its answer was lost; the next one has another token.
+            # The earlier response was lost. Grant the lock again, with a new token.
             self._queues.leave(message.attempt)
-            return self._give(ownership, lock, message.attempt, message.lease, now)
+            return self._grant(ownership, lock, message.attempt, message.lease, now)
         if held is None and lock not in self._queues:
-            return self._give(ownership, lock, message.attempt, message.lease, now)
+            return self._grant(ownership, lock, message.attempt, message.lease, now)
         keep = min(message.wait, KEEP_SECONDS)
         if keep <= 0:
             self._queues.leave(message.attempt)
@@ -173,12 +173,12 @@ class LockService:
         held = self._held(ownership, _lock_of(message))
         return FREE if held is None else LockTurn(LOCK_HELD, 0, 0.0)
 
-    # -- giving ------------------------------------------------------------------------------
+    # -- granting ----------------------------------------------------------------------------------
 
-    def _give(
+    def _grant(
         self, ownership: Ownership, lock: LockKey, attempt: bytes, lease: float, arrived_at: float
     ) -> _Verdict:
-        """Let an attempt hold a lock that is free, or its own."""
+        """Grant `attempt` a lock that is free, or that it holds already."""
         now = self._clock.monotonic()
         given = self._writes.stamper(lock[1]).live(attempt, now + _kept(lease))
 
@@ -189,13 +189,13 @@ class LockService:
                 return LockTurn(LOCK_HELD, given.hlc, max(0.0, now - arrived_at))
             is_over = held is None or held.version <= given.version
             if is_over or self._held(ownership, lock) is not None:
-                # The lease ended before the copies had it, or another side of a split gave the lock later.
+                # The lease expired unconfirmed, or another side of a split granted the lock later.
                 return BUSY
-            # A copy had a later version, by which nobody holds the lock.
+            # A replica had a later version, in which the lock is free.
             if ownership.replica.operations.get(_number(attempt)) is not None:
-                return LOST  # The caller has left meanwhile.
+                return LOST  # The caller released the lock during the write.
             current = self._replication.admit(ownership.partition)
-            return self._give(current, lock, attempt, lease, arrived_at)
+            return self._grant(current, lock, attempt, lease, arrived_at)
 
         return self._commit(ownership, (lock[1], lock[2], given), [], verdict)
 
@@ -206,15 +206,15 @@ class LockService:
         operations: list[OperationRecord],
         verdict: Callable[[], _Verdict],
     ) -> _Verdict:
-        """Write an entry; once copies have it, `verdict` looks at what stands and answers.
+        """Write an entry. Once the replicas have it, `verdict` responds according to the winning version.
 
-        A later version on a copy is not overwritten: it may be somebody's lock.
+        A later version on a replica is not overwritten, because it may be another caller's lock.
         """
         pending = self._commits.commit(ownership, [change], operations, merging=True)
         return verdict() if pending is None else _decided(pending.future, verdict)
 
     def _advance(self, lock: LockKey) -> None:
-        """Give a lock that is free to the first who waits for it, and look again when its lease ends."""
+        """Grant a free lock to its first waiter, and check again when the lease expires."""
         timer = self._timers.pop(lock, None)
         if timer is not None:
             timer.cancel()
@@ -223,19 +223,19 @@ class LockService:
         try:
             ownership = self._replication.admit(lock[0])
         except CacheError:
-            return  # Those who wait will ask again, and be told.
+            return  # The waiters get the error when they repeat their requests.
         now = self._clock.monotonic()
         if self._held(ownership, lock) is None:
             waiter = self._queues.next(lock, now, self._is_alive)
             if waiter is None:
                 return
-            # One that is not there at this moment is about to ask again, and finds that it holds the lock.
+            # A waiter that is between two polls learns from the next one that it holds the lock.
             poll, arrived_at = self._polls.get(waiter.attempt, (None, now))
-            answer = self._give(ownership, lock, waiter.attempt, waiter.lease, arrived_at)
+            answer = self._grant(ownership, lock, waiter.attempt, waiter.lease, arrived_at)
             if poll is not None:
                 poll.follow(answer)
             elif isinstance(answer, asyncio.Future):
-                answer.add_done_callback(_forget)
+                answer.add_done_callback(_ignore_error)
         held = self._held(ownership, lock)
         if lock in self._queues and held is not None:
             delay = held.expires_at - self._clock.monotonic() + TIMER_SLACK
@@ -245,7 +245,7 @@ class LockService:
     # -- waiting -----------------------------------------------------------------------------
 
     def _hold(self, attempt: bytes, now: float, keep: float) -> LongPoll:
-        """Keep a request for a while; an earlier one of the same attempt is answered."""
+        """Start a long poll of `keep` seconds. An earlier poll of the same attempt gets `BUSY`."""
         if attempt in self._polls:
             earlier, _ = self._polls[attempt]
             earlier.respond()
@@ -254,7 +254,7 @@ class LockService:
         return poll
 
     def _on_table(self, old: Table, new: Table) -> None:
-        """Whoever waits for a lock whose key is another member's now asks that one."""
+        """Fail the polls for locks whose partition has moved, so that the waiters go to the new owner."""
         for lock in self._queues.locks():
             if lock[0] not in self._replication.owned:
                 while (waiter := self._queues.next(lock, 0.0, self._is_alive)) is not None:
@@ -266,7 +266,7 @@ class LockService:
 def _decided(
     confirmed: asyncio.Future[None], verdict: Callable[[], _Verdict]
 ) -> asyncio.Future[Reply]:
-    """Return a future of what `verdict` answers once `confirmed` has resolved."""
+    """Return a future of the result of `verdict`, which runs once `confirmed` has resolved."""
     answer: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
 
     def finish(done: asyncio.Future[Any]) -> None:  # Any: None, or the reply of another verdict
@@ -290,22 +290,22 @@ def _decided(
     return answer
 
 
-def _forget(answer: asyncio.Future[Reply]) -> None:
+def _ignore_error(answer: asyncio.Future[Reply]) -> None:
     if not answer.cancelled():
-        answer.exception()  # Retrieved: nobody waits for it.
+        answer.exception()  # Mark the error as retrieved, because no caller waits for it.
 
 
 def _kept(lease: float) -> float:
-    """Return how long an owner keeps a lock: a little longer than its holder believes.
+    """Return the seconds for which an owner keeps a lock: slightly more than the holder's lease.
 
-    A copy that was made or repaired has less than the original by as long as a question to its member takes.
-    Over links on which that is more than `TRANSIT_MAX`, only the fencing token protects after a death.
+    On a new or repaired replica, the time to live is shorter by the round-trip time to its member. If that
+    exceeds `TRANSIT_MAX`, only the fencing token protects after the owner dies.
     """
     return lease * (1 + DRIFT_MAX) + TRANSIT_MAX
 
 
 def _number(attempt: bytes) -> int:
-    """Return the number under which it is remembered that an attempt gave its lock back."""
+    """Return the operation number that records the release by `attempt`."""
     return int.from_bytes(attempt[:8], "big") & OPERATION_MAX
 
 

@@ -1,8 +1,8 @@
-"""Who waits for which lock, in the order of asking. Pure: every method takes `now`.
+"""The waiters of each lock, in the order of their first requests. Pure: callers pass `now`.
 
-A place belongs to an attempt, and is that of the instant at which it first asked, on whichever owner: after a
-change of owner, those that have asked again stand in the old order. Whoever does not ask again for
-`PLACE_SECONDS` after its last request was answered has left, and so has a caller whose member is gone.
+The position of an attempt depends on its first request to any owner. So after a change of owner, waiters that
+repeat their requests keep their order. A waiter loses its position if its member is gone, or if it sends no
+request within `PLACE_SECONDS` of the last response.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final
 from sortedcontainers import SortedDict
 
 PLACE_SECONDS: Final = 1.0
-"""How long a place is kept for a caller that is about to ask again."""
+"""Seconds for which a waiter keeps its position between two polls."""
 
 LockKey = tuple[int, str, bytes]
 """(partition, map, key)."""
@@ -22,24 +22,24 @@ LockKey = tuple[int, str, bytes]
 
 @dataclass(slots=True, eq=False)
 class Waiter:
-    """One attempt that waits."""
+    """A queued attempt to acquire a lock."""
 
     attempt: bytes
     member: str
-    """Where the caller is; "" for one on no member."""
+    """The caller's member; "" if the caller is not a member."""
     lease: float
-    """Seconds asked for."""
+    """The requested lease, in seconds."""
     asked_at: float
-    """When it first asked, by the owner's clock."""
+    """Instant of the first request, by the owner's clock."""
     kept_until: float
-    """When its request will have been answered, and it has not asked again."""
+    """Instant at which the waiter loses its position, unless it polls again."""
 
 
 class LockQueues:
     """The queues of the locks this member owns.
 
     Args:
-        limit: waiters, all queues together.
+        limit: maximum number of waiters in all queues.
     """
 
     def __init__(self, limit: int) -> None:
@@ -54,11 +54,11 @@ class LockQueues:
         return key in self._queues
 
     def locks(self) -> list[LockKey]:
-        """Return the locks that somebody waits for."""
+        """Return the locks that have waiters."""
         return list(self._queues)
 
     def join(self, key: LockKey, waiter: Waiter) -> bool:
-        """Give an attempt its place, or keep the one it has; return False if there is no room."""
+        """Queue a waiter, or renew its position; return False if the queues are full."""
         if waiter.attempt in self._places:
             _, place = self._places[waiter.attempt]
             self._queues[key][place].kept_until = waiter.kept_until
@@ -71,7 +71,7 @@ class LockQueues:
         return True
 
     def leave(self, attempt: bytes) -> bool:
-        """Give up a place; return whether there was one."""
+        """Remove an attempt from its queue; return whether it was queued."""
         if attempt not in self._places:
             return False
         key, place = self._places.pop(attempt)
@@ -82,7 +82,7 @@ class LockQueues:
         return True
 
     def next(self, key: LockKey, now: float, is_alive: Callable[[str], bool]) -> Waiter | None:
-        """Take out the first one that waits still, and those before it that do not."""
+        """Remove and return the first live waiter. Discard expired and dead ones before it."""
         while (queue := self._queues.get(key)) is not None:
             waiter = queue.peekitem(0)[1]
             self.leave(waiter.attempt)

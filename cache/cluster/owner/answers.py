@@ -1,4 +1,4 @@
-"""Replies that wait for copies."""
+"""The results of request handlers: replies, and futures of replies that wait for replicas."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from cache.cluster.wire.messages import Failure, Outcomes, Reply, Value
 from cache.errors import CacheError, OperationTimeoutError
 
 Answer = Reply | Awaitable[Reply]
-"""What a handler returns: the reply, or a future of it."""
+"""The result of a handler: the reply, or a future of it."""
 
 Handler = Callable[[Any, Peer | None], Answer]  # Any: the request type that it is registered for
 """Handles one type of request on the owner. The peer is None for this member's own requests."""
@@ -32,7 +32,7 @@ def after(reply: Reply, *writes: Pending) -> asyncio.Future[Reply]:
             return
         if error is not None:
             answer.set_exception(error)
-            answer.exception()  # Retrieved: the caller may have left.
+            answer.exception()  # Mark it as retrieved, because the caller may have left.
         elif not left:
             answer.set_result(reply)
 
@@ -78,7 +78,7 @@ def _codes(written: Written) -> list[int]:
 
 
 async def outcomes(answers: Sequence[Answer | CacheError]) -> list[Reply]:
-    """Wait for each answer; return the replies, a `Failure` for what failed."""
+    """Wait for each answer; return the replies, with a `Failure` in place of each error."""
     replies: list[Reply] = []
     for answer in answers:
         try:
@@ -102,9 +102,9 @@ def _code(reply: Reply) -> int:
 
 
 async def confirmed(answer: Answer, remaining: float | None) -> Reply:
-    """Return what this member's own handler answers, at once or within `remaining` seconds.
+    """Return the reply in `answer`, waiting at most `remaining` seconds.
 
-    None is for answers that keep their deadline by themselves: those of other members.
+    Pass None if `answer` has its own deadline, as requests to other members do.
     """
     if not isinstance(answer, Awaitable):
         return answer
@@ -115,12 +115,12 @@ async def confirmed(answer: Answer, remaining: float | None) -> Reply:
             return await answer
     except TimeoutError as error:
         raise OperationTimeoutError(
-            f"not confirmed by enough copies within {remaining:.3f} s"
+            f"not confirmed by enough replicas within {remaining:.3f} s"
         ) from error
 
 
 async def outcome(answer: Answer | CacheError, timeout: float | None) -> Reply | CacheError:
-    """Return what comes of an answer: as `confirmed`, but errors are returned."""
+    """Return the reply in `answer`, or its error, waiting at most `timeout` seconds."""
     if isinstance(answer, CacheError):
         return answer
     try:

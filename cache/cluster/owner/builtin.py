@@ -1,4 +1,4 @@
-"""The library's own entry processors: conditional writes, exchange, sums of fractions. Pure."""
+"""The built-in entry processors: conditional writes, exchange, float sums, index definitions. Pure."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ADD_INDEX: Final = "cache.add_index"
 REMOVE_INDEX: Final = "cache.remove_index"
 
 INDEXES_MAX: Final = 16
-"""Indexes of one map."""
+"""Maximum number of indexes of one map."""
 
 IF_ABSENT: Final = "absent"
 IF_PRESENT: Final = "present"
@@ -29,7 +29,7 @@ ALWAYS: Final = "always"
 
 def set_if(
     entry: MutableEntry, raw: bytes, condition: str, expected: Any, keep_ttl: bool
-) -> bool:  # Any: what the condition compares with
+) -> bool:  # Any: a version or an encoded value
     """Store an encoded value if a condition holds; return whether it did."""
     if not _holds(entry, condition, expected):
         return False
@@ -38,7 +38,7 @@ def set_if(
     return True
 
 
-def _holds(entry: MutableEntry, condition: str, expected: Any) -> bool:  # Any: as above
+def _holds(entry: MutableEntry, condition: str, expected: Any) -> bool:  # Any: see `set_if`
     if condition == ALWAYS:
         return True
     if condition == IF_ABSENT:
@@ -53,7 +53,7 @@ def _holds(entry: MutableEntry, condition: str, expected: Any) -> bool:  # Any: 
 
 
 def exchange(entry: MutableEntry, raw: bytes, keep_ttl: bool) -> bytes | None:
-    """Store an encoded value; return the one before, None if the key was absent."""
+    """Store an encoded value; return the previous one, or None if the key was absent."""
     before = entry.raw
     set_if(entry, raw, ALWAYS, None, keep_ttl)
     return before
@@ -76,10 +76,10 @@ def add_float(entry: MutableEntry, delta: float, initial: float) -> float:
 
 
 def add_index(entry: MutableEntry, name: str, path: str) -> None:
-    """Add an index to those of a map, which is the key; one that is there stays.
+    """Add an index, if absent, to the map that the entry's key names.
 
     Raises:
-        ConfigError: one of that name has another path, or there are too many.
+        ConfigError: an index of that name has another path, or the map has too many indexes.
     """
     indexes = entry.value or {}
     if indexes.setdefault(name, path) != path:
@@ -93,7 +93,7 @@ def add_index(entry: MutableEntry, name: str, path: str) -> None:
 
 
 def remove_index(entry: MutableEntry, name: str) -> bool:
-    """Take an index from those of a map, which is the key; return whether it was there."""
+    """Remove an index from the map that the entry's key names; return whether the index existed."""
     indexes = entry.value or {}
     if name not in indexes:
         return False
@@ -103,13 +103,13 @@ def remove_index(entry: MutableEntry, name: str) -> bool:
 
 
 def is_same(raw: bytes, expected: bytes) -> bool:
-    """Return whether two encoded values are the same, types and all; the order of a dict does not count."""
+    """Return whether two encoded values are equal, including their types. The order of a dict is ignored."""
     if raw == untagged(expected):
         return True
     try:
         return _is_same(decode_value(raw), decode_value(expected))
     except CodecError:
-        return False  # Of a serializer that the owner does not know: the bytes decide.
+        return False  # The owner does not know the serializer, so only equal bytes count.
 
 
 def _is_same(one: object, other: object) -> bool:

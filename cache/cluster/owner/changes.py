@@ -1,7 +1,7 @@
-"""Who is told what changes in the partitions that this member serves.
+"""Notifies followers of changes in the partitions that this member serves.
 
-Near caches, reliable topics and entry events all follow the same changes. As long as nobody does, copies have
-no listener, and a write pays nothing.
+Near caches, reliable topics and entry events follow the same changes. Without followers, replicas have no
+listener, so a write costs nothing extra.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from cache.cluster.replication.service import ReplicationService
 
 
 class Follower(Protocol):
-    """What is told."""
+    """Receives every visible change in the partitions served here."""
 
     def on_serving(
         self, partition: int, before: PartitionReplica | None, now: PartitionReplica | None
     ) -> None:
-        """A partition is served from now on, or is not served any more; before anybody else may."""
+        """Handle that this member starts or stops serving a partition, before another member may serve it."""
         ...
 
     def on_change(
@@ -32,19 +32,19 @@ class Follower(Protocol):
         after: Entry | None,
         cause: int,
     ) -> None:
-        """An entry of a served partition changed; see `replica.Listener`."""
+        """Handle the change of an entry in a served partition; see `replica.Listener`."""
         ...
 
 
 class ChangeFeed:
-    """Listens to the copies that are served, for as long as there are followers."""
+    """Listens to the served replicas while there are followers."""
 
     def __init__(self, replication: ReplicationService) -> None:
         self._replication = replication
         self._followers: list[Follower] = []
 
     def follow(self, follower: Follower) -> None:
-        """Tell `follower` of changes from now on, beginning with what is served now."""
+        """Notify `follower` of the partitions served now, and then of every change."""
         self._followers = [*self._followers, follower]
         if len(self._followers) == 1:
             self._replication.on_serving = self._on_serving
@@ -54,7 +54,7 @@ class ChangeFeed:
                 follower.on_serving(partition, None, replica)
 
     def leave(self, follower: Follower) -> None:
-        """Tell `follower` nothing more."""
+        """Stop notifying `follower`."""
         self._followers = [other for other in self._followers if other is not follower]
         if not self._followers:
             self._replication.on_serving = None

@@ -1,8 +1,8 @@
-"""Read committed: the owner holds back an answer that shows a write until the backups have that write.
+"""Read committed: the owner holds back a response that shows a write until the backups have that write.
 
 The owner applies a write before it replicates it. If the owner died in between, the caller would repeat the
 write on the next owner, possibly after other writes. An earlier reader would have seen a value that never
-existed. This applies to reads, and to conditional writes that change nothing, such as a refused `add`.
+existed. This applies to reads, and to conditional writes that change nothing, such as a rejected `add`.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from cache.errors import UnavailableError, WrongTypeError
 
 Reading = Get | GetMany | GetEntry | TimeToLive | BeginLoad | Modify | Execute
 READING: Final = (Get, GetMany, GetEntry, TimeToLive, BeginLoad, Modify, Execute)
-"""Requests whose answer shows the state of a key."""
+"""Requests whose response shows the state of a key."""
 
 
 def read_committed(

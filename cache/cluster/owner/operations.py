@@ -1,4 +1,4 @@
-"""What each operation does to one key: pure functions from the entry held to the entry to store.
+"""Operations on one key, as pure functions from the current entry to the entry to store.
 
 They run on the owner without an await between reading and writing, which is all the atomicity a
 read-modify-write needs.
@@ -36,14 +36,14 @@ from cache.errors import RemoteProtocolError
 from cache.keys import Ttl, add_whole
 
 APPLIED: Final = b"\x01"
-"""Result of an operation that answers yes; None answers no."""
+"""The result "yes" of an operation. None means "no"."""
 
 Outcome = tuple[Entry | None, bytes | None]
 """(entry to store or None for no change, result)."""
 
 
 class Stamper:
-    """Makes entries: knows the time, the member and how long deletes are remembered."""
+    """Creates the entries and tombstones of one operation, with their versions and expiry times."""
 
     __slots__ = ("_origin", "_stamp", "_tombstone_lifetime", "default_ttl", "now")
 
@@ -57,7 +57,7 @@ class Stamper:
     ) -> None:
         self.now = now
         self.default_ttl = default_ttl
-        """Seconds to live of a write that names none."""
+        """Time to live, in seconds, of a write that specifies none."""
         self._stamp = stamp
         self._origin = origin
         self._tombstone_lifetime = tombstone_lifetime
@@ -67,19 +67,19 @@ class Stamper:
         return Entry(value, self._stamp(), self._origin, expires_at)
 
     def loaded(self, value: bytes, ttl: float, held: Entry | None) -> Entry:
-        """Return the version of a key with what its store has, in place of `held`: no write yields to it."""
+        """Return an entry for a value from the map's store. It replaces `held` but loses to other writes."""
         version = None if held is None else held.version
         hlc, origin = loaded_above(version, self._stamp(), self._origin)
         return Entry(value, hlc, origin, self.expires_at(ttl))
 
     def tombstone(self) -> Entry:
-        """Return a new version of a key that says: deleted."""
+        """Return a new version that marks a key as deleted."""
         return Entry(None, self._stamp(), self._origin, self.now + self._tombstone_lifetime)
 
     def expires_at(self, ttl: float) -> float:
-        """Return the instant at which a time to live of `ttl` seconds ends."""
+        """Return the instant at which an entry with `ttl` expires; `ttl` is in wire form."""
         seconds = self.default_ttl if ttl == NEVER else ttl
-        # One number for all that never ends: an entry keeps it alive.
+        # Entries that never expire share one float object, which saves memory.
         return math.inf if seconds == math.inf else self.now + seconds
 
 
@@ -120,7 +120,7 @@ def _new(message: Modify, stamper: Stamper) -> Entry:
 def _increment(
     message: Modify, held: bytes | None, replica: PartitionReplica, stamper: Stamper
 ) -> Outcome:
-    """Add to a counter; its time to live is set when it is made and then kept."""
+    """Add to a counter. Only a new counter gets the time to live of `message`."""
     if held is None:
         start, expires_at = decode_value(message.value), stamper.expires_at(message.ttl)
     else:
@@ -133,10 +133,10 @@ def _increment(
 
 
 def wire_ttl(ttl: Ttl, default: float) -> float:
-    """Return a time to live as the wire has it, `default` for that of the handle.
+    """Return a time to live in wire form, or `default` if the caller specified none.
 
     Raises:
-        ValueError: not above zero, not finite, or not understood.
+        ValueError: `ttl` is not positive, not finite, or malformed.
     """
     if isinstance(ttl, Default):
         return default
@@ -145,14 +145,14 @@ def wire_ttl(ttl: Ttl, default: float) -> float:
 
 
 def pack_reply(reply: Reply) -> bytes:
-    """Return the reply to an operation as it is remembered; `Value` has a short form."""
+    """Encode a reply for the operation's record. `Value` has a short form."""
     if not isinstance(reply, Value):
         return b"\x02" + encode_message(reply)
     return b"" if reply.value is None else b"\x00" + reply.value
 
 
 def unpack_reply(packed: bytes | None) -> Reply:
-    """Return a remembered reply; None stands for that of a plain write."""
+    """Decode a recorded reply. None stands for the reply to a plain write."""
     if packed is None:
         return Done()
     if packed[:1] == b"\x02":

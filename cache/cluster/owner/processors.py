@@ -1,8 +1,8 @@
 """Entry processors: functions that run on a key's owner, next to the data. Pure.
 
-A function is known by its name on every member; only the name and its arguments travel. It gets the entry,
-may change it, and returns a value. It runs in one turn of the owner's event loop, so nothing comes between
-its reading and its writing; if it raises, nothing was changed.
+Every member registers the function under the same name, and callers send only the name and the arguments. The
+function receives the entry, may change it, and returns a value. It runs atomically on the owner's event loop.
+If it raises, the entry does not change.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ Processor = Callable[..., Any]  # Any: MessagePack values in and out
 """Called with a `MutableEntry` and the arguments of `execute`."""
 
 RESERVED: Final = "cache."
-"""What the names of the library's own functions begin with."""
+"""Name prefix of the built-in processors."""
 NAME_MAX: Final = 128
-"""Characters of a name."""
+"""Maximum length of a processor's name."""
 
 
 class KeepTtl(enum.Enum):
@@ -44,11 +44,11 @@ class KeepTtl(enum.Enum):
 
 
 KEPT: Final = KeepTtl.KEPT
-"""Stands for the time to live that the key has; a key that is made gets the map's own."""
+"""Keeps the key's current time to live. A new key gets the map's default."""
 
 
 class MutableEntry:
-    """One key as a function run by `DistributedMap.execute` sees it, and changes it.
+    """The entry that a processor reads and changes; see `DistributedMap.execute`.
 
     Changes show at once in `value`, `exists` and `ttl`, and take effect when the function returns.
     """
@@ -92,7 +92,7 @@ class MutableEntry:
 
     @property
     def ttl(self) -> float | None:
-        """Seconds left, `math.inf` without end, None if the key is absent."""
+        """Seconds left; `math.inf` if the key never expires, None if it is absent."""
         return None if self._outcome is None else self._outcome.expires_at - self._now
 
     @property
@@ -101,11 +101,11 @@ class MutableEntry:
         return None if self._held is None else self._held.version
 
     def set(self, value: Any, ttl: Ttl | KeepTtl = KEPT) -> None:  # Any: a MessagePack value
-        """Store a value; tags stay.
+        """Store a value, and keep the entry's tags.
 
         Args:
-            value: what to store.
-            ttl: its time to live; without it the key keeps the one it has.
+            value: the new value.
+            ttl: the new time to live. By default the key keeps its current one.
 
         Raises:
             CodecError: the value cannot be stored.
@@ -113,14 +113,14 @@ class MutableEntry:
         self.set_raw(encode_value(value), self._ends_at(ttl), keep_tags=True)
 
     def set_raw(self, raw: bytes, expires_at: float, *, keep_tags: bool) -> None:
-        """Store an encoded value that ends at an instant."""
+        """Store an encoded value that expires at `expires_at`."""
         if keep_tags and self._outcome is not None and self._outcome.value is not None:
             raw = with_tags_of(self._outcome.value, raw)
         self._outcome = self._stamper.live(raw, expires_at)
         self._changed = True
 
     def touch(self, ttl: Ttl) -> None:
-        """Give the key a new time to live; an absent one stays so."""
+        """Set a new time to live, if the key is present."""
         if self._outcome is not None:
             assert self._outcome.value is not None, "a live entry has a value"
             self.set_raw(self._outcome.value, self._ends_at(ttl), keep_tags=False)
@@ -133,12 +133,12 @@ class MutableEntry:
 
     @property
     def default_ends_at(self) -> float:
-        """Instant at which a value with the map's own time to live ends."""
+        """Instant at which a value with the map's default time to live expires."""
         return self._stamper.expires_at(self._default_ttl)
 
     @property
     def kept_ends_at(self) -> float:
-        """Instant at which the key ends as it is; one that is absent gets the map's own time to live."""
+        """Instant at which the key expires. An absent key gets the map's default time to live."""
         return self.default_ends_at if self._outcome is None else self._outcome.expires_at
 
     def _ends_at(self, ttl: Ttl | KeepTtl) -> float:
@@ -159,7 +159,7 @@ class MutableEntry:
 
 
 class ExecutionError(Exception):
-    """A function raised; the exception as data."""
+    """A processor raised an exception, which `packed` holds in encoded form."""
 
     def __init__(self, packed: bytes) -> None:
         super().__init__("a processor raised")
@@ -167,23 +167,22 @@ class ExecutionError(Exception):
 
 
 class Processors:
-    """The functions a member knows."""
+    """The entry processors that are registered on one member."""
 
     def __init__(self, builtin: Mapping[str, Processor], *, value_limit: int) -> None:
         self._functions: dict[str, Processor] = dict(builtin)
         self._value_limit = value_limit
 
     def register(self, name: str, function: Processor) -> None:
-        """Let `function` be run by this name.
+        """Register `function` under `name`.
 
         Raises:
-            ConfigError: a bad or reserved name, one that another function has, or a function that cannot be
-                called or is asynchronous.
+            ConfigError: the name is invalid, reserved or taken, or the function is async or not callable.
         """
         if not isinstance(name, str) or not 1 <= len(name) <= NAME_MAX:
             raise ConfigError(f"processor name {name!r}: must be 1 to {NAME_MAX} characters")
         if name.startswith(RESERVED):
-            raise ConfigError(f"processor name {name!r}: names with {RESERVED!r} are the library's")
+            raise ConfigError(f"processor name {name!r}: the prefix {RESERVED!r} is reserved")
         if not callable(function):
             raise ConfigError(f"processor {name!r}: {function!r} cannot be called")
         if inspect.iscoroutinefunction(function):
@@ -199,7 +198,7 @@ class Processors:
         """Run a function on an entry; return the entry to store (None for no change) and the encoded result.
 
         Raises:
-            ExecutionError: it is not known, it raised, or what it made cannot be stored.
+            ExecutionError: the function is unknown, raised, or produced a value that cannot be stored.
         """
         try:
             function = self._functions.get(name)

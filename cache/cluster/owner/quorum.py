@@ -1,4 +1,4 @@
-"""Reads of several copies: the latest version wins."""
+"""Quorum reads: the owner reads several replicas, and the latest version wins."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ from cache.cluster.wire.messages import Entries, FetchEntries, Get, Reply, Value
 from cache.errors import CacheError, NoQuorumError
 
 READ_TIMEOUT: Final = 2.0
-"""Seconds for the other copies to answer."""
+"""Seconds that the backups have to respond."""
 
 
 async def read_quorum(replication: ReplicationService, message: Get) -> Reply:
-    """Read `read_quorum` copies of a key that is owned here.
+    """Read `read_quorum` replicas of a key that this member owns.
 
     Raises:
-        NoQuorumError: too few of them answered.
-        NotOwnerError: it is not served here, or not any more.
+        NoQuorumError: too few replicas responded.
+        NotOwnerError: this member does not serve the partition, or stopped during the read.
     """
     ownership = replication.serve(message.partition)
     needed = replication.config.read_quorum - 1
-    answers = await _ask_copies(replication, ownership.row, message)
+    answers = await _read_backups(replication, ownership.row, message)
     if len(answers) < needed:
         raise NoQuorumError(
-            f"{len(answers) + 1} of read_quorum={needed + 1} copies answered for partition "
+            f"{len(answers) + 1} of read_quorum={needed + 1} replicas responded for partition "
             f"{message.partition}"
         )
     records = [record for answer in answers for record in answer.entries]
@@ -42,7 +42,7 @@ async def read_quorum(replication: ReplicationService, message: Get) -> Reply:
     return await confirmed(once_committed(replication, message, reply), None)
 
 
-async def _ask_copies(replication: ReplicationService, row: Row, message: Get) -> list[Entries]:
+async def _read_backups(replication: ReplicationService, row: Row, message: Get) -> list[Entries]:
     request = FetchEntries(partition=message.partition, keys=[(message.map, message.key)])
     calls = [
         replication.rpc.call(address, request, timeout=READ_TIMEOUT)

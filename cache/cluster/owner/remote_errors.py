@@ -1,4 +1,4 @@
-"""Exceptions of the application's functions, as data: no code travels, and nothing is unpickled. Pure."""
+"""Encodes the application's exceptions for other members, without code or pickles. Pure."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ import msgpack
 from cache.errors import CacheError
 
 ERROR_TEXT_MAX: Final = 1000
-"""Characters of an exception's text that travel."""
+"""Maximum number of characters sent of an exception's text."""
 ERROR_BYTES_MAX: Final = 16_384
-"""An exception with larger arguments travels as its text."""
+"""Size above which an exception is sent without its arguments."""
 
 
 def pack_error(error: Exception) -> bytes:
-    """Return an exception as data: where its class is, its arguments if they are data, its text."""
+    """Encode an exception: its module, class name, text and, if they are plain data, its arguments."""
     kind = type(error)
     head = [kind.__module__, kind.__qualname__, str(error)[:ERROR_TEXT_MAX]]
     try:
@@ -32,7 +32,7 @@ def pack_error(error: Exception) -> bytes:
 def unpack_error(packed: bytes, otherwise: type[CacheError], who: str) -> Exception:
     """Return the exception that `who` raised on another member, or one of type `otherwise` that describes it.
 
-    It is rebuilt only when its class is loaded here already, is an `Exception`, and takes these arguments.
+    The original is rebuilt only if its class is already imported, is an `Exception`, and takes the arguments.
     """
     try:
         module, name, text, arguments = msgpack.unpackb(packed)

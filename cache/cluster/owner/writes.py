@@ -1,4 +1,4 @@
-"""What every write has to pass on the owner, before it is made."""
+"""The steps that all writes share on the owner: size check, expiry time and version."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cache.errors import RemoteProtocolError
 
 
 class Writes:
-    """Lets writes through to partitions this member owns."""
+    """Checks and prepares writes to the partitions that this member owns."""
 
     def __init__(self, replication: ReplicationService, commits: Commits) -> None:
         self.commits = commits
@@ -21,7 +21,7 @@ class Writes:
         self._tombstone_lifetime = replication.config.tombstone_lifetime
 
     def check_size(self, key: bytes, value: bytes) -> None:
-        """Raise `RemoteProtocolError` for what callers check first; here it stops those that do not."""
+        """Raise `RemoteProtocolError` if the key or value is too large. Correct callers check this first."""
         limits = self._config.limits
         if len(key) > limits.key_bytes_max or len(value) > limits.value_bytes_max:
             raise RemoteProtocolError(
@@ -29,13 +29,13 @@ class Writes:
             )
 
     def expires_at(self, map_name: str, ttl: float) -> float:
-        """Return the instant at which an entry expires that is written now; `ttl` is in wire form."""
+        """Return when an entry that is written now expires; `ttl` is in wire form."""
         replication = self._replication
         seconds = replication.policies.of(map_name).ttl if ttl == NEVER else ttl
         return math.inf if seconds == math.inf else replication.clock.monotonic() + seconds
 
     def stamper(self, map_name: str) -> Stamper:
-        """Return what makes the entries of one operation on a map."""
+        """Return the `Stamper` for one operation on a map."""
         replication = self._replication
         return Stamper(
             replication.clock.monotonic(),

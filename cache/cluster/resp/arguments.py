@@ -1,6 +1,6 @@
-"""Options of commands, from words to what they mean; errors are Redis's own.
+"""Parses the options of commands, with the error texts of Redis.
 
-Instants of the wall clock become durations here: `now` is the wall clock of the member that was asked.
+Wall-clock instants become durations here. `now` is the wall clock of the member that received the command.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ from cache.keys import INT64_MAX, INT64_MIN
 SYNTAX: Final = "ERR syntax error"
 
 UNITS: Final = {b"EX": (1000, False), b"PX": (1, False), b"EXAT": (1000, True), b"PXAT": (1, True)}
-"""Milliseconds of one unit, and whether it is an instant."""
+"""For each expiry option: milliseconds per unit, and whether the amount is an instant."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SetOptions:
-    """What follows key and value of `SET`."""
+    """The options of `SET`."""
 
     condition: str = ""
     """NX, XX or nothing."""
     wants_old: bool = False
     keep_ttl: bool = False
     ttl: float | None = None
-    """Seconds, also below zero; None without an end."""
+    """Time to live in seconds, possibly negative; None for no expiry."""
 
     @property
     def is_plain(self) -> bool:
-        """Whether it stores whatever is there, and asks for nothing."""
+        """Whether the command is an unconditional write that needs nothing of the old entry."""
         return not (self.condition or self.wants_old or self.keep_ttl) and (
             self.ttl is None or self.ttl > 0
         )
@@ -43,7 +43,7 @@ PLAIN: Final = SetOptions()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScanOptions:
-    """What follows the cursor of `SCAN`."""
+    """The options of `SCAN`."""
 
     pattern: bytes | None = None
     count: int = 10
@@ -51,10 +51,10 @@ class ScanOptions:
 
 
 def integer(word: bytes) -> int:
-    """Return a whole number of 64 bits.
+    """Parse a 64-bit integer.
 
     Raises:
-        CommandError: it is none.
+        CommandError: `word` is not such an integer.
     """
     number = whole_number(word)
     if number is None:
@@ -66,7 +66,7 @@ def set_options(words: list[bytes], now: float) -> SetOptions:
     """Read the options of `SET`.
 
     Raises:
-        CommandError: they do not fit together.
+        CommandError: the options are invalid or conflict.
     """
     condition, wants_old, keep_ttl = "", False, False
     expiry: tuple[bytes, bytes] | None = None
@@ -90,10 +90,10 @@ def set_options(words: list[bytes], now: float) -> SetOptions:
 
 
 def getex_options(words: list[bytes], now: float) -> tuple[bool, float | None]:
-    """Read the options of `GETEX`: whether the end changes, and the new time to live.
+    """Read the options of `GETEX`: whether the expiry changes, and the new time to live.
 
     Raises:
-        CommandError: they do not fit together.
+        CommandError: the options are invalid or conflict.
     """
     match [words[0].upper(), *words[1:]] if words else []:
         case []:
@@ -107,19 +107,19 @@ def getex_options(words: list[bytes], now: float) -> tuple[bool, float | None]:
 
 
 def time_to_live(unit: bytes, amount: bytes, now: float, command: str) -> float:
-    """Return the seconds that `EX 5` and the like mean, below zero for an instant that is over.
+    """Return the seconds of an option such as `EX 5`; negative for an instant in the past.
 
     Raises:
-        CommandError: no whole number, not above zero, or too large.
+        CommandError: `amount` is not a positive integer, or is too large.
     """
     return _seconds(unit, amount, now, command, least=1)
 
 
 def expiry_of(unit: bytes, amount: bytes, now: float, command: str) -> float:
-    """Return the seconds of `EXPIRE` and its kin, which may be below zero.
+    """Return the seconds of an `EXPIRE`-family command, which may be negative.
 
     Raises:
-        CommandError: no whole number, or too large.
+        CommandError: `amount` is not an integer, or is too large.
     """
     return _seconds(unit, amount, now, command, least=INT64_MIN)
 
@@ -136,10 +136,10 @@ def _seconds(unit: bytes, amount: bytes, now: float, command: str, *, least: int
 
 
 def expire_condition(words: list[bytes]) -> str:
-    """Read the options of `EXPIRE`: out of NX, XX, GT and LT, those given.
+    """Return the options of `EXPIRE` (NX, XX, GT, LT), joined by spaces.
 
     Raises:
-        CommandError: unknown, or they do not fit together.
+        CommandError: an option is unknown, or the options conflict.
     """
     given: dict[str, None] = {}
     for word in words:
@@ -158,7 +158,7 @@ def scan_options(words: list[bytes]) -> ScanOptions:
     """Read the options of `SCAN`.
 
     Raises:
-        CommandError: unknown, or COUNT is no number of at least 1.
+        CommandError: an option is unknown, or COUNT is not a positive integer.
     """
     pattern, count, kind = None, 10, None
     if len(words) % 2:

@@ -1,6 +1,6 @@
-"""Channels of Redis clients are the cluster's topics: what either side publishes, both hear.
+"""Maps Redis channels to the cluster's topics, so that subscribers of either receive the messages of both.
 
-Text is a channel's name as it is; there are no channels whose names are not valid text.
+A channel has the name of its topic, so the name must be valid UTF-8.
 """
 
 from __future__ import annotations
@@ -30,37 +30,37 @@ class SubscriberCounts(Protocol):
 
     @property
     def topics(self) -> Mapping[str, int]:
-        """By topic, those of patterns aside."""
+        """Subscribers per topic, excluding pattern subscribers."""
         ...
 
     @property
     def patterns(self) -> Mapping[str, int]:
-        """By pattern."""
+        """Subscribers per pattern."""
         ...
 
 
 class Topics(Protocol):
-    """What carries the messages: the node's `TopicService`."""
+    """The part of the node's `TopicService` that channels use."""
 
     def add(self, subscription: Subscription) -> Awaitable[None]:
-        """Begin to deliver; return when the members that answer know of it."""
+        """Start delivering to `subscription`; return once the responding members know of it."""
         ...
 
     def remove(self, subscription: Subscription) -> None:
-        """Deliver nothing more."""
+        """Stop delivering to `subscription`."""
         ...
 
     def publish(self, topic: str, value: bytes) -> int:
-        """Send a value to whoever listens; return to how many."""
+        """Send a value to the topic's subscribers; return their number."""
         ...
 
     def counts(self) -> SubscriberCounts:
-        """Return who listens to what."""
+        """Return the cluster's subscriber counts."""
         ...
 
 
 class Listening(Subscription):
-    """A channel or pattern that one client listens to: what is delivered is pushed to it at once."""
+    """One client's subscription to a channel or pattern. It pushes each message immediately."""
 
     def __init__(
         self, topics: Topics, client: Subscriber, name: bytes, *, is_pattern: bool
@@ -70,10 +70,10 @@ class Listening(Subscription):
         self._is_pattern = is_pattern
         self._channel = name
         self.is_confirmed = False
-        """Whether the client was told that it listens; nothing is pushed before."""
+        """Whether the subscription was confirmed to the client. No message is pushed before that."""
 
     def deliver(self, topic: str, value: bytes, publisher: MemberId) -> None:
-        """Push a message, unless its value is of no type that Redis knows."""
+        """Push a message, unless Redis has no form for its value."""
         payload = as_text(decode_value(value))
         if not self.is_confirmed or payload is None:
             return
@@ -84,17 +84,17 @@ class Listening(Subscription):
 
 
 class Channels:
-    """What the clients of one member listen to, and what they publish."""
+    """Subscribes and publishes for the Redis clients of one member."""
 
     def __init__(self, topics: Topics) -> None:
         self._topics = topics
 
     async def subscribe(self, client: Subscriber, channel: bytes) -> None:
-        """Let a client listen to a channel, from now on wherever it is published."""
+        """Subscribe a client to a channel, across the whole cluster."""
         await self._begin(client, client.channels, channel, is_pattern=False)
 
     async def subscribe_pattern(self, client: Subscriber, pattern: bytes) -> None:
-        """Let a client listen to every channel that matches."""
+        """Subscribe a client to every channel that matches `pattern`."""
         await self._begin(client, client.patterns, pattern, is_pattern=True)
 
     async def _begin(
@@ -108,16 +108,16 @@ class Channels:
         except BaseException:
             self._end(held, name)
             raise
-        if held.get(name) is not listening:  # The client left meanwhile.
+        if held.get(name) is not listening:  # The client left during the wait.
             self._topics.remove(listening)
         listening.is_confirmed = True
 
     async def unsubscribe(self, client: Subscriber, channel: bytes) -> None:
-        """End it."""
+        """Unsubscribe a client from a channel."""
         self._end(client.channels, channel)
 
     async def unsubscribe_pattern(self, client: Subscriber, pattern: bytes) -> None:
-        """End it."""
+        """Unsubscribe a client from a pattern."""
         self._end(client.patterns, pattern)
 
     def _end(self, held: dict[bytes, Listening], name: bytes) -> None:
@@ -125,28 +125,28 @@ class Channels:
             self._topics.remove(listening)
 
     def forget(self, client: Subscriber) -> None:
-        """End everything that a client listens to."""
+        """Remove all subscriptions of a client."""
         for held in (client.channels, client.patterns):
             for name in list(held):
                 self._end(held, name)
 
     def publish(self, channel: bytes, payload: bytes) -> int:
-        """Send a message to whoever listens in the cluster; return to how many, once per match."""
+        """Send a message to the cluster's subscribers; return the number of matching subscriptions."""
         return self._topics.publish(to_topic(channel), encode_value(payload))
 
     def names(self, pattern: bytes = b"*") -> list[bytes]:
-        """Return the channels that somebody in the cluster listens to, patterns aside."""
+        """Return the matching channels that have subscribers, excluding pattern subscribers."""
         matches = matcher(pattern)
         names = (topic.encode() for topic in self._topics.counts().topics)
         return [name for name in names if matches(name)]
 
     def count(self, channel: bytes) -> int:
-        """Return how many listen to a channel, patterns aside."""
+        """Return the number of a channel's subscribers, excluding pattern subscribers."""
         return self._topics.counts().topics.get(to_topic(channel), 0)
 
     @property
     def pattern_count(self) -> int:
-        """Patterns that somebody in the cluster listens to."""
+        """Number of patterns that have subscribers in the cluster."""
         return len(self._topics.counts().patterns)
 
 
@@ -154,7 +154,7 @@ def to_topic(name: bytes) -> str:
     """Return the topic of a channel or pattern.
 
     Raises:
-        CommandError: no text, none at all, or too long.
+        CommandError: `name` is not UTF-8, is empty, or is too long.
     """
     try:
         topic = name.decode()

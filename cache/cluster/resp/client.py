@@ -1,4 +1,4 @@
-"""What a member knows of one client of its front door, and what all of them share."""
+"""The state of one Redis client, and the state that all Redis clients of a member share."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from cache.cluster.transport.backlog import Backlog
 from cache.metrics import Metrics
 
 DATABASES: Final = 16
-"""Databases of `SELECT`, as many as Redis has by default."""
+"""Number of databases for `SELECT`, the default of Redis."""
 
 MAP_NAME: Final = "resp:{}"
-"""The map of a database."""
+"""Name of the map that holds a database."""
 
 LOGIN_ARGUMENTS_MAX: Final = 10
 LOGIN_BYTES_MAX: Final = 16 * 1024
-"""What a client may send before it has said the password, as in Redis."""
+"""Limits for an unauthenticated client, as in Redis."""
 
 
 class RespCounters:
-    """Counters of the front door."""
+    """Counters of the Redis port."""
 
     def __init__(self, metrics: Metrics) -> None:
         self.connections = metrics.counter("resp.connections")
@@ -40,7 +40,7 @@ class RespCounters:
 
 
 class Shared:
-    """What the clients of one member share.
+    """The state and services that the Redis clients of one member share.
 
     Args:
         map_of: returns the cluster's map of a name.
@@ -80,10 +80,10 @@ class Shared:
             prefix="unauthenticated",
         )
         self._map_of = map_of
-        self.maps: dict[int, DistributedMap[Any]] = {}  # Any: as above
-        """By database, those that a client has used here."""
+        self.maps: dict[int, DistributedMap[Any]] = {}  # Any: values of all types
+        """The maps of the databases that clients have used on this member."""
 
-    def map(self, database: int) -> DistributedMap[Any]:  # Any: as above
+    def map(self, database: int) -> DistributedMap[Any]:  # Any: values of all types
         """Return the map of a database."""
         found = self.maps.get(database)
         if found is None:
@@ -92,10 +92,10 @@ class Shared:
 
 
 class Client:
-    """One connection, as its commands see and change it.
+    """The state of one connection, which its commands read and change.
 
     Args:
-        push: sends a reply that no command asked for.
+        push: sends an out-of-band message to the client.
     """
 
     def __init__(
@@ -108,24 +108,24 @@ class Client:
         self.push = push
         self.channels: dict[bytes, Listening] = {}
         self.patterns: dict[bytes, Listening] = {}
-        """What it listens to; see `Channels`."""
+        """The client's subscriptions; see `Channels`."""
         self.connected_at = self.active_at = shared.clock.monotonic()
         self.command = ""
         """Name of the latest command."""
         self.waiting_bytes: Callable[[], tuple[int, int]] = lambda: (0, 0)
-        """Returns how much was received and not executed, and replied and not sent."""
+        """Returns the bytes of unexecuted commands, and the bytes of unsent replies."""
         self.closing = False
-        """Whether the connection ends after the reply."""
+        """Whether the connection closes after the reply."""
         self.reset()
 
     def reset(self) -> None:
-        """Be as a connection that was just made."""
+        """Restore the state of a new connection."""
         self.shared.channels.forget(self)
         self.name = self.library = self.library_version = b""
         self.protocol = RESP2
         self.is_skipping = False
-        """The client sent `MULTI`, which was refused, and no `EXEC` or `DISCARD` since."""
-        self._let_in(self.shared.config.resp_password is None)
+        """The client sent `MULTI`, which was rejected, and no `EXEC` or `DISCARD` since."""
+        self._set_authenticated(self.shared.config.resp_password is None)
         self.select(0)
 
     def select(self, database: int) -> None:
@@ -135,27 +135,27 @@ class Client:
 
     @property
     def subscription_count(self) -> int:
-        """Channels and patterns that it listens to."""
+        """Number of channels and patterns that the client subscribes to."""
         return len(self.channels) + len(self.patterns)
 
     @property
     def is_subscribed(self) -> bool:
-        """Whether it listens to anything."""
+        """Whether the client has a subscription."""
         return bool(self.channels or self.patterns)
 
     def login(self, user: bytes, password: bytes) -> bool:
-        """Check a password and remember that it was right; there is one user, `default`.
+        """Authenticate the client; return whether that succeeded. The only user is `default`.
 
-        Where none is asked for, any is right, as in Redis.
+        If no password is configured, any password is accepted, as in Redis.
         """
         expected = self.shared.config.resp_password
         if user != b"default":
             return False
         if expected is not None and not hmac.compare_digest(password, expected.encode()):
             return False
-        self._let_in(True)
+        self._set_authenticated(True)
         return True
 
-    def _let_in(self, authenticated: bool) -> None:
+    def _set_authenticated(self, authenticated: bool) -> None:
         self.authenticated = authenticated
         self.limits = self.shared.limits if authenticated else self.shared.login_limits

@@ -1,4 +1,4 @@
-"""One row of the command table: what `COMMAND` answers from, and who carries it out."""
+"""A row of the command table: a command's handler, and its description for `COMMAND`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cache.cluster.resp.client import Client
 from cache.cluster.resp.replies import Reply, SetReply, SimpleString
 
 CommandHandler = Callable[[Client, list[bytes]], Reply | Coroutine[Any, Any, Reply]]
-"""Takes the client and its command, name included; a reply that needs the cluster comes later."""
+"""Executes a command, given all its words. It returns a coroutine if the reply needs the cluster."""
 
 NO_KEYS: Final = (0, 0, 0)
 ONE_KEY: Final = (1, 1, 1)
@@ -18,7 +18,7 @@ ALL_KEYS: Final = (1, -1, 1)
 KEYS_AND_VALUES: Final = (1, -1, 2)
 
 WHILE_SUBSCRIBED: Final = "while_subscribed"
-"""A flag of ours: RESP2 clients that listen to channels may send it."""
+"""Flags a command that subscribed RESP2 clients may send. Redis has no such flag."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,15 +26,15 @@ class RespCommand:
     """A command, or a subcommand."""
 
     name: str
-    """In small letters; `container|subcommand` for a subcommand."""
+    """The lower-case name; `container|subcommand` for a subcommand."""
 
     arity: int
-    """Words of the command, its name included; minus the least number of them if there may be more."""
+    """Number of words, including the name. `-n` means at least `n`."""
 
     group: str
     summary: str
     since: str
-    """The version of Redis that has it first."""
+    """The version of Redis that introduced the command."""
 
     handler: CommandHandler | None
     """None for a container that does nothing without a subcommand."""
@@ -46,21 +46,21 @@ class RespCommand:
     subcommands: Mapping[bytes, RespCommand] = field(default_factory=dict)
 
     def admits(self, count: int) -> bool:
-        """Return whether it may have so many words."""
+        """Return whether the command accepts `count` words."""
         return count == self.arity if self.arity >= 0 else count >= -self.arity
 
     @property
     def before_login(self) -> bool:
-        """Whether it needs no password."""
+        """Whether an unauthenticated client may send the command."""
         return "no_auth" in self.flags
 
     @property
     def while_subscribed(self) -> bool:
-        """Whether a RESP2 client that listens to channels may send it."""
+        """Whether a subscribed RESP2 client may send the command."""
         return WHILE_SUBSCRIBED in self.flags
 
     def row(self) -> Reply:
-        """Return what `COMMAND` says of it."""
+        """Return the command's description for `COMMAND`."""
         first, last, step = self.keys
         return [
             self.name.encode(),
@@ -80,18 +80,18 @@ class RespCommand:
         ]
 
     def documentation(self) -> dict[bytes, Reply]:
-        """Return what `COMMAND DOCS` says of it."""
-        said: dict[bytes, Reply] = {
+        """Return the command's description for `COMMAND DOCS`."""
+        fields: dict[bytes, Reply] = {
             b"summary": self.summary.encode(),
             b"since": self.since.encode(),
             b"group": self.group.encode(),
         }
         if self.subcommands:
-            said[b"subcommands"] = {
+            fields[b"subcommands"] = {
                 command.name.encode(): command.documentation()
                 for command in self.subcommands.values()
             }
-        return said
+        return fields
 
     def _categories(self) -> list[str]:
         access = [f"@{name}" for flag, name in _CATEGORIES.items() if flag in self.flags]
@@ -101,7 +101,7 @@ class RespCommand:
 
 _CATEGORIES: Final = {"readonly": "read", "write": "write"}
 _GROUPS: Final = {"generic": "keyspace", "server": "admin"}
-"""Categories of groups that are called otherwise."""
+"""The ACL category of each group whose category has another name."""
 
 
 def command(

@@ -1,9 +1,9 @@
-"""One client's stream: bytes in, commands in their order, the replies of one read out in one write.
+"""One Redis client's connection: executes its commands in order, and batches the replies.
 
-Commands that need nobody else are carried out inside `data_received`. One that has to wait gets a task, which
-goes on with what came after it; an idle connection has none. While a client does not read its replies,
-its commands are received but not executed, because redis-py sends a whole pipeline before it reads. `Backlog`
-bounds those bytes. A subscriber that falls too far behind is disconnected.
+Local commands run inside `data_received`. A command that has to wait gets a task, which also runs the
+commands behind it. An idle connection has no task. While a client does not read its replies, its commands are
+received but not executed, because redis-py sends a whole pipeline before it reads. `Backlog` bounds those
+bytes. A subscriber that falls too far behind is disconnected.
 """
 
 from __future__ import annotations
@@ -28,28 +28,28 @@ BROWSER_WORDS: Final = (b"post", b"host:")
 """First words of lines that only an HTTP client sends."""
 
 UNREAD_BYTES_MAX: Final = 64 * 1024
-"""Bytes received ahead of the command that is carried out; beyond them reading waits."""
+"""Bytes received behind a running command, above which reading pauses."""
 
 UNSENT_BYTES_MAX: Final = 256 * 1024
-"""Bytes of replies that the client has not taken; beyond them its next command waits."""
+"""Bytes of unsent replies above which execution pauses."""
 
 BATCH_BYTES: Final = 64 * 1024
 """Bytes of replies gathered for one write."""
 
 BATCH_DELAY: Final = 0.01
-"""Seconds after which replies leave although the commands after theirs still wait."""
+"""Seconds after which finished replies are sent although a later command still waits."""
 
-Waiting = Coroutine[Any, Any, Reply]  # Any: as of every coroutine
+Waiting = Coroutine[Any, Any, Reply]  # Any: a coroutine's yield and send types
 
 
 class RespConnection(asyncio.Protocol):
-    """A stream of a client, from its first byte to its end.
+    """The connection of one Redis client.
 
     Args:
-        shared: what it has in common with the others.
-        scope: where its tasks live.
-        number: its id.
-        connections: where it stands while its stream is open.
+        shared: the state that all clients of this member share.
+        scope: owns the connection's tasks.
+        number: the client's id.
+        connections: the server's open connections. This one adds and removes itself.
     """
 
     def __init__(
@@ -74,10 +74,10 @@ class RespConnection(asyncio.Protocol):
         self._ended = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin; a client too many is told so and sent away."""
+        """Register the client, or reject it if there are too many."""
         self.stream = cast(asyncio.Transport, transport)
         if self._shared.is_closed:
-            self.abort()  # Closed between its accepting and this.
+            self.abort()  # The server closed after it accepted this connection.
             return
         self._connections[self] = None
         self._counts.connections.add()
@@ -88,7 +88,7 @@ class RespConnection(asyncio.Protocol):
             self.stream.close()
             return
         if (connected := self.stream.get_extra_info("socket")) is not None:
-            tune(connected)  # Clients whose host is gone would hold their places for ever.
+            tune(connected)  # Without keepalive, clients of a dead host would never be dropped.
         self.stream.set_write_buffer_limits(high=UNSENT_BYTES_MAX)
         host, port = self.stream.get_extra_info("peername")[:2]
         self.client = Client(self._shared, self._number, f"{host}:{port}", self.push)
@@ -97,7 +97,7 @@ class RespConnection(asyncio.Protocol):
         self._shared.clients[self._number] = self.client
 
     def data_received(self, data: bytes) -> None:
-        """Carry out what has come, unless something is being waited for."""
+        """Buffer `data`, and execute its commands unless an earlier one still waits."""
         if self._ended:
             return
         self.client.active_at = self._shared.clock.monotonic()
@@ -111,12 +111,12 @@ class RespConnection(asyncio.Protocol):
         self._advance()
 
     def eof_received(self) -> bool:
-        """Keep the stream for the replies to what was sent before."""
+        """Keep the stream open while replies are outstanding."""
         self._at_end = True
         return not self._ended and (self._task is not None or not self._writable)
 
     def pause_writing(self) -> None:
-        """The client does not take its replies: carry out no more."""
+        """Pause execution, because the client does not read its replies."""
         self._writable = False
         self._regulate()
         asyncio.get_running_loop().call_soon(self._count_unread)
@@ -139,13 +139,13 @@ class RespConnection(asyncio.Protocol):
         self.abort()
 
     def resume_writing(self) -> None:
-        """It does again."""
+        """Resume execution, because the client reads again."""
         self._writable = True
         self._shared.backlog.discard(self)
         self._advance()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The stream is gone, and with it what the client listened to."""
+        """Cancel the running command, and remove the client with its subscriptions."""
         self._ended = True
         if self._task is not None:
             self._task.cancel()
@@ -155,7 +155,7 @@ class RespConnection(asyncio.Protocol):
         self._shared.backlog.discard(self)
 
     def abort(self) -> None:
-        """End it without waiting for what is unsent."""
+        """Close the connection, and discard unsent replies."""
         self._ended = True
         self.stream.abort()
 
@@ -165,33 +165,33 @@ class RespConnection(asyncio.Protocol):
     # -- commands ----------------------------------------------------------------------------
 
     def _advance(self) -> None:
-        """Carry out commands until one has to wait, the client does not read, or none is left."""
+        """Execute commands until one has to wait, the client does not read, or none is left."""
         if self._task is None and not self._ended:
             waiting = self._run()
             if waiting is None:
-                self._rest()
+                self._finish_batch()
             else:
                 self._task = self._scope.spawn(self._go_on(waiting), name="command")
-                self._task.add_done_callback(lambda _: waiting.close())  # Had it not begun.
+                self._task.add_done_callback(lambda _: waiting.close())  # In case it never ran.
                 loop = asyncio.get_running_loop()
                 self._late = loop.call_later(BATCH_DELAY, self._flush_late)
         self._regulate()
 
     async def _go_on(self, waiting: Waiting | None) -> None:
-        """Wait for a reply, and carry out what came after its command."""
+        """Await a command's reply, and then execute the commands behind it."""
         while waiting is not None:
             try:
                 reply = await waiting
-            except Exception as error:  # noqa: BLE001  (the root of a command: this is its answer)
+            except Exception as error:  # noqa: BLE001  (the root of a command: the error is its reply)
                 reply = failure(error)
             self._add(reply)
             waiting = self._run()
         self._task = None
-        self._rest()
+        self._finish_batch()
         self._regulate()
 
     def _run(self) -> Waiting | None:
-        """Carry out commands; return what one of them waits for, None when there is nothing to do."""
+        """Execute commands; return the coroutine of the first that has to wait, if any."""
         client = self.client
         while self._writable and not self._ended and not client.closing:
             self._parser.limits = client.limits
@@ -209,36 +209,36 @@ class RespConnection(asyncio.Protocol):
             if words is None:
                 return None
             if words[0].lower() in BROWSER_WORDS:
-                self._refuse_browser()
+                self._reject_browser()
                 return None
             self._counts.commands.value += 1
             try:
                 reply = execute(client, words)
-            except Exception as error:  # noqa: BLE001  (as above)
+            except Exception as error:  # noqa: BLE001  (the root of a command: the error is its reply)
                 reply = failure(error)
             if isinstance(reply, CoroutineType):
                 return reply
             self._add(cast(Reply, reply))
         return None
 
-    def _refuse_browser(self) -> None:
-        """End the connection without executing what comes next, as Redis does.
+    def _reject_browser(self) -> None:
+        """Close the connection without executing further commands, as Redis does.
 
         Any web page can make a browser send a POST request to this port, with commands in its body.
         """
         self._counts.protocol_errors.add()
         count = int(self._counts.protocol_errors.value)
         logger.log(
-            logging.WARNING if count.bit_count() == 1 else logging.DEBUG,  # Ever more rarely.
-            "resp.web_request client=%s: this is an HTTP request, maybe of a web page that attacks this "
-            "member; the connection was ended",
+            logging.WARNING if count.bit_count() == 1 else logging.DEBUG,  # At powers of two.
+            "resp.web_request client=%s: this is an HTTP request, maybe from a web page that attacks this "
+            "member; the connection was closed",
             self.client.address,
         )
         self._ended = True
         self.stream.close()
 
-    def _rest(self) -> None:
-        """Send what there is; end the stream if that was asked for."""
+    def _finish_batch(self) -> None:
+        """Send the batched replies, and close the stream if the client is finished."""
         if self._late is not None:
             self._late.cancel()
             self._late = None
@@ -248,7 +248,7 @@ class RespConnection(asyncio.Protocol):
             self.stream.close()
 
     def _regulate(self) -> None:
-        """Read on unless enough is there that cannot be carried out yet."""
+        """Pause reading while too many bytes wait for execution; resume it otherwise."""
         busy = self._task is not None if self._writable else not self.client.authenticated
         wanted = not (busy and self._waiting_bytes()[0] > UNREAD_BYTES_MAX)
         if wanted != self._reading and not self._ended and not self.stream.is_closing():
@@ -258,7 +258,7 @@ class RespConnection(asyncio.Protocol):
     # -- replies -----------------------------------------------------------------------------
 
     def push(self, reply: Reply) -> None:
-        """Send what no command asked for; a client that has too much waiting is disconnected."""
+        """Send an out-of-band message. Disconnect the client if it has too many unread ones."""
         if self._ended:
             return
         data = encode(reply, self.client.protocol)
@@ -272,7 +272,7 @@ class RespConnection(asyncio.Protocol):
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _add(self, reply: Reply) -> None:
-        """Gather the reply of a command."""
+        """Add a command's reply to the batch."""
         limit = self._limits.resp_output_bytes_max
         if type(reply) is list and (size := size_bytes(reply)) > limit:
             text = f"ERR reply of {size} bytes is over limits.resp_output_bytes_max={limit}"
@@ -296,7 +296,7 @@ class RespConnection(asyncio.Protocol):
             self.stream.write(data)
 
     def _flush_late(self) -> None:
-        """Send what was gathered while a command goes on waiting."""
+        """Send the batched replies while a later command still waits."""
         self._late = None
         if self._task is not None and not self._ended:
             self._flush()

@@ -1,8 +1,8 @@
-"""Cursors of `SCAN`: a place in the map that any member can go on from, with nothing remembered.
+"""Stateless cursors for `SCAN`, from which any member can continue.
 
-A cursor is a partition and a place in the order of a hash of the keys. Neither changes while a key lives, so
-a key that is present all the while is returned exactly once, also when partitions move meanwhile and
-when each call reaches another member. It stays below 2^53, which clients in JavaScript can hold.
+A cursor is a partition and a position in the hash order of its keys. A key's partition and hash never change.
+So a key that exists throughout a scan is returned exactly once, even if partitions move or each call reaches
+another member. Cursors stay below 2^53, so that JavaScript clients can represent them.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ PLACES: Final = 2**33
 """Places in one partition: 32 bits of hash, and one more for its end."""
 
 SEED: Final = 0x5CA9
-"""Another order than the one that gives partitions, in which keys of one partition are close."""
+"""Differs from the seed for partitioning, under which the keys of one partition have similar hashes."""
 
 
 def cursor_of(partition: int, place: int = 0) -> int:
@@ -29,9 +29,9 @@ def place_of(cursor: int) -> tuple[int, int]:
 
 
 def cut(keys: list[bytes], place: int, count: int) -> tuple[list[bytes], int | None]:
-    """Return about `count` of a partition's keys from `place` on, and the next place; None at the end.
+    """Return approximately `count` keys from `place` on, and the next place (None at the partition's end).
 
-    Keys of one hash are never separated, so that there may be a few more.
+    Keys with the same hash stay together, so the result may have a few more.
     """
     hashed = [(xxh3_64_intdigest(key, SEED) >> 32, key) for key in keys]
     ordered = sorted(pair for pair in hashed if pair[0] >= place)

@@ -1,4 +1,4 @@
-"""From the words of a client to the handler of its command; the errors on the way are Redis's own."""
+"""Finds and calls the handler of a command, and turns errors into the replies that Redis would send."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ SHOWN_BYTES_MAX: Final = 128
 
 
 def execute(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, Reply]:
-    """Carry out one command of a client; a reply that has to wait is a coroutine.
+    """Execute one command; return its reply, or a coroutine if the command has to wait.
 
     Raises:
-        CommandError: it cannot be carried out.
+        CommandError: the command is unknown, malformed, or not allowed in the client's state.
     """
     name = words[0].lower()
     if client.is_skipping:
@@ -60,7 +60,7 @@ def execute(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, R
 
 
 def _skip(client: Client, name: bytes) -> Reply:
-    """Answer a command of a transaction whose `MULTI` was refused, without executing it.
+    """Answer a command of a transaction whose `MULTI` was rejected, without executing it.
 
     Clients send a whole transaction in one write. Its commands must not take effect one by one.
     """
@@ -72,7 +72,7 @@ def _skip(client: Client, name: bytes) -> Reply:
         return execute(client, [name])  # type: ignore[return-value]  # neither waits
     if name == b"discard":
         return OK
-    raise CommandError("ERR not executed: transactions are not served, and MULTI was refused")
+    raise CommandError("ERR not executed: transactions are not supported, and MULTI was rejected")
 
 
 def _unknown(words: list[bytes]) -> str:
@@ -90,7 +90,7 @@ def _shown(word: bytes, limit: int) -> str:
 
 
 def _help(command: RespCommand, words: list[bytes]) -> Reply:
-    """Answer `HELP`, and what is no subcommand."""
+    """Reply to the subcommand `HELP`, or raise `CommandError` for an unknown subcommand."""
     container = command.name.upper()
     if words[1].lower() != b"help" or len(words) > 2:
         unknown = _shown(words[1], SHOWN_BYTES_MAX)
@@ -103,9 +103,9 @@ def _help(command: RespCommand, words: list[bytes]) -> Reply:
 
 
 def failure(error: Exception) -> ErrorReply:
-    """Return what a client is told of an error.
+    """Return the reply that reports `error` to a client.
 
-    `CLUSTERDOWN` and `TRYAGAIN` mean that nothing was changed, `TIMEOUT` that it is not known.
+    `CLUSTERDOWN` and `TRYAGAIN` mean that nothing was changed, `TIMEOUT` that the outcome is unknown.
     """
     match error:
         case CommandError():

@@ -19,7 +19,7 @@ EXPONENT_MAX: Final = 4932
 """Largest power of ten of an 80-bit float; beyond it is infinity."""
 
 FLOAT_BYTES_MAX: Final = 5 * 1024
-"""Digits read at most, as in Redis."""
+"""Maximum length of a float's text, as in Redis."""
 
 _WHOLE: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _FLOAT: Final = re.compile(rb"[+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]{1,9})?")
@@ -27,7 +27,7 @@ _INFINITE: Final = re.compile(rb"[+-]?inf(?:inity)?", re.IGNORECASE)
 
 
 def whole_number(text: bytes) -> int | None:
-    """Return a whole number of 64 bits in its one spelling (no plus, no leading zero); None otherwise."""
+    """Parse a canonical 64-bit integer (no plus, no leading zero); return None for any other text."""
     if _WHOLE.fullmatch(text) is None:
         return None
     number = int(text)
@@ -55,7 +55,7 @@ def add_floats(one: Fraction, other: Fraction) -> Fraction:
 
 
 def float_text(number: Fraction) -> bytes:
-    """Return a number as Redis prints it: 17 decimals without the zeros at their end."""
+    """Return a number as Redis prints it: 17 decimals without trailing zeros."""
     with localcontext() as context:
         context.prec = EXPONENT_MAX + 2 * DECIMALS
         scaled = round(number * 10**DECIMALS)  # Halves go to the even digit, as in printf.

@@ -1,8 +1,8 @@
-"""Bytes of a client to commands: arrays of bulk strings, and inline commands as people type them.
+"""Parses a client's bytes into commands: arrays of bulk strings, and inline commands.
 
-`RequestParser` is fed what a read brought and asked for one command at a time, so that what is not
-executed yet is not parsed either. Every length is checked before anything is made for it. After a
-`ProtocolError` nothing more can be read: where the next command begins is not known.
+`RequestParser` returns one command at a time, so a command is parsed only when it can be executed. It checks
+every length before allocating. After a `ProtocolError` it cannot continue, because the start of the next
+command is unknown.
 
 Source: https://redis.io/docs/latest/develop/reference/protocol-spec/ ("Sending commands", "Inline commands").
 """
@@ -19,10 +19,10 @@ LINE_BYTES_MAX: Final = 64 * 1024
 """Bytes of an inline command, and of a line that holds a length."""
 
 ARGUMENT_OVERHEAD: Final = 64
-"""Bytes that an argument counts for besides its own: what Python takes for it, roughly."""
+"""Approximate bytes that Python needs for an argument in addition to its content."""
 
 LARGE_BYTES: Final = 32 * 1024
-"""A bulk string above it is gathered in place; parts of shorter ones are joined with what follows."""
+"""Size above which an incomplete bulk string gets its own buffer, to avoid copying it at every read."""
 
 TLS_HANDSHAKE: Final = b"\x16"
 ARRAY: Final = ord("*")
@@ -30,19 +30,19 @@ BULK: Final = ord("$")
 
 HEAD_BYTES_MAX: Final = 6
 _LENGTHS: Final = {b"$%d" % length: length for length in range(1000)}
-"""Lengths of short strings by their line."""
+"""The lengths of short bulk strings, by header line."""
 
 _HEX_DIGITS: Final = b"0123456789abcdefABCDEF"
 _ESCAPES: Final = {ord("n"): 10, ord("r"): 13, ord("t"): 9, ord("b"): 8, ord("a"): 7}
 
 
 class ProtocolError(RemoteProtocolError):
-    """What a client sent is no command; its connection is closed. The text is Redis's own."""
+    """A client sent bytes that are not a command, so its connection closes. The text matches Redis."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RequestLimits:
-    """What one command of a client may be; reaching a limit ends the connection."""
+    """Limits of one command. Exceeding one closes the connection."""
 
     arguments_max: int
     """Elements of the array."""
@@ -54,33 +54,33 @@ class RequestLimits:
     """Bytes of all arguments, each counted with `ARGUMENT_OVERHEAD`."""
 
     prefix: str = ""
-    """What stands before the names of limits in errors."""
+    """Replaces "invalid" in the error for an excessive length."""
 
 
 class RequestParser:
-    """Gathers the bytes of one connection, and takes commands out of them."""
+    """Buffers the bytes of one connection, and parses commands from them."""
 
     def __init__(self, limits: RequestLimits) -> None:
         self.limits = limits
-        """May be replaced between two commands."""
+        """The current limits. The connection may replace them between two commands."""
         self._data = b""
         self._at = 0
         self._arguments: list[bytes] = []
         self._wanted = 0
-        """Arguments that the command begun still needs."""
+        """Number of arguments that the current command still lacks."""
         self._size = 0
         self._length = -1
-        """Bytes of the bulk string begun, -1 when none is."""
+        """Length of the current bulk string; -1 between strings."""
         self._large: bytearray | None = None
 
     @property
     def waiting_bytes(self) -> int:
-        """Bytes that were fed and belong to no command that was returned."""
+        """Number of received bytes that `next` has not returned yet."""
         gathered = 0 if self._large is None else len(self._large)
         return len(self._data) - self._at + self._size + gathered
 
     def feed(self, data: bytes) -> None:
-        """Take what a read brought."""
+        """Append received bytes."""
         if self._large is not None:
             missing = self._length + 2 - len(self._large)
             self._large += data[:missing]
@@ -92,10 +92,10 @@ class RequestParser:
         self._at = 0
 
     def next(self) -> list[bytes] | None:
-        """Return the next command, not empty; None until more bytes come.
+        """Return the next non-empty command, or None if more bytes are needed.
 
         Raises:
-            ProtocolError: there is none, and will never be one.
+            ProtocolError: the bytes are malformed or exceed a limit.
         """
         while True:
             if not self._wanted:
@@ -122,7 +122,7 @@ class RequestParser:
             return arguments
 
     def _begin(self) -> bool:
-        """Read the head of an array; return whether it was there."""
+        """Read the header of an array; return whether the header was complete."""
         line = self._line(b"\r\n", "mbulk count string")
         if line is None:
             return False
@@ -130,11 +130,11 @@ class RequestParser:
         limits = self.limits
         if count is None or count > limits.arguments_max:
             raise ProtocolError(f"Protocol error: {_named(limits, count)} multibulk length")
-        self._wanted = max(0, count)  # An empty one, or a null, is no command: it is skipped.
+        self._wanted = max(0, count)  # An empty or null array is skipped.
         return True
 
     def _take_arguments(self) -> bool:
-        """Read bulk strings until the command is whole; return whether it is."""
+        """Read bulk strings; return whether the command is complete."""
         if self._length < 0:
             self._take_short()
         while self._wanted:
@@ -149,9 +149,9 @@ class RequestParser:
         return True
 
     def _take_short(self) -> None:
-        """Read short strings that have come whole, until there is something else: the common case.
+        """Read short, complete bulk strings: the fast path of `_take_arguments`.
 
-        What is taken here is what the loop that goes on would take; anything odd is left to it.
+        The result is the same as that of the general loop, which handles everything unusual.
         """
         data, at, size, arguments = self._data, self._at, self._size, self._arguments
         length_max = self.limits.bulk_bytes_max
@@ -189,7 +189,7 @@ class RequestParser:
         return True
 
     def _bulk(self) -> bytes | None:
-        """Return the bulk string begun, None until all of it has come."""
+        """Return the current bulk string, or None if it is incomplete."""
         end = self._at + self._length
         if self._large is not None:
             gathered = self._large
@@ -210,7 +210,7 @@ class RequestParser:
         return argument
 
     def _line(self, ending: bytes, what: str) -> bytes | None:
-        """Return the line that begins here without its end, None until it is whole."""
+        """Return the next line without `ending`, or None if it is incomplete."""
         end = self._data.find(ending, self._at, self._at + LINE_BYTES_MAX + len(ending))
         if end < 0:
             if len(self._data) - self._at > LINE_BYTES_MAX:
@@ -222,7 +222,7 @@ class RequestParser:
 
 
 def _named(limits: RequestLimits, count: int | None) -> str:
-    """Return what is wrong with a count: not a number, or over what strangers may send."""
+    """Return the word that describes a bad count in an error: "invalid", or `limits.prefix`."""
     return limits.prefix if limits.prefix and count is not None and count > 0 else "invalid"
 
 

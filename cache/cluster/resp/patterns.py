@@ -13,13 +13,13 @@ from cache.cluster.resp.replies import CommandError
 from cache.globs import expression
 
 PATTERN_BYTES_MAX: Final = 4096
-"""A regular expression costs many times its pattern."""
+"""Maximum size of a pattern, because its regular expression is many times larger."""
 
 _SPECIAL: Final = b"*?[\\"
 
 
 def matcher(pattern: bytes) -> Callable[[bytes], bool]:
-    """Return a function that tells whether a text matches all of `pattern`.
+    """Return a function that tests whether a text matches all of `pattern`.
 
     Raises:
         CommandError: the pattern is too long.
@@ -31,6 +31,6 @@ def matcher(pattern: bytes) -> Callable[[bytes], bool]:
 
 
 def literal_prefix(pattern: bytes) -> bytes:
-    """Return what every text that matches begins with."""
+    """Return the prefix that all matches of `pattern` share."""
     end = next((at for at, byte in enumerate(pattern) if byte in _SPECIAL), len(pattern))
     return pattern[:end]

@@ -1,7 +1,7 @@
-"""The port for Redis clients, which one process of a host has at a time.
+"""The port for Redis clients, which only one process of a host can hold at a time.
 
-The others wait for it (`Takeover`). If another program has it, they would wait in silence. So they ask the
-members of this host from time to time whether one of them has it.
+The other processes wait for it (`Takeover`). They periodically check that a member on this host holds it,
+because they would otherwise wait unnoticed for an unrelated program.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ from cache.cluster.wire.messages import Inspect, Inspected
 from cache.errors import CacheError, ConfigError
 
 GAUGE: Final = "resp.port"
-"""Reading of a member: the port on which it serves Redis clients, 0 for none."""
+"""Name of the gauge that shows a member's Redis port, or 0 if it has none."""
 
 ASK_TIMEOUT: Final = 1.0
 
 
 class SharedPort:
-    """Opens the port for one of the processes.
+    """Opens the Redis port, and detects when an unrelated program holds it.
 
     Args:
-        bind: its address, `resp_bind`.
-        start: listens there; returns the bound address.
-        others: returns the other members that may have it: those of this host.
-        rpc: asks them.
-        patience: seconds between two rounds of questions, and before the first one.
+        bind: the address in `resp_bind`.
+        start: listens on an address, and returns the bound address.
+        others: returns the other members on this host.
+        rpc: queries those members.
+        patience: seconds before the first check, and between checks.
     """
 
     def __init__(
@@ -58,19 +58,19 @@ class SharedPort:
 
         Raises:
             OSError: another process has the port (`EADDRINUSE`), or the address cannot be bound.
-            ConfigError: that process is no member of this cluster.
+            ConfigError: that process is not a member of this cluster.
         """
         try:
             return await self._start(self._bind)
         except OSError as error:
-            if error.errno == errno.EADDRINUSE and await self._is_taken_by_stranger():
+            if error.errno == errno.EADDRINUSE and await self._is_taken_by_other_program():
                 raise ConfigError(
                     f"resp_bind={self._bind!r}: another program has this port, and this member waits for it"
-                    " to serve Redis clients; end that program, or choose another port"
+                    " to serve Redis clients; stop that program, or choose another port"
                 ) from error
             raise
 
-    async def _is_taken_by_stranger(self) -> bool:
+    async def _is_taken_by_other_program(self) -> bool:
         now = asyncio.get_running_loop().time()
         if now >= self._ask_at:
             self._is_foreign = not await self._is_taken_by_member()
@@ -78,7 +78,7 @@ class SharedPort:
         return self._is_foreign
 
     async def _is_taken_by_member(self) -> bool:
-        """Return whether a member of this host has the port, or may have it because it does not answer."""
+        """Return whether a member of this host has the port, or may have it because it does not respond."""
         port = parse_address(self._bind)[1]
         for member in sorted(self._others(), key=lambda one: one.id != self._holder):
             try:

@@ -1,7 +1,7 @@
-"""What read-modify-write commands do to an entry, on its owner: entry processors, by name.
+"""The entry processors that run Redis's read-modify-write commands on a key's owner.
 
-Each takes the entry and plain arguments. Its result is bytes, a number, None or a list of them; or, as `str`,
-the text of an error, and then it has changed nothing.
+Each takes the entry and plain arguments, and returns bytes, a number, None or a list of these. A `str` result
+is the text of an error, and means that nothing changed.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def _expires(entry: MutableEntry) -> bool:
 
 
 def _touch(entry: MutableEntry, ttl: float | None) -> None:
-    """Give a new time to live, None for never; one that is over removes the entry."""
+    """Set a time to live. None removes the expiry; zero or less deletes the entry."""
     if ttl is not None and ttl <= 0:
         entry.delete()
     else:
@@ -55,14 +55,14 @@ def set_value(
     if (condition == "NX" and entry.exists) or (condition == "XX" and not entry.exists):
         return [False, old]
     if not keep_ttl:
-        entry.delete()  # Its tags go, as with a plain `SET`.
+        entry.delete()  # This removes the tags, as a plain `SET` does.
     if ttl is None or ttl > 0:
         entry.set(value, KEPT if keep_ttl or ttl is None else ttl)
     return [True, old]
 
 
 def get_and_expire(entry: MutableEntry, ttl: float | None) -> object:
-    """`GETEX` with options; None takes the end away."""
+    """`GETEX` with options; a `ttl` of None removes the expiry."""
     if not entry.exists:
         return None
     text = text_of(entry.value)
@@ -81,17 +81,17 @@ def get_and_delete(entry: MutableEntry) -> object:
 
 
 def expire(entry: MutableEntry, ttl: float, condition: str) -> object:
-    """`EXPIRE` and its kin; the condition names those of NX, XX, GT and LT that were given."""
+    """The `EXPIRE` family; `condition` lists the given options out of NX, XX, GT and LT."""
     if not entry.exists:
         return 0
     left = entry.ttl if _expires(entry) else None
-    refused = (
+    is_rejected = (
         ("NX" in condition and left is not None)
         or ("XX" in condition and left is None)
         or ("GT" in condition and (left is None or ttl <= left))
         or ("LT" in condition and left is not None and ttl >= left)
     )
-    if refused:
+    if is_rejected:
         return 0
     _touch(entry, ttl)
     return 1
@@ -106,7 +106,7 @@ def persist(entry: MutableEntry) -> object:
 
 
 def increment(entry: MutableEntry, delta: int) -> object:
-    """`INCR` and its kin: what is stored is a whole number, also for `map.incr`."""
+    """The `INCR` family; stores an integer, so that `map.incr` works on the same key."""
     number = whole_number(text_of(entry.value)) if entry.exists else 0
     if number is None:
         raise CommandError(NOT_WHOLE)
@@ -118,7 +118,7 @@ def increment(entry: MutableEntry, delta: int) -> object:
 
 
 def increment_float(entry: MutableEntry, delta: bytes) -> object:
-    """`INCRBYFLOAT`: what is stored is the text it returns."""
+    """`INCRBYFLOAT`; stores the sum as text, and returns that text."""
     number = float_number(text_of(entry.value) if entry.exists else b"0")
     added = float_number(delta)
     if number is None or added is None:
@@ -139,8 +139,8 @@ def append(entry: MutableEntry, tail: bytes, size_max: int) -> object:
     return len(joined)
 
 
-def _answering(function: Callable[..., object]) -> Callable[..., object]:
-    """Return the processor whose result is also the text of an error, which travels as it is."""
+def _returning_errors(function: Callable[..., object]) -> Callable[..., object]:
+    """Wrap a processor so that it returns the text of a `CommandError` instead of raising it."""
 
     @wraps(function)
     def run(entry: MutableEntry, *arguments: object) -> object:
@@ -153,7 +153,7 @@ def _answering(function: Callable[..., object]) -> Callable[..., object]:
 
 
 PROCESSORS: Final[Mapping[str, Callable[..., object]]] = {
-    f"cache.resp.{name}": _answering(function)
+    f"cache.resp.{name}": _returning_errors(function)
     for name, function in (
         ("set", set_value),
         ("getex", get_and_expire),
@@ -165,4 +165,4 @@ PROCESSORS: Final[Mapping[str, Callable[..., object]]] = {
         ("append", append),
     )
 }
-"""By the name under which every member knows them."""
+"""The processors, by the names under which every member registers them."""

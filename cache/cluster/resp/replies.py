@@ -1,7 +1,7 @@
-"""Replies to bytes: RESP2 for old clients, RESP3 for those that said `HELLO 3`.
+"""Encodes replies: as RESP2 by default, as RESP3 for clients that sent `HELLO 3`.
 
 A handler returns plain Python: `bytes` are a bulk string, None a null, `int` a number, `list` an array, and
-`dict` a map (RESP2: an array of pairs). What Python has no type for is here.
+`dict` a map (RESP2: an array of pairs). This module defines the other reply types.
 
 Source: https://redis.io/docs/latest/develop/reference/protocol-spec/.
 """
@@ -42,7 +42,7 @@ class Push:
 
 @dataclass(frozen=True, slots=True)
 class Several:
-    """Several replies to one command, as `SUBSCRIBE a b` has them."""
+    """Several replies to one command, such as `SUBSCRIBE a b`."""
 
     replies: tuple[Reply, ...]
 
@@ -77,7 +77,7 @@ _NULL: Final = {RESP2: b"$-1\r\n", RESP3: b"_\r\n"}
 
 
 class CommandError(Exception):
-    """What a command is answered with when nothing was changed; the text has its code first."""
+    """A command failed and changed nothing. The text, which starts with the error code, is the reply."""
 
 
 def encode(reply: Reply, protocol: int) -> bytes:
@@ -92,7 +92,7 @@ def encode(reply: Reply, protocol: int) -> bytes:
 
 
 def size_bytes(reply: Reply) -> int:
-    """Return about how many bytes a reply takes, without making them; None and numbers count as 16."""
+    """Estimate a reply's size without encoding it. None and numbers count as 16 bytes."""
     match reply:
         case bytes() | SimpleString(text=bytes()) | Verbatim(text=bytes()):
             return 16 + len(reply if isinstance(reply, bytes) else reply.text)

@@ -1,6 +1,6 @@
-"""The front door of a member for Redis clients: one port, a bounded number of connections.
+"""A member's server for Redis clients: one port, and a bounded number of connections.
 
-Guarantees of what is read and written through it are those of `DistributedMap`; see docs/resp.md.
+Reads and writes have the guarantees of `DistributedMap`; see docs/resp.md.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from cache.forks import watch
 logger = logging.getLogger(__name__)
 
 BACKLOG: Final = 512
-"""Connections that the system accepts ahead."""
+"""Length of the operating system's queue of pending connections."""
 
 
 class RespServer:
-    """Listens, and owns the connections."""
+    """Listens for Redis clients, and owns their connections."""
 
     def __init__(self, shared: Shared) -> None:
         self._shared = shared
@@ -57,7 +57,7 @@ class RespServer:
         return RespConnection(self._shared, self._scope, next(self._numbers), self._connections)
 
     async def close(self) -> None:
-        """Stop listening and end every connection; idempotent."""
+        """Stop listening and close every connection; idempotent."""
         self._shared.is_closed = True
         if self._server is not None:
             self._server.close()
@@ -66,7 +66,7 @@ class RespServer:
         await self._scope.close()
 
     def _forked(self) -> None:
-        """This process is a child: what is open belongs to its parent alone."""
+        """Release the inherited sockets in a forked child, because they belong to the parent."""
         held: list[HasDescriptor] = []
         if self._server is not None:
             held.extend(self._server.sockets)

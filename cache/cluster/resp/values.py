@@ -1,8 +1,7 @@
-"""Keys and values of Redis clients, and of Python programs that use the same map.
+"""Converts keys and values between Redis clients and Python programs that use the same map.
 
-A client's key is text where it is valid UTF-8, and bytes where it is not: `GET user:1` is
-`map.get("user:1")`. What clients store are bytes. What Python stored is shown as its text: `str`, `int` and
-`float`; for anything else there is no Redis type that is served here.
+A client's key is `str` if it is valid UTF-8, and `bytes` otherwise: `GET user:1` is `map.get("user:1")`.
+Clients store bytes. They read Python's `str`, `int` and `float` as text, and cannot read other types.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ NO_TYPE: Final = b"none"
 
 
 def to_key(raw: bytes) -> str | bytes:
-    """Return the map's key of a client's key."""
+    """Convert a client's key to the map's key."""
     try:
         return raw.decode()
     except UnicodeDecodeError:
@@ -26,7 +25,7 @@ def to_key(raw: bytes) -> str | bytes:
 
 
 def from_key(key: str | bytes | int) -> bytes | None:
-    """Return the client's key of a map's key; None if no client can name it."""
+    """Convert a map's key to the client's key; return None if no client can name it."""
     if isinstance(key, str):
         return key.encode()
     if isinstance(key, bytes) and to_key(key) is key:
@@ -35,7 +34,7 @@ def from_key(key: str | bytes | int) -> bytes | None:
 
 
 def as_text(value: object) -> bytes | None:
-    """Return a value as clients see it; None if it is of no type they know."""
+    """Return a value as clients see it, or None if it has no text form."""
     match value:
         case bytes():
             return value
@@ -53,7 +52,7 @@ def text_of(value: object) -> bytes:
     """Return a value as clients see it.
 
     Raises:
-        CommandError: it is of no type they know.
+        CommandError: the value has no text form.
     """
     text = as_text(value)
     if text is None:
@@ -62,5 +61,5 @@ def text_of(value: object) -> bytes:
 
 
 def type_of(value: object) -> bytes:
-    """Return the answer of `TYPE` for a value that is there."""
+    """Return the reply of `TYPE` for a stored value."""
     return OBJECT if as_text(value) is None else STRING

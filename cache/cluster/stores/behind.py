@@ -1,10 +1,9 @@
-"""Write-behind: brings what waits in the queues of this member's partitions to the stores.
+"""Write-behind: flushes the queued writes of this member's partitions to the stores.
 
-At least once: what the store got is taken out of the queue afterwards, on all copies, and only if it is still
-the latest write of its key. An owner that dies in between leaves it to the next one, who brings it again.
-One call at a time for each map, so that the writes of a key reach the store in order.
-
-Only what its copies have confirmed is brought. `retries.py` says what follows a failed call.
+Delivery is at least once. After the store accepts a write, the owner dequeues it on all replicas, unless the
+key was written again. If the owner dies in between, the next owner repeats the write. Each map has one call
+at a time, so that the writes of a key reach the store in order. The owner flushes only writes that the
+replicas have confirmed. `retries.py` handles failed calls.
 """
 
 from __future__ import annotations
@@ -30,14 +29,14 @@ from cache.metrics import Metrics
 
 logger = logging.getLogger(__name__)
 
-LOOK_INTERVAL: Final = 0.05
-"""Seconds between two looks whether a batch is full, at most."""
+CHECK_INTERVAL: Final = 0.05
+"""Maximum seconds between checks for a full batch."""
 
 Waiting = tuple[Ownership, bytes, Entry]
 
 
 class WriteBehind:
-    """The queues of one member."""
+    """Flushes the write-behind queues of one member."""
 
     def __init__(
         self,
@@ -52,7 +51,7 @@ class WriteBehind:
         self._stores = stores
         self._rng = rng
         self._flushing = {name: asyncio.Lock() for name in stores.behind}
-        """Guard the order of calls of one store."""
+        """One lock per store, which keeps its calls in order."""
         self._retries = {name: Retries(store.config, rng) for name, store in stores.behind.items()}
         retries = self._retries.values()
         metrics.gauge("stores.set_aside", lambda: sum(len(one.aside) for one in retries))
@@ -60,7 +59,7 @@ class WriteBehind:
         metrics.gauge("stores.queued", self._count)
 
     def start(self) -> None:
-        """Begin to flush."""
+        """Start flushing in the background."""
         for store in self._stores.behind.values():
             self._replication.scope.spawn(self._run(store), name=f"behind.{store.map}")
 
@@ -105,7 +104,7 @@ class WriteBehind:
         while True:
             deadline = clock.monotonic() + (backoff or config.delay)
             while clock.monotonic() < deadline:
-                await asyncio.sleep(min(LOOK_INTERVAL, config.delay))
+                await asyncio.sleep(min(CHECK_INTERVAL, config.delay))
                 if not backoff and self._has_full_batch(store):
                     break
             try:
@@ -119,7 +118,7 @@ class WriteBehind:
                 )
 
     async def flush(self, deadline: float) -> None:
-        """Bring everything that waits here to the stores, trying until `deadline`."""
+        """Flush all queued writes to the stores, retrying until `deadline`."""
         await asyncio.gather(
             *(self._empty(store, deadline) for store in self._stores.behind.values())
         )
@@ -133,13 +132,13 @@ class WriteBehind:
             except (CacheError, TimeoutError):
                 is_idle = True
             if is_idle:
-                await asyncio.sleep(min(store.config.delay, LOOK_INTERVAL))
+                await asyncio.sleep(min(store.config.delay, CHECK_INTERVAL))
 
     async def _flush(self, store: Store, due_at: float) -> bool:
-        """Bring the writes that are due by `due_at` to the store; return whether it took any.
+        """Flush the writes that are due by `due_at`; return whether the store accepted any.
 
         Raises:
-            CacheError: the store took nothing, and failed for keys that were not set aside.
+            CacheError: the store accepted nothing, and failed for keys that were not set aside.
         """
         replication, retries = self._replication, self._retries[store.map]
         clock, is_any, has_retried = replication.clock, False, False
@@ -173,22 +172,22 @@ class WriteBehind:
         except CacheError as error:
             if retries.fail(places, self._replication.clock.monotonic()):
                 logger.warning(
-                    "store.set_aside map=%s key=%.80r error=%s: it is retried alone. If the store refuses"
+                    "store.set_aside map=%s key=%.80r error=%s: it is retried alone. If the store rejects"
                     " the value, write another one or delete the key",
                     *(store.map, decode_key(places[0][1]), error),
                 )
             raise
         retries.succeed(places)
         self._flushed.add(len(batch))
-        self._take_out(store, batch)
+        self._dequeue(store, batch)
 
     async def _confirmed(
         self, found: list[Waiting], map_name: str, patience: float
     ) -> list[Waiting]:
-        """Return those that stand: their copies have them, within `patience` seconds.
+        """Return the writes in `found` that the replicas confirm within `patience` seconds.
 
-        One that is not confirmed may yet be taken back (`Ownership.abandon`), and the store would keep it.
-        What is waited for is the write that was found: a key that is written all the time has its turn.
+        An unconfirmed write may still be rolled back (`Ownership.abandon`), and the store would keep it.
+        Later writes of a key are not awaited, so that a key that is written constantly is flushed too.
         """
         queue = queue_of(map_name)
         by_owner = {o: o.unconfirmed(queue) for o in dict.fromkeys(o for o, _, _ in found)}
@@ -202,14 +201,14 @@ class WriteBehind:
             if (write is None or _stands(write)) and owned.get(one[0].partition) is one[0]
         ]
 
-    def _take_out(self, store: Store, batch: list[Waiting]) -> None:
-        """The store has these: on all copies, unless they were written again."""
+    def _dequeue(self, store: Store, batch: list[Waiting]) -> None:
+        """Dequeue flushed writes on all replicas, except for keys that were written again."""
         queue = queue_of(store.map)
         changes: dict[Ownership, list[Change]] = {}
         ends_at = self._replication.clock.monotonic() + self._replication.config.tombstone_lifetime
         for ownership, key, entry in batch:
             if self._replication.owned.get(ownership.partition) is not ownership:
-                continue  # Its next owner brings them again.
+                continue  # The next owner repeats the write.
             held = ownership.replica.entry(queue, key)
             if held is not None and held.version == entry.version:
                 tombstone = Entry(None, entry.hlc, entry.origin, ends_at)
@@ -220,7 +219,7 @@ class WriteBehind:
 
 def _unpacked(entry: Entry) -> tuple[bytes | None, int]:
     value = entry.value
-    assert value is not None, "what waits has a value, or says that there is none"
+    assert value is not None, "a queued write holds a value or a delete marker"
     return (None if value[:1] == DELETED else value[1:]), entry.hlc
 
 

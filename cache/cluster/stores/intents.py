@@ -1,11 +1,10 @@
-"""Intents: writes that were decided, and that a store may have before memory has them. Pure.
+"""Intents: records of decided writes that may reach a store before they reach memory. Pure.
 
-The owner of a key brings the intent to the copies, calls the store, and commits. When it dies in between, the
-next owner finds the intent and finishes the write as it was decided, so that the operation has its effect
-once, and a retry gets its result.
+The owner replicates the intent, calls the store, and commits. If it dies in between, the next owner finds the
+intent and finishes the same write. So the operation takes effect once, and a retry gets its result.
 
-Intents of a map are entries of a hidden one, so they follow their partition. An intent has the version of the
-write. It ends by itself when nobody can finish it, long after all retries.
+Intents are entries of a hidden map, so they migrate with their partition. An intent has the version of its
+write. If no owner can finish it, it expires long after the last retry.
 """
 
 from __future__ import annotations
@@ -23,14 +22,14 @@ from cache.cluster.wire.encoding import exact_decoder
 from cache.cluster.wire.messages import OperationRecord
 
 INTENT_LIFETIME: Final = 2 * OPERATION_TIMEOUT_MAX
-"""Seconds after which an intent ends. How much of them has passed tells the age of the write."""
+"""Time to live of an intent, in seconds. The elapsed part is the age of the write."""
 
 
 class _Intent(msgspec.Struct, array_like=True, frozen=True):
     value: bytes | None
     """Encoded value to store, None to delete the key."""
     lifetime: float
-    """Seconds that the entry had to live when it was decided."""
+    """The entry's time to live, in seconds, when the write was decided."""
     operations: list[OperationRecord]
 
 
@@ -53,17 +52,17 @@ def intended(
 
 
 def decided(intent: Entry) -> tuple[Entry, list[OperationRecord]]:
-    """Return the entry and the operations of an intent; the entry ends when it would have.
+    """Return the entry and the operations of an intent. The entry keeps its original expiry.
 
     Raises:
-        RemoteProtocolError: the bytes, which another member may have sent, are no intent.
+        RemoteProtocolError: the bytes, which another member may have sent, are not an intent.
     """
-    assert intent.value is not None, "an intent that is over says nothing"
+    assert intent.value is not None, "a finished intent has no content"
     write = _decode(intent.value)
     ends_at = intent.expires_at - INTENT_LIFETIME + write.lifetime
     return Entry(write.value, intent.hlc, intent.origin, ends_at), write.operations
 
 
 def finished(map_name: str, key: bytes, stamp: int, origin: int, now: float) -> Change:
-    """Return what takes an intent away, on copies that missed this as well."""
+    """Return the tombstone of an intent, which also removes it from replicas that catch up later."""
     return intents_of(map_name), key, Entry(None, stamp, origin, now + INTENT_LIFETIME)

@@ -1,4 +1,4 @@
-"""Read-through: requests about keys that are absent here wait until the store was asked."""
+"""Read-through: a request for an absent key waits until the owner has queried the store."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ from cache.cluster.wire.messages import (
 from cache.errors import UnavailableError
 
 LOADING: Final = (Get, GetNear, GetEntry, Modify, Execute)
-"""Requests that look at one key."""
+"""Requests that read one key."""
 
 
 class Loading:
-    """Stands before handlers of requests."""
+    """Wraps request handlers so that they load absent keys first."""
 
     def __init__(self, replication: ReplicationService, stores: Stores) -> None:
         self._replication = replication
         self._stores = stores
 
     def wrap(self, handlers: dict[type, Handler]) -> None:
-        """Replace the handlers that have to wait; none if no map is loaded."""
+        """Wrap the reading handlers in place, if any map has a read-through store."""
         if self._stores.reading:
             for kind in LOADING:
                 handlers[kind] = partial(self._one, handlers[kind])
@@ -49,11 +49,11 @@ class Loading:
         if isinstance(message, Get) and message.backup:
             answer = handler(message, peer)
             if answer == Value(value=None):
-                raise UnavailableError("the owner of the key has to ask the store")
+                raise UnavailableError("only the key's owner may load it from the store")
             return answer
         replica = self._replication.serve(message.partition).replica
         if isinstance(message, Modify | Execute) and replica.operations.get(message.operation):
-            return handler(message, peer)  # A retry gets the first answer.
+            return handler(message, peer)  # A retry gets the original response.
         now = self._replication.clock.monotonic()
         if replica.peek(message.map, message.key, now) is not None:
             return handler(message, peer)
@@ -65,7 +65,7 @@ class Loading:
         value = (await self._stores.load(message.map, [place]))[place]
         is_read = isinstance(message, Modify) and message.name == MODIFY_NOTHING
         if is_read or isinstance(message, Get):
-            return Value(value=value)  # Also of a value that is not to be kept.
+            return Value(value=value)  # The caller gets the value even if it was not cached.
         answer = handler(message, peer)
         return await answer if isinstance(answer, Awaitable) else answer
 

@@ -1,4 +1,4 @@
-"""Plans the calls of a write-behind store, so that a row that it refuses holds back no others. Pure.
+"""Plans the calls of a write-behind store, so that a rejected row does not block others. Pure.
 
 A failed call does not say whether the store is down or one row is bad. So its batch is split at once, down to
 single keys. A key that fails alone is *set aside*: it stays in the queue, and is retried alone with back-off.
@@ -22,11 +22,11 @@ SPLIT: Final = 4
 
 FAILURES_MAX: Final = 2
 FAILURES_AFTER_SUCCESS_MAX: Final = 32
-"""Keys in a row that fail alone until a round ends; more once the store has taken something in it."""
+"""Consecutive single-key failures that end a round: before, and after, the round's first success."""
 
 
 class _Retry(NamedTuple):
-    """Sorts keys that have failed less often first: they may only have met an outage."""
+    """The back-off of one key. Keys with fewer failures sort first, because an outage may explain those."""
 
     backoff: float
     due_at: float
@@ -42,7 +42,7 @@ class Retries:
         self._suspects: dict[Place, None] = {}
         """Keys that were in a failed batch. New keys go before them, in batches of their own."""
         self._batches: list[Sequence[Place]] = []
-        """The rest of the round; the last one is next."""
+        """The remaining batches of the round, as a stack."""
         self._failures_left = FAILURES_MAX
 
     def round(self, waiting: Sequence[Place], now: float) -> Iterator[Sequence[Place]]:
@@ -62,7 +62,7 @@ class Retries:
             yield self._batches.pop()
 
     def succeed(self, batch: Sequence[Place]) -> None:
-        """Record that the store took a batch."""
+        """Record that the store accepted a batch."""
         self._failures_left = FAILURES_AFTER_SUCCESS_MAX
         self.aside.pop(batch[0], None)
         for place in batch:

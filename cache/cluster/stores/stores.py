@@ -1,13 +1,13 @@
-"""Databases behind maps, on the member that owns the key: calls of the store, in order per key.
+"""Calls the databases behind maps from the owner of each key, in order per key.
 
-The owner talks to the store because it is the one place that every write of a key passes: so the order is
-one, a partition that moves takes the duty with it, and callers (clients too) need not know of the store.
+The owner calls the store because every write of a key passes through it. So writes have one order, the duty
+migrates with the partition, and callers (including clients) need not know about the store.
 
-* *Read-through*: an absent key is loaded under the lease that `get_or_set` has, once for all who ask.
-* *Write-through*: a key's writes take turns. The store has the value before memory has it. See `through.py`.
-* *Write-behind*: a write and its place in the queue are one change, on all copies. The queue is a map of its
-  own (`queue_of`) with the latest value of each key; what the store has is taken out by a tombstone of the
-  same version, so that a later write stays. See `behind.py`.
+* *Read-through*: the owner loads an absent key once for all readers, under the same lease as `get_or_set`.
+* *Write-through*: writes of a key run one at a time, and reach the store before memory. See `through.py`.
+* *Write-behind*: a write and its queue entry are replicated as one change. The queue is a hidden map
+  (`queue_of`) with the latest value of each key. A tombstone of the same version dequeues a flushed write, so
+  a later write stays queued. See `behind.py`.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ logger = logging.getLogger(__name__)
 
 DELETED: Final = b"\x00"
 WRITTEN: Final = b"\x01"
-"""First byte of what waits in a queue; the value comes after."""
+"""First byte of a queue entry. The value follows `WRITTEN`."""
 
 ABSENT: Final = b"absent"
 FAILED: Final = b"failed"
-"""What those who wait for a load here are told when it ends without a value."""
+"""The results that waiters receive when a load ends without a value."""
 
 
 def queue_of(map_name: str) -> str:
@@ -52,7 +52,7 @@ def queue_of(map_name: str) -> str:
 
 
 def queued(map_name: str, key: bytes, entry: Entry) -> Change:
-    """Return a write's place in the queue: of the same version, never ending."""
+    """Return the queue entry of a write. It has the write's version and never expires."""
     waiting = DELETED if entry.value is None else WRITTEN + entry.value
     return (queue_of(map_name), key, Entry(waiting, entry.hlc, entry.origin, math.inf))
 
@@ -67,11 +67,11 @@ class Store:
         self._failures = metrics.counter("stores.failures")
 
     async def write(self, entries: Mapping[bytes, tuple[bytes | None, int]]) -> None:
-        """Bring writes to the store: encoded value (None to delete) and version of each key.
+        """Write to the store. `entries` has each key's encoded value (None to delete) and version.
 
         Raises:
-            StoreError: the store refused; nothing was stored.
-            OperationTimeoutError: it did not answer in time.
+            StoreError: the store rejected the call; nothing was stored.
+            OperationTimeoutError: the store did not respond in time.
         """
         stored: dict[Key, Any] = {}  # Any: values of the map
         versions: dict[Key, int] = {}
@@ -97,7 +97,7 @@ class Store:
         """Return encoded value and seconds to live of the keys that the store has.
 
         Raises:
-            StoreError: the store failed or did not answer in time.
+            StoreError: the store failed or did not respond in time.
         """
         decoded = {decode_key(key): key for key in keys}
         try:
@@ -135,7 +135,7 @@ class Store:
         )
         return with_tags(raw, check_tags(loaded.tags)), wire_ttl(loaded.ttl, NEVER)
 
-    async def _call(self, what: str, *arguments: object) -> Any:  # Any: as the store's method
+    async def _call(self, what: str, *arguments: object) -> Any:  # Any: the method's result
         self._calls.add()
         name = f"{what} of the store of {self.map!r}"
 
@@ -155,13 +155,13 @@ class Store:
         logger.warning("store.failed map=%s call=%s error=%s", self.map, what, kind)
         if limit.expired():
             raise OperationTimeoutError(
-                f"{name} did not answer within {self.config.timeout:g} s: it may have the write"
+                f"{name} did not respond within {self.config.timeout:g} s: it may have applied the write"
             ) from result
         raise StoreError(f"{name} raised {kind}: {result}") from result
 
 
 class Stores:
-    """The stores of a member, and the order of what is done with them."""
+    """The stores of a member. Orders the loads and writes of each key."""
 
     def __init__(
         self, replication: ReplicationService, writes: Writes, leases: Leases, metrics: Metrics
@@ -183,15 +183,15 @@ class Stores:
     # -- writes ------------------------------------------------------------------------------
 
     def admit(self, map_name: str, partition: int, key: bytes) -> Ownership:
-        """Return the ownership of a partition in which a map may be written to now.
+        """Check that `key` may be written now; return the ownership of its partition.
 
         Raises:
-            OverloadedError: too many writes of the map wait for its store; and as `ReplicationService.admit`.
+            OverloadedError: the map's write-behind queue is full. See also `ReplicationService.admit`.
         """
         ownership = self._replication.admit(partition)
         if map_name in self.behind:
             waiting = ownership.replica.entry(queue_of(map_name), key)
-            if waiting is None or waiting.value is None:  # Otherwise the key has its place already.
+            if waiting is None or waiting.value is None:  # Otherwise the key is queued already.
                 self._check_room(map_name, self.behind[map_name])
         return ownership
 
@@ -204,21 +204,21 @@ class Stores:
             )
 
     def changes(self, map_name: str, key: bytes, entry: Entry) -> list[Change]:
-        """Return what one write changes: the entry, and its place in the queue if there is one."""
+        """Return the changes of one write: the entry and, with write-behind, its queue entry."""
         change = (map_name, key, entry)
         return [change, queued(map_name, key, entry)] if map_name in self.behind else [change]
 
     def keys(self, map_name: str, key: bytes) -> list[tuple[str, bytes]]:
-        """Return what one write changes, as (map, key)."""
+        """Return (map, key) of each entry that one write changes."""
         places = [(map_name, key)]
         return [*places, (queue_of(map_name), key)] if map_name in self.behind else places
 
     @asynccontextmanager
     async def turn(self, map_name: str, keys: Iterable[bytes]) -> AsyncIterator[None]:
-        """Wait until nobody else writes these keys through; first come, first served.
+        """Lock `keys` against other write-through calls; first come, first served.
 
-        Locks guard the time between the decision what to store and its commit. They are taken in one
-        order, so that two batches do not wait for each other.
+        The locks cover the time from deciding a write to committing it. They are acquired in sorted order,
+        so that two batches cannot deadlock.
         """
         places = [(map_name, key) for key in sorted(dict.fromkeys(keys))]
         limit = self._replication.config.limits.pending_writes_max
@@ -243,7 +243,7 @@ class Stores:
     # -- reads -------------------------------------------------------------------------------
 
     async def load(self, map_name: str, places: Sequence[Place]) -> dict[Place, bytes | None]:
-        """Return the values of keys that are absent here: what waits in the queue, else what the store has.
+        """Load absent keys: from the write-behind queue if they are in it, otherwise from the store.
 
         Raises:
             StoreError: the store failed.
@@ -270,8 +270,8 @@ class Stores:
     def _from_queue(
         self, map_name: str, place: Place, ownership: Ownership, waiting: Entry
     ) -> bytes | None:
-        """Keep what waits for the store, and ended here before it was there."""
-        assert waiting.value is not None, "what waits has a value, or says that there is none"
+        """Restore and return a queued value that expired or was evicted before its flush."""
+        assert waiting.value is not None, "a queued write holds a value or a delete marker"
         if waiting.value[:1] == DELETED:
             return None
         value = waiting.value[1:]
@@ -288,12 +288,12 @@ class Stores:
         loaded: tuple[bytes, float],
         held: Entry | None,
     ) -> None:
-        """Put on all copies what was loaded in place of `held`; a later version of any copy stands."""
+        """Replace `held` with a loaded value on all replicas. A later version on any replica wins."""
         entry = self._writes.stamper(map_name).loaded(*loaded, held)
         self._commits.commit(ownership, [(map_name, key, entry)], merging=True)
 
     def _begin(self, map_name: str, place: Place, ownership: Ownership) -> bytes | None:
-        """Take the lease on a key; None if somebody has it."""
+        """Acquire the lease on a key; return its token, or None if another load holds the lease."""
         replication, (partition, key) = self._replication, place
         at, now = (partition, map_name, key), replication.clock.monotonic()
         addresses = replication.partitions.table.addresses
@@ -337,27 +337,27 @@ class Stores:
         loaded: tuple[bytes, float] | None,
         ending: bytes,
     ) -> bytes | None:
-        """End the lease on a key, and keep what was loaded unless the key was written meanwhile."""
+        """End the lease on a key, and cache the value unless the key was written during the load."""
         partition, map_name, key = at
         now = self._replication.clock.monotonic()
         serves = self._replication.owned.get(partition) is ownership and ownership.serving
         lease = self._leases.held(at, token, ownership)
         if lease is None and serves and loaded is not None:
-            return ownership.replica.get(map_name, key, now)  # Whatever was written is newer.
+            return ownership.replica.get(map_name, key, now)  # The write is newer than the load.
         if lease is None or loaded is None:
             if lease is not None:
                 self._leases.finish(at, LOAD_BUSY, ending)
             return None if loaded is None else loaded[0]
         value = loaded[0]
         held = ownership.replica.entry(map_name, key)
-        is_present = None if held is None else held.version
-        if serves and is_present == lease.version and not lease.invalidated:
+        version = None if held is None else held.version
+        if serves and version == lease.version and not lease.invalidated:
             self._keep(ownership, map_name, key, loaded, held)
         self._leases.finish(at, LOAD_PRESENT, value)
         return value
 
     async def _wait(self, map_name: str, place: Place) -> bytes | None:
-        """Wait for the load of somebody else; begin one when that ends without an answer."""
+        """Wait for another caller's load. If it ends without a result, start a new one."""
         ownership = self._replication.serve(place[0])
         now = self._replication.clock.monotonic()
         lease = self._leases.current((place[0], map_name, place[1]), ownership, now, lambda _: True)

@@ -1,9 +1,9 @@
-"""Write-through: the store has a write before memory has it, and keys take turns.
+"""Write-through: a write reaches the store before memory, and writes of one key run one at a time.
 
-The order is: decide, bring the intent to the copies, store, commit. Whatever ends the owner in between, an
-intent is left, and nobody does anything else with the key before that write is finished as it was decided:
-the retry of its caller, the next write of the key, or the owner by itself. Only a store that refuses ends a
-write without effect. Then the intent is taken from all copies before the caller hears of it.
+The owner decides the write, replicates an intent, calls the store, and commits. If it fails in between, the
+intent remains and blocks other writes of the key. The caller's retry, the key's next write or the owner's
+background task then finishes the write as decided. Only a rejection by the store cancels a write. The owner
+then removes the intent from all replicas before it responds.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ from cache.errors import CacheError, IndeterminateError
 
 logger = logging.getLogger(__name__)
 
-MOVED: Final = "the partition moved during the write; its next owner finishes what was begun"
+MOVED: Final = "the partition moved during the write; its next owner finishes the write"
 
-LOOK_INTERVAL: Final = 0.25
-"""Seconds between two looks for writes that nobody finished."""
+CHECK_INTERVAL: Final = 0.25
+"""Seconds between checks for unfinished writes."""
 
 Decision = tuple[Entry | None, Reply, Sequence[OperationRecord]]
 """(entry to store or None for no change, reply, operations to remember)."""
 
 
 class Decided(NamedTuple):
-    """A write of one key that is to be carried out."""
+    """A write of one key that is decided but not yet stored."""
 
     ownership: Ownership
     key: bytes
@@ -49,7 +49,7 @@ class Decided(NamedTuple):
 
 
 class WriteThrough:
-    """Writes of the partitions owned here, of maps that are written through."""
+    """Executes the writes of write-through maps in the partitions owned here."""
 
     def __init__(
         self, replication: ReplicationService, stores: Stores, writes: Writes, leases: Leases
@@ -62,10 +62,10 @@ class WriteThrough:
         self._serves = replication.serves
         self._now = replication.clock.monotonic
         self._looked: dict[int, int] = {}
-        """By partition: the epoch in which its unfinished writes were looked for."""
+        """The epoch in which each partition was last checked for unfinished writes."""
 
     def start(self) -> None:
-        """Begin to finish writes of owners that died, should their callers not ask again."""
+        """Start the task that finishes the writes of dead owners, in case their callers do not retry."""
         if self._stores.through:
             self._replication.scope.spawn(self._run(), name="through")
 
@@ -75,11 +75,11 @@ class WriteThrough:
         decide: Callable[[Any, Ownership], Decision],
         repeated: Callable[[Any, Ownership], Answer | None],
     ) -> Reply:
-        """Do one write. Any: a request about one key.
+        """Execute `message`, a request that writes one key.
 
         Raises:
-            StoreError: the store refused; nothing was applied.
-            IndeterminateError: the store did not answer in time, or the partition moved meanwhile.
+            StoreError: the store rejected the call; nothing was applied.
+            IndeterminateError: the store did not respond in time, or the partition moved during the write.
         """
         (answer,) = await self.write_many([message], decide, repeated)
         if isinstance(answer, CacheError):
@@ -92,10 +92,7 @@ class WriteThrough:
         decide: Callable[[Any, Ownership], Decision],
         repeated: Callable[[Any, Ownership], Answer | None],
     ) -> list[Answer | CacheError]:
-        """Do many writes of one map with one call of the store; all of them fail with it.
-
-        Any: requests about one key each.
-        """
+        """Execute single-key writes of one map as one batch. If the store fails, they all fail."""
         if not messages:
             return []
         map_name = messages[0].map
@@ -127,7 +124,7 @@ class WriteThrough:
 
     @asynccontextmanager
     async def turn(self, map_name: str, places: Sequence[Place]) -> AsyncIterator[None]:
-        """Wait until nobody else writes these keys, and finish what was begun with them.
+        """Lock the keys against other writers, and first complete their unfinished writes.
 
         Raises:
             StoreError, IndeterminateError: an earlier write of one of the keys cannot be finished yet.
@@ -152,11 +149,11 @@ class WriteThrough:
     async def carry_out(
         self, map_name: str, writes: Sequence[Decided]
     ) -> list[Answer | CacheError]:
-        """Bring writes to the copies as intents, then to the store, then commit them; in a turn of the keys.
+        """Replicate the intents, call the store, and commit. The caller holds `turn` for the keys.
 
         Raises:
-            StoreError: the store refused; nothing was applied.
-            IndeterminateError: the store did not answer in time, or a partition moved meanwhile.
+            StoreError: the store rejected the call; nothing was applied.
+            IndeterminateError: the store did not respond in time, or a partition moved during the write.
         """
         if not writes:
             return []
@@ -176,7 +173,7 @@ class WriteThrough:
         return [self._commit(map_name, one) for one in writes]
 
     async def _bring(self, changes: Iterable[tuple[Ownership, Change]]) -> None:
-        """Commit each change, and wait until the copies have them."""
+        """Commit each change, and wait until the replicas confirm them."""
         pending, is_any_left = list[PendingWrite | None](), False
         for ownership, change in changes:
             if self._serves(ownership):
@@ -192,18 +189,18 @@ class WriteThrough:
     async def _store(self, map_name: str, writes: Sequence[Decided]) -> None:
         if not all(self._serves(one.ownership) for one in writes):
             raise IndeterminateError(MOVED)
-        for one in writes:  # What is being loaded is old.
+        for one in writes:  # A running load would return a stale value.
             self._leases.outdate((one.ownership.partition, map_name, one.key))
         entries = {one.key: (one.entry.value, one.entry.hlc) for one in writes}
         await self._stores.through[map_name].write(entries)
 
     def _commit(self, map_name: str, write: Decided) -> Answer | CacheError:
-        """Bring to the copies what the store has, in place of the intent."""
+        """Commit a write that the store has accepted, and remove its intent."""
         ownership, key, entry, reply, operations = write
         if not self._serves(ownership):
             return IndeterminateError(MOVED)
         held = ownership.replica.entry(map_name, key)
-        if held is not None and held.version > entry.version:  # A merge brought it.
+        if held is not None and held.version > entry.version:  # It came from a merge.
             stamp, origin = self._replication.stamp(), self._replication.origin
             entry = Entry(entry.value, stamp, origin, entry.expires_at)
         changes = [(map_name, key, entry), self._finished(map_name, key)]
@@ -228,9 +225,9 @@ class WriteThrough:
             self._leave(map_name, self._begun(map_name, places))
 
     def _leave(self, map_name: str, writes: Sequence[Decided]) -> None:
-        """The store may have these or not: let the next read ask the store, and finish them later.
+        """Invalidate keys whose writes may or may not be in the store, and finish those writes later.
 
-        What takes a key out of memory yields to every write, as a load does, and so to this one.
+        The next read queries the store. The tombstone loses to every write, including the unfinished one.
         """
         lifetime = self._replication.config.tombstone_lifetime
         for ownership, key, *_ in writes:
@@ -245,7 +242,7 @@ class WriteThrough:
                 self._commits.commit(ownership, [(map_name, key, unknown)], merging=True)
 
     def _begun(self, map_name: str, places: Sequence[Place]) -> list[Decided]:
-        """Return the writes of these keys that were begun, by whomever, and not finished."""
+        """Return the unfinished writes of these keys, whichever owner began them."""
         begun: list[Decided] = []
         for partition, key in places:
             ownership = self._replication.owned.get(partition)
@@ -255,7 +252,7 @@ class WriteThrough:
             if intent is None or intent.value is None or self._now() >= intent.expires_at:
                 continue
             held = ownership.replica.entry(map_name, key)
-            if held is not None and held.version >= intent.version:  # This copy missed the end.
+            if held is not None and held.version >= intent.version:  # The intent is stale.
                 self._commits.commit(ownership, [self._finished(map_name, key)])
             else:
                 entry, operations = decided(intent)
@@ -264,14 +261,14 @@ class WriteThrough:
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_INTERVAL)
+            await asyncio.sleep(CHECK_INTERVAL)
             for partition, ownership in list(self._replication.owned.items()):
                 if self._looked.get(partition) != ownership.epoch and self._serves(ownership):
                     self._looked[partition] = ownership.epoch
                     await self._finish_all(ownership)
 
     async def _finish_all(self, ownership: Ownership) -> None:
-        """Finish what was begun in a partition, and is not being done."""
+        """Complete the unfinished writes of a partition."""
         for map_name in self._stores.through:
             keys = ownership.replica.keys(intents_of(map_name), self._now())
             try:

@@ -1,4 +1,4 @@
-"""`ReliableTopic`: messages that are kept on several members, for readers that come back."""
+"""The caller's side of reliable topics, whose messages are replicated so that readers can resume."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ CAPACITY: Final = 10_000
 CAPACITY_BYTES: Final = 64 * 1024 * 1024
 
 WAIT: Final = 10.0
-"""Seconds that the owner keeps a question for messages."""
+"""Seconds that the owner may delay its response to a poll."""
 
 RETRY_INTERVAL: Final = 0.2
-"""Seconds before a reader asks again when nobody serves the topic."""
+"""Seconds before a reader retries when no member serves the topic."""
 
 BEGINNING: Final = ""
 """Position before every message that is kept."""
@@ -48,38 +48,36 @@ class ReliableMessage:
     topic: str
     value: Any  # Any: a MessagePack value
     id: str
-    """Names the message; what `publish` returned."""
+    """The message's id, as returned by `publish`."""
     position: str
-    """For `subscribe(after=…)`: what comes after this message. Keep it wherever you like."""
+    """The position after this message. Store it anywhere, and resume with `subscribe(after=…)`."""
     missed: int
-    """Messages that are gone and stood just before this one: overwritten, or lost with all their copies."""
+    """Number of messages missing just before this one: evicted, or lost with all their replicas."""
 
 
 class ReliableTopic:
     """A topic that keeps its latest messages on several members; get one from `Node.topic`.
 
     Guarantees:
-        Consistency: every subscriber receives every acknowledged message, or is told how many it
-            missed. One that was shown is not shown again to the same subscription, and all
-            subscribers see one order, in which the messages of a publisher that awaits each
-            `publish` stand as it published them; after a split, see below. A message appears once, however
-            often its publish was tried within one call; a call that raised `IndeterminateError` may
-            have published, and calling again publishes another message.
-        An ack means: the message is in memory on every copy that the table lists (or on `write_quorum`).
-            Subscribers are shown it only then.
-        Under partition: each side with `member_quorum` members takes messages, in segments of its own. After
-            the heal both sides' messages are there: a subscriber is given those of the other side after its
-            own, so that the order of the two sides differs between subscribers. A message that was being
-            published when the split began may be taken by both sides, and comes twice then. A
-            publisher whose messages were taken first by one side and then by the other may be read
-            out of its order; what one owner took stays in order.
-            The older ones make room first, so a topic that was full reports those as missed.
-        Under pause: a paused owner that resumes is refused by its backups (epoch).
+        Consistency: every subscriber receives every acknowledged message, or a count of those it missed. A
+            subscription never receives a message twice. Except after a split, all subscribers see one order,
+            which preserves the order of a publisher that awaits each `publish`. Retries within one call
+            publish once. A call that raised `IndeterminateError` may have published, and calling again
+            publishes another message.
+        An ack means: the message is in memory on every replica that the table lists (or on `write_quorum`).
+            Only then do subscribers receive it.
+        Under partition: each side with `member_quorum` members accepts messages, in its own segments. After
+            the split, a subscriber receives the other side's messages after those of its own side, so
+            subscribers see different orders. A message in flight when the split began may be accepted by
+            both sides, and then arrives twice. Messages of a publisher that reached first one side and then
+            the other may arrive out of order; those accepted by one owner stay in order. A full topic evicts
+            the older messages first, and reports them as missed.
+        Under pause: when a replaced owner resumes, its backups reject its old epoch.
         Clocks: none for safety; after a split clocks decide which side's messages count as older.
-        Loss is reported by: `ReliableMessage.missed`. It counts messages that made room for newer ones, or
-            died with all their copies, as far as a copy knows of them; also some whose publish never
-            succeeded. Two limits: when every copy of the partition died (counter `partitions.lost`)
-            nothing is left to count by, and a subscriber that is 256 changes of owner behind is not told.
+        Loss is reported by: `ReliableMessage.missed`. It counts evicted and lost messages, as far as a
+            replica knows of them, and may include some whose publish never succeeded. Loss is not counted if
+            every replica of the partition died (counter `partitions.lost`), or if the subscriber is 256
+            changes of owner behind.
         Tested by: tests/integration/test_reliable_topics.py, tests/unit/cluster/topics/test_ring.py.
     """
 
@@ -103,7 +101,7 @@ class ReliableTopic:
 
     @property
     def name(self) -> str:
-        """Name of the topic; every member that asks for this name gets the same one."""
+        """The name that identifies the topic on every member."""
         return self._name
 
     @property
@@ -115,7 +113,7 @@ class ReliableTopic:
         return f"<ReliableTopic {self._name!r}>"
 
     async def publish(self, value: object) -> str:
-        """Add a message; return its id when every copy has it.
+        """Append a message; return its id once the replicas have confirmed it.
 
         Raises:
             RejectedError: not published.
@@ -146,21 +144,21 @@ class ReliableTopic:
         """Return a subscription, to be entered: `async with topic.subscribe() as messages`.
 
         Args:
-            after: a `position` to go on from; `BEGINNING` for all that is kept; None for what is
+            after: a `position` to resume from; `BEGINNING` for all stored messages; None for messages
                 published after entering.
 
         Raises:
-            ConfigError: `after` is no position.
+            ConfigError: `after` is not a position.
         """
         cursor = None if after is None else parse_position(after)
         return ReliableSubscription(self._name, self._partition, self._router, cursor)
 
 
 class ReliableSubscription:
-    """Messages of a reliable topic: `async with` it, then `async for` over it.
+    """Messages of a reliable topic. Use `async with`, then `async for`.
 
-    Nothing is queued here but the latest answer of the owner, so a reader may take its time; what the topic
-    overwrites meanwhile is reported. While nobody serves the topic, reading waits.
+    The subscription buffers only the owner's latest response, so a reader may be slow. Messages evicted
+    before it fetches them are reported as missed. While no member serves the topic, reading waits.
     """
 
     def __init__(
@@ -181,7 +179,7 @@ class ReliableSubscription:
 
     @property
     def position(self) -> str:
-        """Where the subscription stands: after the message that was read last."""
+        """The position after the last message read, for `subscribe(after=…)`."""
         return format_position(self._read)
 
     async def __aenter__(self) -> Self:
@@ -258,10 +256,10 @@ def format_position(cursor: dict[Segment, int]) -> str:
 
 
 def parse_position(text: str) -> dict[Segment, int]:
-    """Return the cursor of its text.
+    """Parse a position into a cursor.
 
     Raises:
-        ConfigError: it is no position.
+        ConfigError: `text` is not a position.
     """
     if text == BEGINNING:
         return {}

@@ -1,7 +1,7 @@
-"""Which member has subscribers of what, as far as it is known here. Pure.
+"""Tracks which members have subscribers of which topics and patterns. Pure.
 
-Every member tells every other one what it has subscribers of. Rule: *a member that has told nothing yet is
-sent everything*, so that not knowing costs traffic, never messages.
+Every member announces its subscriptions to all others. *A member that has not announced them yet receives
+every message*, so that missing knowledge costs traffic but never loses messages.
 """
 
 from __future__ import annotations
@@ -15,25 +15,25 @@ from cache.cluster.ids import MemberId
 from cache.globs import expression
 
 NAMES_MAX: Final = 65_536
-"""Topics and patterns that one member may have subscribers of."""
+"""Maximum number of subscribed topics and patterns per member."""
 
 ROUTES_MAX: Final = 4096
-"""Topics whose receivers are remembered."""
+"""Maximum number of topics whose receivers are cached."""
 
 Name = tuple[bool, str]
 """(whether it is a pattern, topic or pattern)."""
 
 Matcher = Callable[[str], object]
-"""Returns something true for names that fit."""
+"""Returns a true value for a matching topic name."""
 
 
 def compile_pattern(pattern: str) -> Matcher:
-    """Return what tells whether a name fits a pattern."""
+    """Return the matcher for a Redis-style pattern of topic names."""
     return re.compile(expression(pattern), re.DOTALL).fullmatch
 
 
 class Interest:
-    """Subscribers by member."""
+    """The subscriber counts of each member."""
 
     def __init__(self) -> None:
         self._members: dict[MemberId, dict[Name, int] | None] = {}
@@ -43,31 +43,31 @@ class Interest:
 
     @property
     def members(self) -> list[MemberId]:
-        """The members here now."""
+        """The current members."""
         return list(self._members)
 
     def join(self, member: MemberId) -> None:
-        """A member is here; nothing is known of it."""
+        """Add a member that has not announced its subscriptions yet."""
         self._members.setdefault(member, None)
         self._routes.clear()
 
     def leave(self, member: MemberId) -> None:
-        """A member is not here any more."""
+        """Remove a member and its subscriptions."""
         for name in list(self._members.pop(member, None) or ()):
             self._set(member, name, 0)
         self._routes.clear()
 
     def counts_of(self, member: MemberId) -> Mapping[Name, int]:
-        """Return how many subscribers a member has of what; nothing if it has not told."""
+        """Return the subscriber counts that `member` has announced, by topic or pattern."""
         return self._members.get(member) or {}
 
     def learn(
         self, member: MemberId, counts: Iterable[tuple[Name, int]], *, is_first: bool
     ) -> bool:
-        """Take in what a member tells: all it has (`is_first`), or what changed since.
+        """Record a member's announcement: a fresh set of counts (`is_first`), or changes to them.
 
         Returns:
-            Whether it made sense: changes of something that was never told do not.
+            False if the member is unknown, or if changes arrive before its first announcement.
         """
         known = self._members.get(member)
         if member not in self._members or (known is None and not is_first):
@@ -101,7 +101,7 @@ class Interest:
             (self._patterns if is_pattern else self._topics).pop(text, None)
 
     def receivers(self, topic: str) -> Mapping[MemberId, int]:
-        """Return who is to be sent a message of a topic, with the number of subscribers known of."""
+        """Return the members that receive a topic's messages, with their known subscriber counts."""
         route = self._routes.get(topic)
         if route is None:
             if len(self._routes) >= ROUTES_MAX:
@@ -120,11 +120,11 @@ class Interest:
         return found
 
     def topics(self) -> dict[str, int]:
-        """Return the subscribers of each topic, those of patterns not counted."""
+        """Return the subscriber count of each topic, excluding pattern subscribers."""
         return {topic: sum(holders.values()) for topic, holders in sorted(self._topics.items())}
 
     def patterns(self) -> dict[str, int]:
-        """Return the subscribers of each pattern."""
+        """Return the subscriber count of each pattern."""
         return {
             pattern: sum(holders.values())
             for pattern, (_, holders) in sorted(self._patterns.items())

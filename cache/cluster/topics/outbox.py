@@ -1,7 +1,7 @@
-"""Messages on their way to one member: as many to a request as there are, a few requests at once. Pure.
+"""Batches the topic messages for one member, with a few requests in flight at once. Pure.
 
-An outbox is short. When its member does not answer it fills up, and what comes then is refused: publishing
-never waits for anybody.
+An outbox is bounded. If its member does not respond, it fills up and rejects further messages, because
+publishing never waits.
 """
 
 from __future__ import annotations
@@ -13,26 +13,26 @@ from cache.cluster.wire.messages import TOPIC_COLUMNS_MAX, Deliver
 
 COUNT_MAX: Final = 16_384
 BYTES_MAX: Final = 16 * 1024 * 1024
-"""What one outbox holds."""
+"""Capacity of one outbox."""
 
 BATCH_BYTES: Final = 256 * 1024
 """Bytes of values above which a request takes no further message."""
 
 REQUESTS_MAX: Final = 4
-"""Requests unanswered at once."""
+"""Maximum number of requests in flight."""
 
 
 class Outbox:
-    """What one member is still to be sent.
+    """The unsent messages for one member.
 
     Args:
-        stream: tells this outbox from earlier ones of the same member; rises.
+        stream: a number higher than that of any earlier outbox for the same member.
     """
 
     def __init__(self, stream: int) -> None:
         self.unanswered = 0
         self.is_due = False
-        """Whether somebody is about to call `take`."""
+        """Whether a call of `take` is scheduled."""
         self._stream = stream
         self._sequence = 0
         self._messages: deque[tuple[str, bytes]] = deque()
@@ -43,11 +43,11 @@ class Outbox:
 
     @property
     def may_send(self) -> bool:
-        """Whether there is a request to be made now."""
+        """Whether messages are queued and another request may be sent."""
         return bool(self._messages) and self.unanswered < REQUESTS_MAX
 
     def add(self, topic: str, value: bytes) -> bool:
-        """Add a message; return whether there was room."""
+        """Queue a message; return False if the outbox is full."""
         is_full = self._bytes + len(value) > BYTES_MAX or len(self._messages) >= COUNT_MAX
         if is_full and self._messages:
             return False
@@ -56,7 +56,7 @@ class Outbox:
         return True
 
     def take(self) -> Deliver:
-        """Return the next request; `answered` is to be called once for it."""
+        """Return the next request. Call `answered` once when it completes."""
         topics: list[str] = []
         values: list[bytes] = []
         size = 0
@@ -75,22 +75,22 @@ class Outbox:
         return Deliver(self._stream, first, topics, values)
 
     def answered(self) -> None:
-        """A request has ended, however."""
+        """Record that a request has succeeded or failed."""
         self.unanswered -= 1
 
 
 class Inbox:
-    """How far one member's messages were received: which of a request are new."""
+    """Tracks the sequence of one member's messages, to detect late and lost ones."""
 
     def __init__(self) -> None:
         self._stream = -1
         self._next = 0
 
     def receive(self, message: Deliver) -> tuple[int, int]:
-        """Return how many of the first messages are old, and how many were lost before them.
+        """Return how many leading messages are late, and how many were lost before this request.
 
-        A request overtakes another when a connection breaks and the next one is read first: what comes
-        late then is old, and is not delivered, for the sake of the order.
+        A request overtakes another if a connection breaks and its successor is read first. The late messages
+        are not delivered, because they would be out of order.
         """
         if message.stream < self._stream:
             return len(message.topics), 0

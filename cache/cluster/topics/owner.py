@@ -1,7 +1,7 @@
-"""Reliable topics on the member that owns them: appends, and answers readers.
+"""The owner's side of reliable topics: appends messages, and answers readers.
 
-The rules of places and cursors stand in `ring.py`. A ring is built from the copy when the partition begins to
-be served here, and forgotten when it is not any more; readers that wait then ask the next owner.
+`ring.py` has the rules of places and cursors. The owner builds a ring from its replica on a topic's first
+request, and discards it when it stops serving the partition. Waiting readers then poll the next owner.
 """
 
 from __future__ import annotations
@@ -50,17 +50,17 @@ from cache.errors import CacheError, NotOwnerError, OverloadedError, RemoteProto
 from cache.metrics import Metrics
 
 WAIT_MAX: Final = 20.0
-"""Seconds that a reader is kept waiting, at most."""
+"""Maximum seconds of one long poll."""
 
 READERS_MAX: Final = 10_000
-"""Readers that wait here at once, of all topics."""
+"""Maximum number of waiting readers on this member, over all topics."""
 
 SLICE_COUNT: Final = 512
 SLICE_BYTES: Final = 1024 * 1024
-"""Messages of one answer; a larger message goes alone."""
+"""Limits of one response. A larger message gets a response to itself."""
 
 CONFIRM_INTERVAL: Final = 0.2
-"""Seconds before a message that some copy did not confirm is sent again."""
+"""Seconds before the owner resends a message that a replica did not confirm."""
 
 
 @dataclass(slots=True, eq=False)
@@ -114,18 +114,18 @@ class TopicOwner:
         opened = _Open(topic, ownership)
         now = self._clock.monotonic()
         for key, entry in ownership.replica.items(map_of(topic), now):
-            self._take_in(opened.ring, key, entry)
+            self._update_ring(opened.ring, key, entry)
         for pending in ownership.writes():
             for map_name, key, _ in pending.changes:
                 place = place_of(key) if map_name == map_of(topic) else None
                 if place is not None and not pending.is_over:
-                    opened.ring.doubt(place)
+                    opened.ring.hide(place)
                     pending.watch(partial(self._confirmed, opened, place))
         self._open.setdefault(partition, {})[topic] = opened
         return opened
 
-    def _take_in(self, ring: Ring, key: bytes, entry: Entry | None) -> bool:
-        """Follow an entry of a ring's map; return whether readers may want to know."""
+    def _update_ring(self, ring: Ring, key: bytes, entry: Entry | None) -> bool:
+        """Update `ring` from an entry of its map; return whether the entry is a message."""
         value = None if entry is None else entry.value
         if (place := place_of(key)) is not None:
             if value is None:
@@ -140,7 +140,7 @@ class TopicOwner:
     def on_serving(
         self, partition: int, before: PartitionReplica | None, now: PartitionReplica | None
     ) -> None:
-        """See `Follower`: with the partition its topics go."""
+        """Close the topics of a partition that is no longer served here."""
         if now is None:
             for opened in list(self._open.get(partition, {}).values()):
                 self._close(opened)
@@ -154,10 +154,10 @@ class TopicOwner:
         after: Entry | None,
         cause: int,
     ) -> None:
-        """See `Follower`: copies bring messages, too, and memory may run out."""
+        """Update a topic's ring, because merges and evictions also change its messages."""
         if map_name.startswith(TOPIC_PREFIX):
             opened = self._open.get(partition, {}).get(map_name[len(TOPIC_PREFIX) :])
-            if opened is not None and self._take_in(opened.ring, key, after):
+            if opened is not None and self._update_ring(opened.ring, key, after):
                 self._wake_soon(opened)
 
     def _close(self, opened: _Open) -> None:
@@ -186,7 +186,7 @@ class TopicOwner:
         map_name, key = map_of(message.topic), message_key(place)
         changes = [(map_name, key, stamped)]
         dropping: list[KeyVersion] = []
-        if removed := opened.ring.make_room(message.capacity, message.capacity_bytes):
+        if removed := opened.ring.evict(message.capacity, message.capacity_bytes):
             self._overwritten.add(len(removed))
             floors = pack_floors(opened.ring.floors())
             entry = stamper.live(floors, stamped.expires_at)
@@ -206,7 +206,7 @@ class TopicOwner:
         return after(reply, pending)
 
     def _repeat(self, ownership: Ownership, done: OperationRecord) -> Answer:
-        """Answer a retry: the message stands, but the copies must have it before it is confirmed."""
+        """Answer a retry without appending again, once the replicas have the original message."""
         reply = Appended(unpack_place(done.result or b""))
         pending = self._commits.repeat(ownership, done, (done.map, done.key))
         return reply if pending is None else after(reply, pending)
@@ -220,7 +220,7 @@ class TopicOwner:
             )
 
     def _confirm_again(self, opened: _Open, place: Place) -> None:
-        """A copy may lack the message, and as long as that is so nobody is shown it."""
+        """Resend an unconfirmed message. Readers do not see it until the replicas confirm it."""
         ownership = opened.ownership
         if self._replication.owned.get(ownership.partition) is not ownership:
             return
@@ -248,7 +248,9 @@ class TopicOwner:
         if found or message.cursor is None or message.wait <= 0:
             return self._slice(opened, found)
         if self._reader_count >= READERS_MAX:
-            raise OverloadedError(f"{READERS_MAX} readers of reliable topics wait here")
+            raise OverloadedError(
+                f"{READERS_MAX} readers of reliable topics wait here, which is the limit"
+            )
         reader = LongPoll(
             min(message.wait, WAIT_MAX),
             reply=partial(self._reply, opened, message),
@@ -307,6 +309,6 @@ class TopicOwner:
 def _versions(
     replica: PartitionReplica, map_name: str, places: Sequence[Place]
 ) -> list[KeyVersion]:
-    """Return the entries of messages, to be dropped."""
+    """Return the keys and versions of evicted messages, so that the replicas drop them."""
     keys = map(message_key, places)
     return [KeyVersion(map_name, key, *replica.version(map_name, key)) for key in keys]

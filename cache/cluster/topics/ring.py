@@ -1,16 +1,16 @@
-"""The messages of one reliable topic, as its owner knows them. Pure.
+"""The owner's index of the messages of one reliable topic. Pure.
 
-A topic is a set of *segments*. Each ownership of the topic's partition writes one: a segment is named by the
-stamp of its first message and the member that made it, and its messages are numbered 1, 2, 3 … So no two
-messages ever have the same place, whatever died, moved or was split, and copies are merged by union. A reader
-keeps a *cursor*: how far it read each segment. From it follows what is new to it, what is gone (numbers are
-missing), and what came late (a segment of the other side of a split).
+A topic is a set of *segments*, one per ownership of its partition. A segment is named by the timestamp of its
+first message and by its writer, and numbers its messages 1, 2, 3 … Segment and number form a message's
+*place*. Places stay unique through crashes, migrations and splits, so replicas merge by union. A reader's
+*cursor* records how far it has read each segment. The cursor shows which messages are new, which are gone
+(missing numbers), and which came late (a segment from the other side of a split).
 
 Rules:
-* A message is shown when every copy has it, so that nobody has read what a crash takes back.
-* Messages of a segment are shown in order. A number that is missing is waited for, `HOLE_PATIENCE` seconds,
-  because copies are merged in any order; then it is reported as missed, as are numbers at or below the
-  *floor*, which made room.
+
+* A message becomes visible when every replica has it, so that a crash never undoes a message that was read.
+* A segment is read in order. A reader waits `HOLE_PATIENCE` seconds for a missing number, because replicas
+  merge in any order. Then the number counts as missed, as do evicted numbers (at or below the *floor*).
 * Segments are read one after the other, the oldest first.
 """
 
@@ -25,13 +25,13 @@ from sortedcontainers import SortedDict
 from cache.cluster.wire.messages import CURSOR_MAX, Place
 
 HOLE_PATIENCE: Final = 3.0
-"""Seconds that a missing message is waited for: offers after a split are made once a second."""
+"""Seconds that readers wait for a missing message. After a split, replicas are offered once a second."""
 
 Segment = tuple[int, int]
-"""(stamp of its first message, origin of the member that wrote it)."""
+"""(timestamp of the segment's first message, origin of the member that wrote it)."""
 
 Cursor = Mapping[Segment, int]
-"""Per segment the last number read."""
+"""The last number read in each segment."""
 
 
 class _Segment:
@@ -39,26 +39,26 @@ class _Segment:
 
     def __init__(self) -> None:
         self.floor = 0
-        """All numbers up to this one made room."""
+        """All messages up to this number were evicted."""
         self.high = 0
-        """The highest number there ever was."""
+        """The highest number ever seen."""
         self.sizes: SortedDict[int, int] = SortedDict()
         """Bytes of each message that is here, by number."""
         self.unconfirmed: dict[int, None] = {}
         self.holes: dict[int, float] = {}
-        """Missing numbers, and since when."""
+        """Missing numbers, and when a reader first reached each."""
 
 
 @dataclass(slots=True)
 class Slice:
-    """What a reader is to be given."""
+    """The result of one read."""
 
     places: list[Place] = field(default_factory=list)
     missed: list[int] = field(default_factory=list)
     cursor: dict[Segment, int] = field(default_factory=dict)
     missed_after: int = 0
     waits: bool = False
-    """It ends where a message may still come: ask again after `HOLE_PATIENCE`."""
+    """Whether the slice ends at a message that may still arrive. Read again after `HOLE_PATIENCE`."""
 
     def __bool__(self) -> bool:
         return bool(self.places or self.missed_after)
@@ -73,10 +73,10 @@ class Ring:
         self.count = 0
         self.size_bytes = 0
 
-    # -- what there is -----------------------------------------------------------------------------
+    # -- stored messages ---------------------------------------------------------------------------
 
     def put(self, place: Place, size_bytes: int) -> None:
-        """A message is here; repeats change nothing."""
+        """Record a stored message; idempotent."""
         segment = self._segment(place[:2])
         number = place[2]
         if number in segment.sizes:
@@ -88,7 +88,7 @@ class Ring:
         self.size_bytes += size_bytes
 
     def remove(self, place: Place) -> None:
-        """A message is not here any more."""
+        """Record that a message is no longer stored."""
         segment = self._segments.get(place[:2])
         if segment is not None and (size := segment.sizes.pop(place[2], None)) is not None:
             segment.unconfirmed.pop(place[2], None)
@@ -96,14 +96,14 @@ class Ring:
             self.size_bytes -= size
 
     def raise_floors(self, floors: Iterable[Place]) -> None:
-        """Take note of what made room, here or under former owners."""
+        """Record evictions by this owner or by former owners."""
         for stamp, origin, floor in floors:
             segment = self._segment((stamp, origin))
             segment.floor = max(segment.floor, floor)
             segment.high = max(segment.high, floor)
 
     def floors(self) -> list[Place]:
-        """Return what made room, of the latest segments."""
+        """Return the last evicted place of each of the latest segments."""
         return [(*name, s.floor) for name, s in self._segments.items() if s.floor][-CURSOR_MAX:]
 
     def _segment(self, name: Segment) -> _Segment:
@@ -114,7 +114,7 @@ class Ring:
     # -- adding ------------------------------------------------------------------------------------
 
     def append(self, stamp: int, origin: int, size_bytes: int) -> Place:
-        """Give a new message its place; it is shown once it is confirmed."""
+        """Assign a place to a new message, which stays hidden until `confirm`."""
         if self._own is None:
             self._own = (stamp, origin)
         segment = self._segment(self._own)
@@ -123,18 +123,18 @@ class Ring:
         self.put(place, size_bytes)
         return place
 
-    def doubt(self, place: Place) -> None:
-        """Some copy may lack a message that is here: it is not shown before it is confirmed."""
+    def hide(self, place: Place) -> None:
+        """Hide a message until `confirm`, because a replica may lack it."""
         self._segment(place[:2]).unconfirmed[place[2]] = None
 
     def confirm(self, place: Place) -> None:
-        """Every copy has the message."""
+        """Make a message visible, because the replicas have it."""
         self._segment(place[:2]).unconfirmed.pop(place[2], None)
 
-    def make_room(self, capacity: int, capacity_bytes: int) -> list[Place]:
-        """Remove the oldest confirmed messages beyond the capacity; return them.
+    def evict(self, capacity: int, capacity_bytes: int) -> list[Place]:
+        """Evict the oldest confirmed messages beyond the capacity; return their places.
 
-        Messages of more than `CURSOR_MAX` segments are beyond it, too: no cursor has room for them.
+        Only the latest `CURSOR_MAX` segments keep messages, because a cursor cannot hold more.
         """
         removed: list[Place] = []
         excess = len(self._segments) - CURSOR_MAX
@@ -153,7 +153,7 @@ class Ring:
         return removed
 
     def _forget_segments(self) -> None:
-        """Forget the oldest segments that have no messages, beyond what a cursor has room for."""
+        """Discard empty segments that are older than the latest `CURSOR_MAX`."""
         for name in list(self._segments)[:-CURSOR_MAX]:
             if not self._segments[name].sizes and name != self._own:
                 del self._segments[name]
@@ -161,14 +161,14 @@ class Ring:
     # -- reading -----------------------------------------------------------------------------------
 
     def present(self) -> dict[Segment, int]:
-        """Return the cursor of a reader that wants nothing of what was shown before."""
+        """Return a cursor that skips all messages that are visible now."""
         return {
             name: min(segment.unconfirmed, default=segment.high + 1) - 1
             for name, segment in self._segments.items()
         }
 
     def read(self, cursor: Cursor, *, limit: int, limit_bytes: int, now: float) -> Slice:
-        """Return the next messages after a cursor, `limit` at most and so many bytes, one at least."""
+        """Return the messages after `cursor`, within both limits. The first message may exceed them."""
         found = Slice(cursor=dict(cursor))
         size = missed = 0
         for name, segment in self._segments.items():
@@ -200,14 +200,14 @@ class Ring:
         return self._end(found, missed)
 
     def _gone(self, segment: _Segment, number: int) -> int:
-        """Count the messages from `number` on that made room."""
+        """Count the consecutive evicted messages from `number` on."""
         first = next(iter(segment.sizes.irange(number, segment.floor)), segment.floor + 1)
         return int(first) - number
 
     def _end(self, found: Slice, missed: int) -> Slice:
-        """Finish a slice. A segment that is not known here stays in the cursor, as far as there is room.
+        """Finish a slice. Unknown segments stay in the cursor, as far as `CURSOR_MAX` allows.
 
-        It may be one of the other side of a split, and arrive: what the reader read there is not new.
+        Such a segment may still arrive from the other side of a split, and must not be read twice.
         """
         found.missed_after = missed
         names = sorted(found.cursor, key=lambda name: (name in self._segments, name))

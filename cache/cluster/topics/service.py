@@ -1,12 +1,11 @@
-"""Topics at most once, on the wire: who has subscribers of what, and messages to them.
+"""At-most-once topics: announces subscriptions to other members, and delivers messages.
 
-A publish goes to the members that have subscribers and to nobody else, straight from the publisher. It waits
-for nobody: each member has an outbox of its own, and a member that is dead, slow or cut off fills only that.
+The publisher sends a message directly to the members that have subscribers. It never waits, because each
+member has its own outbox. A dead, slow or unreachable member fills only that outbox.
 
-Why members are told, one by one, instead of by gossip or by sending everything to everybody: gossip packets
-have room for a few hundred bytes and topics may be thousands; and sending everything makes every member
-pay for every message. Being told costs one small request per member when the subscribers of a name change,
-and a member that could not be told yet is simply sent everything.
+Members announce subscriptions directly, because a gossip packet holds a few hundred bytes and there may be
+thousands of topics. Broadcasting instead would make every member pay for every message. An announcement costs
+one small request per member and change. Until its first announcement arrives, a member receives everything.
 """
 
 from __future__ import annotations
@@ -46,41 +45,40 @@ from cache.metrics import Metrics
 
 logger = logging.getLogger(__name__)
 
-TELL_TIMEOUT: Final = 1.0
-"""Seconds for another member to take in what there are subscribers of; also for all of them together,
-before `subscribe` goes on without those that did not."""
+ANNOUNCE_TIMEOUT: Final = 1.0
+"""Seconds that a member has to acknowledge an announcement, and that `subscribe` waits for all members."""
 
 RETRY_INTERVAL: Final = 0.2
-"""Seconds before a member that did not answer is told again."""
+"""Seconds before a failed announcement is repeated."""
 
 DELIVER_TIMEOUT: Final = 2.0
-"""Seconds after which messages count as lost; meanwhile few others are sent to that member."""
+"""Seconds after which unacknowledged messages count as lost, and their request slot becomes free."""
 
 
 @dataclass(frozen=True, slots=True)
 class TopicCounts:
-    """Subscribers in the whole cluster, as far as this member was told."""
+    """Subscriber counts of the whole cluster, as announced to this member."""
 
     topics: Mapping[str, int]
-    """By topic; those of patterns are not counted."""
+    """Subscribers per topic, excluding pattern subscribers."""
     patterns: Mapping[str, int]
-    """By pattern."""
+    """Subscribers per pattern."""
 
 
 class _Other:
-    """Another member: what it has to be told yet, and what it is to be sent."""
+    """The state kept for another member: pending announcements, outbox and inbox."""
 
     def __init__(self, outbox: Outbox) -> None:
         self.outbox = outbox
         self.inbox = Inbox()
         self.is_first = True
-        self.untold: dict[Name, None] = {}
+        self.unannounced: dict[Name, None] = {}
         self.is_busy = False
-        self.told = asyncio.Event()
+        self.announced = asyncio.Event()
 
 
 class TopicService:
-    """Publishes and delivers."""
+    """Publishes and delivers the messages of at-most-once topics on one member."""
 
     def __init__(
         self, *, membership: MembershipService, rpc: RpcEndpoint, scope: Scope, metrics: Metrics
@@ -117,7 +115,7 @@ class TopicService:
             subscription.end(ClosedError("the node was closed"))
 
     def counts(self) -> TopicCounts:
-        """Return who listens to what."""
+        """Return the cluster's subscriber counts."""
         return TopicCounts(self.interest.topics(), self.interest.patterns())
 
     def _subscriptions(self) -> list[Subscription]:
@@ -130,44 +128,44 @@ class TopicService:
         live = {member.id: None for member in self._membership.members()}
         for member in list(self._others):
             if member not in live:
-                self._others.pop(member).told.set()
+                self._others.pop(member).announced.set()
                 self.interest.leave(member)
         for member in live:
             if member != self.member and member not in self._others:
                 self._others[member] = _Other(Outbox(next(self._streams)))
                 self.interest.join(member)
-                self._tell_soon(member)
+                self._announce_soon(member)
 
-    def _tell_soon(self, member: MemberId) -> None:
+    def _announce_soon(self, member: MemberId) -> None:
         other = self._others[member]
-        other.told.clear()
+        other.announced.clear()
         if not other.is_busy and not self._closed:
             other.is_busy = True
-            # After this turn: what changes until then is told together.
-            asyncio.get_running_loop().call_soon(self._begin_telling, member, other)
+            # Batch all changes of this loop iteration.
+            asyncio.get_running_loop().call_soon(self._begin_announcing, member, other)
 
-    def _begin_telling(self, member: MemberId, other: _Other) -> None:
+    def _begin_announcing(self, member: MemberId, other: _Other) -> None:
         if not self._closed:
-            self._scope.spawn(self._tell(member, other), name=f"topics.tell.{member}")
+            self._scope.spawn(self._announce(member, other), name=f"topics.tell.{member}")
 
-    async def _tell(self, member: MemberId, other: _Other) -> None:
-        """Tell a member what is new until there is nothing new, or it is gone."""
+    async def _announce(self, member: MemberId, other: _Other) -> None:
+        """Announce changes to a member until none is left, or the member is gone."""
         try:
-            while self._others.get(member) is other and (other.is_first or other.untold):
-                if not await self._tell_once(member, other):
+            while self._others.get(member) is other and (other.is_first or other.unannounced):
+                if not await self._announce_once(member, other):
                     await asyncio.sleep(RETRY_INTERVAL)
         finally:
             other.is_busy = False
-            other.told.set()
+            other.announced.set()
 
-    async def _tell_once(self, member: MemberId, other: _Other) -> bool:
-        """Send the next part of what is new; return whether it arrived."""
+    async def _announce_once(self, member: MemberId, other: _Other) -> bool:
+        """Announce the next batch of changes; return whether it arrived."""
         mine = self.interest.counts_of(self.member)
         if is_first := other.is_first:
-            other.untold = dict.fromkeys(mine)
-        names = list(itertools.islice(other.untold, TOPIC_COLUMNS_MAX))
+            other.unannounced = dict.fromkeys(mine)
+        names = list(itertools.islice(other.unannounced, TOPIC_COLUMNS_MAX))
         for name in names:
-            del other.untold[name]
+            del other.unannounced[name]
         message = TellInterest(
             is_first=is_first,
             patterns=[is_pattern for is_pattern, _ in names],
@@ -179,11 +177,11 @@ class TopicService:
         try:
             if record is None:
                 raise UnavailableError(f"{member} is not known any more")
-            answer = await self._rpc.call(record.address, message, timeout=TELL_TIMEOUT)
+            answer = await self._rpc.call(record.address, message, timeout=ANNOUNCE_TIMEOUT)
         except CacheError as error:
             logger.debug("topics.tell_failed member=%s error=%s", member, error)
             other.is_first = other.is_first or is_first
-            other.untold.update(dict.fromkeys(names))
+            other.unannounced.update(dict.fromkeys(names))
             return False
         assert isinstance(answer, InterestTold)
         other.is_first = other.is_first or not answer.accepted
@@ -198,14 +196,14 @@ class TopicService:
         held = 0 if message.is_first else len(self.interest.counts_of(peer.member))
         if held + len(names) > 2 * NAMES_MAX:
             raise RemoteProtocolError(f"more than {NAMES_MAX} topics and patterns")
-        told = zip(names, message.counts, strict=True)
-        accepted = self.interest.learn(peer.member, told, is_first=message.is_first)
+        announced = zip(names, message.counts, strict=True)
+        accepted = self.interest.learn(peer.member, announced, is_first=message.is_first)
         return InterestTold(accepted=accepted)
 
     # -- subscribing -------------------------------------------------------------------------------
 
     async def add(self, subscription: Subscription) -> None:
-        """Begin to deliver to a subscription; return when all members that answer know of it.
+        """Start delivering to a subscription; return once all responding members know of it.
 
         Raises:
             OverloadedError: this member has subscribers of too many topics and patterns.
@@ -229,12 +227,12 @@ class TopicService:
         group[subscription] = None
         self._changed(name, len(group))
         with suppress(TimeoutError):
-            async with asyncio.timeout(TELL_TIMEOUT):
+            async with asyncio.timeout(ANNOUNCE_TIMEOUT):
                 for other in list(self._others.values()):
-                    await other.told.wait()
+                    await other.announced.wait()
 
     def remove(self, subscription: Subscription) -> None:
-        """Deliver nothing more to a subscription; idempotent."""
+        """Stop delivering to a subscription; idempotent."""
         name = subscription.name
         group = self._group(name)
         if group is None or group.pop(subscription, self) is self:
@@ -252,16 +250,16 @@ class TopicService:
     def _changed(self, name: Name, count: int) -> None:
         self.interest.learn(self.member, ((name, count),), is_first=False)
         for member, other in self._others.items():
-            other.untold[name] = None
-            self._tell_soon(member)
+            other.unannounced[name] = None
+            self._announce_soon(member)
 
     # -- publishing --------------------------------------------------------------------------------
 
     def publish(self, topic: str, value: bytes) -> int:
-        """Hand a message over; return how many subscribers it is on its way to.
+        """Queue a message; return the number of subscribers that it is sent to.
 
         Raises:
-            ClosedError, WrongLoopError, ForkedProcessError: not from here.
+            ClosedError, WrongLoopError, ForkedProcessError: the node is closed, or not usable from here.
         """
         if self._closed:
             raise ClosedError("the node is closed")
@@ -285,7 +283,7 @@ class TopicService:
             return False
         if not outbox.is_due and outbox.may_send:
             outbox.is_due = True
-            # After this turn: what is published until then leaves together.
+            # Batch all messages of this loop iteration.
             asyncio.get_running_loop().call_soon(self._flush, member, other)
         return True
 

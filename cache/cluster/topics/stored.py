@@ -1,8 +1,8 @@
-"""How a reliable topic is stored: as a map of its own, all of it in one partition. Pure.
+"""The storage format of a reliable topic: a hidden map that lies in one partition. Pure.
 
-The entries are replicated, moved and merged like those of any map. A message has a key of its own for ever,
-so that copies never contradict each other. Beside the messages each owner keeps one entry that says what
-made room under it and before.
+The entries are replicated, migrated and merged like those of any map. A message's key is never reused, so
+replicas never conflict. Each owner also keeps one entry of *floors*, which records how far it and earlier
+owners have evicted.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from cache.cluster.partitions.table import map_seed, partition_of
 from cache.cluster.wire.messages import Place
 
 TOPIC_PREFIX: Final = HIDDEN + "topic:"
-"""What the names of maps that topics are stored in begin with."""
+"""Name prefix of the hidden maps that store topics."""
 
 _MESSAGE: Final = b"m"
 _FLOORS: Final = b"f"
@@ -47,28 +47,28 @@ def place_of(key: bytes) -> Place | None:
 
 
 def pack_place(place: Place) -> bytes:
-    """Return a place as bytes of the same order."""
+    """Encode a place as bytes that sort in the same order."""
     return _PLACE.pack(*place)
 
 
 def unpack_place(packed: bytes) -> Place:
-    """Return the place of its bytes."""
+    """Decode a place."""
     stamp, origin, number = _PLACE.unpack(packed)
     return (stamp, origin, number)
 
 
 def floors_key(origin: int) -> bytes:
-    """Return the key of what made room under one owner."""
+    """Return the key of one owner's floors."""
     return _FLOORS + origin.to_bytes(4, "big")
 
 
 def is_floors_key(key: bytes) -> bool:
-    """Return whether the key is one of `floors_key`."""
+    """Return whether `key` was made by `floors_key`."""
     return key[:1] == _FLOORS
 
 
 def pack_floors(floors: Sequence[Place]) -> bytes:
-    """Return floors as an entry has them."""
+    """Encode floors as the value of an entry."""
     packed: bytes = msgpack.packb(list(floors))
     return packed
 

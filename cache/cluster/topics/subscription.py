@@ -1,4 +1,4 @@
-"""What a subscriber of a topic reads."""
+"""Subscriptions to at-most-once topics, and their messages."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ class TopicMessage:
     topic: str
     value: Any  # Any: a MessagePack value
     publisher: MemberId
-    """The member it was published through."""
+    """The member through which the message was published."""
     missed: int
-    """Messages that this subscriber did not read in time, and lost, just before this one."""
+    """Number of messages dropped just before this one, because the subscriber's queue was full."""
 
 
 class Subscription:
-    """Messages of a topic, or of all that fit a pattern: `async with` it, then `async for` over it."""
+    """Messages of a topic, or of all topics that match a pattern. Use `async with`, then `async for`."""
 
     def __init__(
         self,
@@ -49,7 +49,7 @@ class Subscription:
 
     @property
     def missed(self) -> int:
-        """Messages lost since the beginning because they were not read in time."""
+        """Total number of messages dropped because the queue was full."""
         return self._feed.missed
 
     async def __aenter__(self) -> Self:
@@ -89,5 +89,5 @@ class Subscription:
         self._feed.push((topic, value, publisher), len(value))
 
     def end(self, error: CacheError) -> None:
-        """What is queued can still be read, then `error` is raised."""
+        """Close the subscription. The reader gets the queued messages, and then `error`."""
         self._feed.close(error)

@@ -1,4 +1,4 @@
-"""`Topic`: publish a value to whoever listens now, on whichever member."""
+"""`Topic`: publishes values to the current subscribers on all members."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cache.codec import check_value, encode_value
 from cache.errors import ConfigError
 
 TOPIC_NAME_MAX: Final = 256
-"""Characters of a topic or pattern."""
+"""Maximum length of a topic name or pattern."""
 
 
 def check_topic(name: str, what: str = "topic") -> None:
@@ -34,10 +34,10 @@ class Topic:
         Consistency: a subscriber receives the messages of one publishing member on one topic in the order
             they were published, each at most once. Between publishers there is no order.
         An ack means: the message was queued here, for each member that is known to have subscribers.
-            Nothing is said about its arrival.
-        Under partition: it reaches the subscribers on the publisher's side; nothing is sent later.
+            It may still be lost.
+        Under partition: a message reaches the subscribers on the publisher's side; nothing is sent later.
         Under pause: messages for a paused member are lost once its outbox (16,384 messages, 16 MiB) is
-            full, or after 2 s; nobody else notices.
+            full, or after 2 s; other members are unaffected.
         Clocks: none.
         Loss is reported by: `TopicMessage.missed` for what a subscriber did not read in time; the counters
             `topics.outbox_full` and `topics.undelivered` at the publisher, `topics.lost` at the receiver.
@@ -52,18 +52,18 @@ class Topic:
 
     @property
     def name(self) -> str:
-        """Name of the topic; every member that asks for this name gets the same one."""
+        """The name that identifies the topic on every member."""
         return self._name
 
     def __repr__(self) -> str:
         return f"<Topic {self._name!r}>"
 
     async def publish(self, value: object) -> int:
-        """Send a value to whoever listens; waits for nobody, so a dead member neither fails nor delays it.
+        """Send a value to the subscribers without waiting. A dead member neither fails nor delays the call.
 
         Returns:
-            How many subscribers it was sent to, those of patterns included, as far as this member
-            knows them. A member that has not said yet what it has is sent the message and counts 0.
+            The number of known subscribers that the value was sent to, including pattern subscribers. A
+            member that has not announced its subscriptions yet receives the message and counts as 0.
 
         Raises:
             CodecError: the value cannot be encoded, or is over `limits.value_bytes_max`.
@@ -72,7 +72,7 @@ class Topic:
         encoded = encode_value(value)
         check_value(encoded, self._value_limit)
         reached = self._service.publish(self._name, encoded)
-        await asyncio.sleep(0)  # Whoever publishes in a loop lets the messages leave.
+        await asyncio.sleep(0)  # Yield, so that a loop of publishes does not block sending.
         return reached
 
     def subscribe(
@@ -80,16 +80,16 @@ class Topic:
     ) -> Subscription:
         """Return a subscription, to be entered: `async with topic.subscribe() as messages`.
 
-        Entering returns when every member that answers within a second knows of it: what is published
-        anywhere after that is delivered. A queue that is full loses its *oldest* messages, and
-        the next one that is read says how many (`TopicMessage.missed`).
+        Entering waits up to a second for all members to learn of the subscription. Messages that they publish
+        after that are delivered. A full queue drops its *oldest* messages, and the next message read reports
+        how many (`TopicMessage.missed`).
 
         Args:
-            queue_max: messages that wait to be read.
-            queue_bytes_max: bytes of their values.
+            queue_max: maximum number of unread messages.
+            queue_bytes_max: maximum total size of their values.
 
         Raises:
-            ConfigError: a limit below 1.
+            ConfigError: a limit is below 1.
         """
         return _subscription(
             self._service, (False, self._name), queue_max=queue_max, queue_bytes_max=queue_bytes_max
@@ -97,9 +97,9 @@ class Topic:
 
 
 class TopicPattern:
-    """All topics whose names fit a pattern, those of the future included; get one from `Node.topics`.
+    """All present and future topics whose names match a pattern; get one from `Node.topics`.
 
-    The guarantees are those of `Topic`. Reliable topics are not among them.
+    The guarantees are those of `Topic`. A pattern never matches a reliable topic.
     """
 
     def __init__(self, pattern: str, service: TopicService) -> None:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import io
 
 from cache.clock import SystemClock
-from cache.demo.cluster import Sight, is_settled
+from cache.demo.cluster import NodeReport, is_settled
 from cache.demo.steps import CrashTimes
 from cache.demo.view import NodeRow, PlainView
 
 
-def sight(
+def report(
     name: str,
     at: float,
     members: str,
@@ -18,26 +18,28 @@ def sight(
     *,
     version: int = 5,
     under_replicated: int = 0,
-) -> Sight:
+) -> NodeReport:
     status = {
         "table_id": f"{version}@m",
         "under_replicated": under_replicated,
         "migrating": 0,
         "orphans": 0,
     }
-    return Sight(name, at, status, [{"id": m} for m in members], [(1, row, []) for row in rows])
+    return NodeReport(
+        name, at, status, [{"id": m} for m in members], [(1, row, []) for row in rows]
+    )
 
 
 def test_settled_when_all_agree_and_nothing_is_left_to_do() -> None:
     """The same members, not just the same count; the same table; every copy there."""
     rows = [["a", "b"], ["b", "a"]]
-    good = [sight("a", 1.0, "ab", rows), sight("b", 1.0, "ab", rows)]
+    good = [report("a", 1.0, "ab", rows), report("b", 1.0, "ab", rows)]
 
     assert is_settled(good, ["b", "a"])
     assert not is_settled(good, ["a", "c"])
-    assert not is_settled([good[0], sight("b", 1.0, "ab", rows, version=6)], ["a", "b"])
-    assert not is_settled([good[0], sight("b", 1.0, "ab", rows, under_replicated=1)], ["a", "b"])
-    assert not is_settled([good[0], sight("b", 1.0, "a", rows)], ["a", "b"])
+    assert not is_settled([good[0], report("b", 1.0, "ab", rows, version=6)], ["a", "b"])
+    assert not is_settled([good[0], report("b", 1.0, "ab", rows, under_replicated=1)], ["a", "b"])
+    assert not is_settled([good[0], report("b", 1.0, "a", rows)], ["a", "b"])
 
 
 def test_crash_times_are_those_of_the_first_look_at_which_it_was_so() -> None:
@@ -46,13 +48,13 @@ def test_crash_times_are_those_of_the_first_look_at_which_it_was_so() -> None:
     before, promoted, restored = [["c", "a"]], [["a"]], [["a", "b"]]
 
     looks = [
-        [sight("a", 1.0, "ab", before), sight("b", 1.1, "abc", before)],
-        [sight("a", 2.0, "ab", promoted, under_replicated=1), sight("b", 2.1, "ab", before)],
+        [report("a", 1.0, "ab", before), report("b", 1.1, "abc", before)],
+        [report("a", 2.0, "ab", promoted, under_replicated=1), report("b", 2.1, "ab", before)],
         [
-            sight("a", 3.0, "ab", promoted, under_replicated=1),
-            sight("b", 3.1, "ab", promoted, under_replicated=1),
+            report("a", 3.0, "ab", promoted, under_replicated=1),
+            report("b", 3.1, "ab", promoted, under_replicated=1),
         ],
-        [sight("a", 4.0, "ab", restored), sight("b", 4.1, "ab", restored)],
+        [report("a", 4.0, "ab", restored), report("b", 4.1, "ab", restored)],
     ]
 
     assert [times.take(look) for look in looks] == [False, False, False, True]
@@ -71,7 +73,7 @@ def test_without_a_terminal_there_are_lines_with_times() -> None:
         for _ in range(5):
             advance(2)
     view.show([NodeRow("n1", "127.0.0.1:1", 7, "serving", 3, 10, 11, 12_345, coordinator=True)])
-    view.rest()
+    view.print_nodes()
 
     lines = [line.partition("s] ")[2] for line in stream.getvalue().splitlines()]
     assert lines[0] == "== 1. Form"

@@ -24,5 +24,5 @@ def test_records_are_lines_of_the_standard_library() -> None:
 
 def test_more_keys_than_lines_are_refused() -> None:
     """Says how many there are."""
-    with pytest.raises(TooFewLinesError, match="asked for"):
+    with pytest.raises(TooFewLinesError, match="are needed"):
         load_records(10**9)

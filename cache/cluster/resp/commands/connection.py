@@ -14,7 +14,7 @@ from cache.cluster.resp.replies import OK, RESP2, RESP3, CommandError, Reply, Si
 SERVER_NAME: Final = b"cachegrid"
 
 REDIS_VERSION: Final = b"7.0.15"
-"""The version of Redis whose replies are given; clients choose by it what they send."""
+"""The Redis version that this server imitates. Clients choose their commands by it."""
 
 WRONG_PASSWORD: Final = "WRONGPASS invalid username-password pair or user is disabled."  # noqa: S105  (a text)
 NO_PASSWORD: Final = (
@@ -103,7 +103,7 @@ def hello(client: Client, words: list[bytes]) -> Reply:
 
 
 def _hello_options(client: Client, words: list[bytes]) -> bytes | None:
-    """Log in if asked to; return the name to be set."""
+    """Authenticate if `AUTH` is given; return the name after `SETNAME`, if any."""
     name = None
     at = 0
     while at < len(words):
@@ -239,17 +239,17 @@ _CLIENT: Final = (
     _row("client|list", -2, client_list, "2.4.0", "Describe this member's connections."),
     _row("client|no-evict", 3, client_switch, "7.0.0", "Accepted; none is ever evicted."),
     _row("client|no-touch", 3, client_switch, "7.2.0", "Accepted; reads touch nothing."),
-    _row("client|setinfo", 4, client_setinfo, "7.2.0", "Say which library this is."),
+    _row("client|setinfo", 4, client_setinfo, "7.2.0", "Set the library's name or version."),
     _row("client|setname", 3, client_setname, "2.6.9", "Name the connection."),
 )
 
 COMMANDS: Final = (
-    _row("auth", -2, auth, "1.0.0", "Say the password.", "fast", "no_auth"),
+    _row("auth", -2, auth, "1.0.0", "Authenticate the client.", "fast", "no_auth"),
     _row("client", -2, None, "2.4.0", "Commands on clients.", subcommands=_CLIENT),
     _row("echo", 2, echo, "1.0.0", "Return a message.", "fast"),
     _row("hello", -1, hello, "6.0.0", "Choose the protocol.", "fast", "no_auth"),
-    _row("ping", -1, ping, "1.0.0", "Say that it lives.", "fast", WHILE_SUBSCRIBED),
-    _row("quit", -1, quit_, "1.0.0", "End it.", "fast", "no_auth", WHILE_SUBSCRIBED),
-    _row("reset", 1, reset, "6.2.0", "Begin anew.", "fast", "no_auth", WHILE_SUBSCRIBED),
+    _row("ping", -1, ping, "1.0.0", "Test the connection.", "fast", WHILE_SUBSCRIBED),
+    _row("quit", -1, quit_, "1.0.0", "Disconnect.", "fast", "no_auth", WHILE_SUBSCRIBED),
+    _row("reset", 1, reset, "6.2.0", "Reset the client.", "fast", "no_auth", WHILE_SUBSCRIBED),
     _row("select", 2, select, "1.0.0", "Change the database.", "fast"),
 )

@@ -19,16 +19,16 @@ from cache.codec import decode_key
 ABSENT: Final = object()
 
 NO_KEY: Final = -2
-NO_END: Final = -1
-"""What the `TTL` family answers without a key, and without an end."""
+NO_EXPIRY: Final = -1
+"""Replies of the `TTL` family for an absent key, and for a key that never expires."""
 
 CURSOR_DIGITS_MAX: Final = 20
 
 SCAN_CUT_MIN: Final = 1000
-"""Keys of one partition that are returned together whatever COUNT says: all of them are read for any."""
+"""Minimum page of one partition's keys, regardless of COUNT, because each page lists the whole partition."""
 
 SCAN_SPAN_MAX: Final = 256
-"""Partitions listed at a time: one, then twice as many each time too little was found."""
+"""Maximum number of partitions listed at once. A scan starts with one, and doubles until it has enough."""
 
 # -- presence ------------------------------------------------------------------------------------
 
@@ -39,7 +39,7 @@ async def delete(client: Client, words: list[bytes]) -> Reply:
 
 
 async def exists(client: Client, words: list[bytes]) -> Reply:
-    """EXISTS key…; one that is named twice counts twice."""
+    """EXISTS key…; a key that is named twice counts twice."""
     keys = [to_key(raw) for raw in words[1:]]
     if len(keys) == 1:
         return int(await client.map.exists(keys[0]))
@@ -57,11 +57,11 @@ async def type_(client: Client, words: list[bytes]) -> Reply:
 
 
 async def _milliseconds(client: Client, raw: bytes) -> int:
-    """Return the milliseconds a key has left, `NO_KEY` or `NO_END`."""
+    """Return the milliseconds a key has left, `NO_KEY` or `NO_EXPIRY`."""
     left = await client.map.ttl(to_key(raw))
     if left is None:
         return NO_KEY
-    return NO_END if left == math.inf else round(left * 1000)
+    return NO_EXPIRY if left == math.inf else round(left * 1000)
 
 
 async def pttl(client: Client, words: list[bytes]) -> Reply:
@@ -107,7 +107,7 @@ async def persist(client: Client, words: list[bytes]) -> Reply:
     return changed
 
 
-# -- all of them ---------------------------------------------------------------------------------
+# -- all keys --------------------------------------------------------------------------------------
 
 
 async def keys(client: Client, words: list[bytes]) -> Reply:
@@ -202,20 +202,20 @@ _whole = partial(command, group="server")
 COMMANDS: Final = (
     _whole("dbsize", 1, dbsize, "1.0.0", "Count the keys.", *_READ),
     _row("del", -2, delete, "1.0.0", "Remove keys.", "write", keys=ALL_KEYS),
-    _row("exists", -2, exists, "1.0.0", "Count the keys that are there.", *_READ, keys=ALL_KEYS),
-    _row("expire", -3, _expiring("expire", b"EX"), "1.0.0", "Let it end in seconds.", *_WRITE),
-    _row("expireat", -3, _expiring("expireat", b"EXAT"), "1.2.0", "Let it end then.", *_WRITE),
-    _row("expiretime", 2, expiretime, "7.0.0", "Return the second of its end.", *_READ),
+    _row("exists", -2, exists, "1.0.0", "Count the keys that exist.", *_READ, keys=ALL_KEYS),
+    _row("expire", -3, _expiring("expire", b"EX"), "1.0.0", "Set a TTL in seconds.", *_WRITE),
+    _row("expireat", -3, _expiring("expireat", b"EXAT"), "1.2.0", "Set an expiry.", *_WRITE),
+    _row("expiretime", 2, expiretime, "7.0.0", "Return the expiry in Unix seconds.", *_READ),
     _whole("flushall", -1, flushall, "1.0.0", "Empty all databases.", "write"),
     _whole("flushdb", -1, flushdb, "1.0.0", "Empty the database.", "write"),
     _row("keys", 2, keys, "1.0.0", "Return the keys that match.", "readonly", keys=NO_KEYS),
-    _row("persist", 2, persist, "2.2.0", "Let a key live without end.", *_WRITE),
-    _row("pexpire", -3, _expiring("pexpire", b"PX"), "2.6.0", "Let it end in ms.", *_WRITE),
-    _row("pexpireat", -3, _expiring("pexpireat", b"PXAT"), "2.6.0", "Let it end then.", *_WRITE),
-    _row("pexpiretime", 2, pexpiretime, "7.0.0", "Return the millisecond of its end.", *_READ),
+    _row("persist", 2, persist, "2.2.0", "Remove a key's expiry.", *_WRITE),
+    _row("pexpire", -3, _expiring("pexpire", b"PX"), "2.6.0", "Set a TTL in ms.", *_WRITE),
+    _row("pexpireat", -3, _expiring("pexpireat", b"PXAT"), "2.6.0", "Set an expiry.", *_WRITE),
+    _row("pexpiretime", 2, pexpiretime, "7.0.0", "Return the expiry in Unix ms.", *_READ),
     _row("pttl", 2, pttl, "2.6.0", "Return the milliseconds left.", *_READ),
     _row("scan", -2, scan, "2.8.0", "Return some of the keys.", "readonly", keys=NO_KEYS),
     _row("ttl", 2, ttl, "1.0.0", "Return the seconds left.", *_READ),
-    _row("type", 2, type_, "1.0.0", "Return what kind of value a key has.", *_READ),
+    _row("type", 2, type_, "1.0.0", "Return the type of a value.", *_READ),
     _row("unlink", -2, delete, "4.0.0", "Remove keys.", *_WRITE, keys=ALL_KEYS),
 )

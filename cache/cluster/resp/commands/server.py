@@ -1,4 +1,4 @@
-"""Commands about the member and the command table."""
+"""Commands about the member: `TIME`, `INFO` and `CONFIG`."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ async def _replication(client: Client) -> Fields:
 
 async def _keyspace(client: Client) -> Fields:
     found: Fields = {}
-    with suppress(RejectedError):  # The rest is wanted most when the cluster is down.
+    with suppress(RejectedError):  # Operators need the other sections when the cluster is down.
         for database, one in sorted(client.shared.maps.items()):
             if keys := await one.size():
                 found[f"db{database}"] = f"keys={keys},expires=0,avg_ttl=0"

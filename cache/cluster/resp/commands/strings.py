@@ -27,10 +27,10 @@ ABSENT: Final = object()
 
 
 async def process(client: Client, raw: bytes, name: str, *arguments: object) -> Any:
-    """Run an entry processor on a key's owner; return its result.  # Any: as the processor returns it.
+    """Run an entry processor on a key's owner; return its result, whose type depends on the processor.
 
     Raises:
-        CommandError: what the processor found wrong.
+        CommandError: the processor returned an error text.
     """
     result = await client.map.execute(to_key(raw), name, *arguments)
     if isinstance(result, str):
@@ -41,8 +41,8 @@ async def process(client: Client, raw: bytes, name: str, *arguments: object) -> 
 # -- reading -------------------------------------------------------------------------------------
 
 
-def get(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, Reply]:  # Any: as of all
-    """GET key; at once what this member owns and has."""
+def get(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, Reply]:
+    """GET key; replies without a task if this member owns and has the key."""
     key = to_key(words[1])
     value = client.map.read_here(key, ABSENT)
     return _get(client, key) if value is ABSENT else text_of(value)
@@ -54,7 +54,7 @@ async def _get(client: Client, key: str | bytes) -> Reply:
 
 
 async def mget(client: Client, words: list[bytes]) -> Reply:
-    """MGET key…; what is absent, or no text, is null."""
+    """MGET key…; replies null for an absent key, and for a value that has no text form."""
     keys = [to_key(raw) for raw in words[1:]]
     found = await client.map.get_many(dict.fromkeys(keys))
     return [as_text(found.get(key)) for key in keys]
@@ -104,7 +104,7 @@ async def _store(client: Client, raw: bytes, value: bytes, options: SetOptions) 
 async def _store_if(
     client: Client, raw: bytes, value: bytes, options: SetOptions
 ) -> tuple[bool, bytes | None]:
-    """Return whether it was stored, and the old value."""
+    """Store a value if `options` allow it; return whether they did, and the old value."""
     stored, old = await process(
         client,
         raw,
@@ -212,16 +212,16 @@ COMMANDS: Final = (
     _row("decrby", 3, decrby, "1.0.0", "Subtract from a whole number.", *_WRITE),
     _row("get", 2, get, "1.0.0", "Return the value of a key.", *_READ),
     _row("getdel", 2, getdel, "6.2.0", "Return a value and remove it.", "write", "fast"),
-    _row("getex", -2, getex, "6.2.0", "Return a value and change its end.", "write", "fast"),
+    _row("getex", -2, getex, "6.2.0", "Return a value and set its expiry.", "write", "fast"),
     _row("getset", 3, getset, "1.0.0", "Store a value and return the old one.", *_WRITE),
     _row("incr", 2, incr, "1.0.0", "Add one to a whole number.", *_WRITE),
     _row("incrby", 3, incrby, "1.0.0", "Add to a whole number.", *_WRITE),
     _row("incrbyfloat", 3, incrbyfloat, "2.6.0", "Add to a number.", *_WRITE),
     _row("mget", -2, mget, "1.0.0", "Return the values of keys.", *_READ, keys=ALL_KEYS),
     _row("mset", -3, mset, "1.0.1", "Store several values.", *_SLOW, keys=KEYS_AND_VALUES),
-    _row("psetex", 4, psetex, "2.6.0", "Store for milliseconds.", *_SLOW),
+    _row("psetex", 4, psetex, "2.6.0", "Store with a TTL in milliseconds.", *_SLOW),
     _row("set", -3, set_, "1.0.0", "Store a value.", *_SLOW),
-    _row("setex", 4, setex, "2.0.0", "Store for seconds.", *_SLOW),
-    _row("setnx", 3, setnx, "1.0.0", "Store where nothing is.", *_WRITE),
+    _row("setex", 4, setex, "2.0.0", "Store with a TTL in seconds.", *_SLOW),
+    _row("setnx", 3, setnx, "1.0.0", "Store a value if the key is absent.", *_WRITE),
     _row("strlen", 2, strlen, "2.2.0", "Return the length of a value.", *_READ),
 )

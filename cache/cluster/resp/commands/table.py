@@ -60,7 +60,7 @@ _row = partial(command, group="server")
 
 _COMMAND: Final = (
     _row("command|count", 2, command_count, "2.8.13", "Count the commands."),
-    _row("command|docs", -2, command_docs, "7.0.0", "Say what commands are for."),
+    _row("command|docs", -2, command_docs, "7.0.0", "Return the summaries of commands."),
     _row("command|info", -2, command_info, "2.8.13", "Describe commands."),
     _row("command|list", -2, command_list, "7.0.0", "Return the names of commands."),
 )

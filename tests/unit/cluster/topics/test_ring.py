@@ -71,7 +71,7 @@ def test_what_made_room_is_counted_as_missed() -> None:
     ring = Ring()
     for stamp in range(5):
         ring.confirm(ring.append(10 + stamp, 1, 1))
-    removed = ring.make_room(2, 1000)
+    removed = ring.evict(2, 1000)
 
     assert [(10, 1, 1), (10, 1, 2), (10, 1, 3)] == removed
     assert [((10, 1, 4), 3), ((10, 1, 5), 0)] == numbers(read(ring, {}))
@@ -105,7 +105,7 @@ def test_bytes_make_room_too_but_the_latest_stays() -> None:
     for size in (5, 5, 100):
         ring.confirm(ring.append(10, 1, size))
 
-    assert [(10, 1, 1), (10, 1, 2)] == ring.make_room(10, 20)
+    assert [(10, 1, 1), (10, 1, 2)] == ring.evict(10, 20)
     assert (1, 100) == (ring.count, ring.size_bytes)
 
 
@@ -115,7 +115,7 @@ def test_what_is_not_confirmed_does_not_make_room() -> None:
     ring.append(10, 1, 1)
     ring.confirm(ring.append(11, 1, 1))
 
-    assert [] == ring.make_room(1, 1000)
+    assert [] == ring.evict(1, 1000)
 
 
 def test_a_missing_message_is_waited_for_before_it_is_missed() -> None:
@@ -151,7 +151,7 @@ def test_a_ring_has_no_more_segments_than_a_cursor() -> None:
     """Older ones make room."""
     ring = ring_of(*((number, 1, 1) for number in range(CURSOR_MAX + 5)))
 
-    removed = ring.make_room(10_000, 10_000)
+    removed = ring.evict(10_000, 10_000)
 
     assert [(number, 1, 1) for number in range(5)] == removed
     assert CURSOR_MAX == len(read(ring, {}, limit=1000).cursor)
