@@ -12,6 +12,7 @@ HOST: Final = "cluster/raft/host.py"
 HOSTED: Final = "cluster/raft/group_replica.py"
 KEEPER: Final = "cluster/raft/keeper.py"
 HARNESS: Final = "tests/unit/testing/test_consensus.py"
+SESSION: Final = "cluster/consistent/session.py"
 CALLER: Final = "cluster/consistent/caller.py"
 
 FOUNDING_TESTS: Final = "tests/unit/cluster/raft/test_founding.py"
@@ -170,14 +171,14 @@ HOST_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     Mutation(
         "sessions: nobody is told that one may be over",
-        CALLER,
+        SESSION,
         "while self._living() is session:",
         "while self._clock.monotonic() < self._ends_at(session):",
         _nodes("test_a_member_that_is_cut_off_knows_when_its_session_may_be_over"),
     ),
     Mutation(
         "sessions: no sign of life is given",
-        CALLER,
+        SESSION,
         "            self._scope.spawn(self._keep_alive(session), ",
         "            self._scope.spawn(asyncio.sleep(0), ",
         _nodes("test_a_session_is_kept_while_something_depends_on_it"),

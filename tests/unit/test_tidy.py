@@ -59,7 +59,6 @@ PURE: Final = (
     "cache.cluster.partitions.shares",
     "cache.cluster.partitions.table",
     "cache.cluster.quorum",
-    "cache.cluster.consistent.session",
     "cache.cluster.stores.retries",
     "cache.cluster.raft.calls",
     "cache.cluster.raft.campaign",

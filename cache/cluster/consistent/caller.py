@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from random import Random
 from typing import Final
@@ -17,7 +17,7 @@ from typing import Final
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.consistent.group import EVERY_SESSION
-from cache.cluster.consistent.session import KEEP_ALIVES, Session
+from cache.cluster.consistent.session import Session, SessionKeeper
 from cache.cluster.raft.calls import Outcome
 from cache.cluster.raft.founding import NO_GROUP
 from cache.cluster.raft.group_replica import GroupReplica
@@ -43,7 +43,6 @@ from cache.errors import (
     OverloadedError,
     RejectedError,
     RemoteProtocolError,
-    SessionLostError,
 )
 
 logger = logging.getLogger(__name__)
@@ -77,7 +76,7 @@ class _Try:
     """Whether something that was sent had no certain end."""
 
 
-class GroupCaller:
+class GroupCaller(SessionKeeper):
     """Implements `Group`, see there."""
 
     def __init__(
@@ -91,24 +90,25 @@ class GroupCaller:
         rng: Random,
         scope: Scope,
     ) -> None:
-        self.name = name
+        super().__init__(
+            name,
+            ttl=config.consistent.session_ttl,
+            retry_interval=PAUSE_MAX,
+            clock=clock,
+            scope=scope,
+        )
         self._hosted: GroupReplica = host.hosted(name)
         self._host = host
         self._rpc = rpc
         self._config = config
-        self._clock = clock
         self._rng = rng
-        self._scope = scope
         self._attempt_timeout = host.people.timeout
         self._hold_max = max(HOLD_MIN, self._attempt_timeout)
         self._asked = 0
         self._closed = False
-        self._session: Session | None = None
         self._last_group = NO_GROUP
         """Which group opened the latest session."""
-        self._opening = asyncio.Lock()
         self._room = asyncio.Semaphore(COMMANDS_MAX)
-        self._lost_hooks: dict[Callable[[int], None], None] = {}
 
     # -- Group -----------------------------------------------------------------------------------
 
@@ -183,22 +183,7 @@ class GroupCaller:
 
     async def session(self) -> int:
         """See `Group`."""
-        session = await self._open(self._begin(None))
-        session.is_needed = True
-        if not session.is_kept:
-            session.is_kept = True
-            self._scope.spawn(self._keep_alive(session), name=f"session.{self.name}")
-        return session.number
-
-    def rest_session(self) -> None:
-        """See `Group`."""
-        if self._session is not None:
-            self._session.is_needed = False
-
-    def on_session_lost(self, hook: Callable[[int], None]) -> Callable[[], None]:
-        """See `Group`."""
-        self._lost_hooks[hook] = None
-        return lambda: self._lost_hooks.pop(hook, None)
+        return self._keep(await self._open(self._begin(None)))
 
     async def close(self, timeout: float) -> None:
         """Give the session back, if that is possible in time; no call succeeds afterwards."""
@@ -296,7 +281,7 @@ class GroupCaller:
             self._opening.release()
 
     async def _open_another(self, trying: _Try) -> Session:
-        lifetime = str(self._config.consistent.session_ttl).encode()
+        lifetime = str(self._ttl).encode()
         opening = _Try(trying.deadline)  # A session that is opened twice ends by itself.
         while True:
             sent_at = self._clock.monotonic()
@@ -325,63 +310,18 @@ class GroupCaller:
                 hook(EVERY_SESSION)
         self._last_group = uuid
 
-    def _ends_at(self, session: Session) -> float:
-        return session.confirmed_at + self._config.consistent.session_ttl
-
     def _living(self) -> Session | None:
-        """Return the session if it certainly lives; say that it is lost otherwise."""
         session = self._session
-        if session is not None and (
-            session.is_over(self._clock.monotonic(), self._config.consistent.session_ttl)
-            or session.group != self._hosted.witness.known
-        ):
-            self._lose(session)
-        return self._session
+        if session is not None and session.group != self._hosted.witness.known:
+            self._lose(session)  # An operator gave up its group.
+        return super()._living()
 
-    def _lose(self, session: Session) -> None:
-        if self._session is not session:
-            return
-        self._session = None
-        if session.is_needed:
-            logger.info("session.lost group=%s session=%d", self.name, session.number)
-        for hook in list(self._lost_hooks):
-            hook(session.number)
-
-    def _session_lost(self, session: Session) -> SessionLostError:
-        ttl = self._config.consistent.session_ttl
-        return SessionLostError(
-            f"group {self.name}: session {session.number} is over: no sign of life came through for "
-            f"{ttl} s (ConsistentConfig.session_ttl)"
-        )
-
-    async def _keep_alive(self, session: Session) -> None:
-        """Give signs of life until the session is lost or closed."""
-        interval = self._config.consistent.session_ttl / KEEP_ALIVES
-
+    async def _send_keep_alive(self, session: Session) -> bool:
         def ask(uuid: bytes, remaining: float) -> CallGroup:
             return self._entry(session.group, Kind.KEEP_SESSION, b"", session.number, remaining)
 
-        while self._living() is session:
-            now, ends_at = self._clock.monotonic(), self._ends_at(session)
-            due_at = session.confirmed_at + interval
-            if now < due_at:
-                await asyncio.sleep(due_at - now)
-            else:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(ends_at - now):
-                        await self._give_sign(session, ask, now)
-
-    async def _give_sign(self, session: Session, ask: Ask, now: float) -> None:
-        try:
-            answer = await self._call(ask, _Try(self._ends_at(session)), session)
-        except CacheError as error:
-            logger.debug("session.no_sign group=%s error=%s", self.name, error)
-            await asyncio.sleep(PAUSE_MAX)
-            return
-        if answer.outcome == Outcome.DONE:
-            session.confirm(now)
-        else:
-            self._lose(session)
+        answer = await self._call(ask, _Try(self._ends_at(session)), session)
+        return answer.outcome == Outcome.DONE
 
     # -- one call --------------------------------------------------------------------------------
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -21,7 +21,7 @@ from xxhash import xxh3_64_intdigest
 from cache.clock import Clock
 from cache.cluster.consistent.folder_changes import FolderChanges
 from cache.cluster.consistent.lives import SUFFIX, Lives
-from cache.cluster.consistent.session import KEEP_ALIVES, Session
+from cache.cluster.consistent.session import Session, SessionKeeper
 from cache.cluster.consistent.shared_replica import CARE_INTERVAL, SharedReplica
 from cache.cluster.consistent.shared_state import Operation
 from cache.cluster.loop_guard import LoopGuard
@@ -34,7 +34,6 @@ from cache.errors import (
     ClosedError,
     IndeterminateError,
     OverloadedError,
-    SessionLostError,
     UnavailableError,
 )
 from cache.forks import watch
@@ -52,7 +51,7 @@ RETRY_INTERVAL: Final = 0.1
 """Seconds until a sign of life that could not be written is tried again."""
 
 
-class SharedGroup:
+class SharedGroup(SessionKeeper):
     """Implements `Group`, see there.
 
     Args:
@@ -76,12 +75,9 @@ class SharedGroup:
         scope: Scope,
         home: LoopGuard | None = None,
     ) -> None:
-        self.name = name
+        super().__init__(name, ttl=ttl, retry_interval=RETRY_INTERVAL, clock=clock, scope=scope)
         self._folder = folder
-        self._ttl = ttl
         self._boot = boot
-        self._clock = clock
-        self._scope = scope
         self._home = home
         self._closed = False
         self.refusal: str | None = None
@@ -93,10 +89,7 @@ class SharedGroup:
         self._is_following = self._is_cared_for = False
         self._changes: FolderChanges | None = None
 
-        self._session: Session | None = None
-        self._opening = asyncio.Lock()
         self._lives = Lives(folder, name)
-        self._lost_hooks: dict[Callable[[int], None], None] = {}
         watch(self, SharedGroup._forked)
 
     # -- Group -----------------------------------------------------------------------------------
@@ -120,10 +113,7 @@ class SharedGroup:
                 raise IndeterminateError(f"group {self.name}: the answer was not kept")
             self._lose(session)
             if session.is_needed:
-                raise SessionLostError(
-                    f"group {self.name}: session {session.number} is over: no sign of life for {self._ttl} s "
-                    "(ConsistentConfig.session_ttl)"
-                )
+                raise self._session_lost(session)
 
     async def query(
         self,
@@ -151,23 +141,10 @@ class SharedGroup:
         """See `Group`."""
         self._check()
         session = self._living() or await self._open_session()
-        session.is_needed = True
         if not session.is_kept:
-            session.is_kept = True
             with suppress(OSError):  # Without its file a session ends by time.
                 self._lives.begin(session.number)
-            self._scope.spawn(self._keep_alive(session), name=f"session.{self.name}")
-        return session.number
-
-    def rest_session(self) -> None:
-        """See `Group`."""
-        if self._session is not None:
-            self._session.is_needed = False
-
-    def on_session_lost(self, hook: Callable[[int], None]) -> Callable[[], None]:
-        """See `Group`."""
-        self._lost_hooks[hook] = None
-        return lambda: self._lost_hooks.pop(hook, None)
+        return self._keep(session)
 
     async def close(self, timeout: float) -> None:
         """Give the session back and leave the log whole, if possible in time; no call succeeds then."""
@@ -347,41 +324,11 @@ class SharedGroup:
                 self._session = Session(int(done.answer), sent_at)
             return session
 
-    def _living(self) -> Session | None:
-        """Return the session if it certainly lives; say that it is lost otherwise."""
-        session = self._session
-        if session is not None and session.is_over(self._clock.monotonic(), self._ttl):
-            self._lose(session)
-        return self._session
-
     def _lose(self, session: Session) -> None:
-        if self._session is not session:
-            return
-        self._session = None
-        self._lives.end()  # Others close it, if it is still open.
-        for hook in list(self._lost_hooks):
-            hook(session.number)
+        if self._session is session:
+            self._lives.end()  # Other processes close the session if it is still open.
+        super()._lose(session)
 
-    async def _keep_alive(self, session: Session) -> None:
-        """Give signs of life until the session is lost or closed."""
-        interval = self._ttl / KEEP_ALIVES
-        while self._living() is session:
-            now, ends_at = self._clock.monotonic(), session.confirmed_at + self._ttl
-            if now < session.confirmed_at + interval:
-                await asyncio.sleep(session.confirmed_at + interval - now)
-                continue
-            with suppress(TimeoutError):
-                async with asyncio.timeout(ends_at - now):
-                    await self._give_sign(session, now)
-
-    async def _give_sign(self, session: Session, now: float) -> None:
-        try:
-            done = await self._replica.enter(Operation(Kind.KEEP_SESSION, session=session.number))
-        except CacheError as error:
-            logger.debug("session.no_sign group=%s error=%s", self.name, error)
-            await asyncio.sleep(RETRY_INTERVAL)
-            return
-        if done.effect is Effect.APPLIED:
-            session.confirm(now)
-        else:
-            self._lose(session)
+    async def _send_keep_alive(self, session: Session) -> bool:
+        done = await self._replica.enter(Operation(Kind.KEEP_SESSION, session=session.number))
+        return done.effect is Effect.APPLIED
