@@ -108,10 +108,13 @@ class ConsensusService:
         """Refuse calls while another host has members: they do not see the log, and grant other locks."""
         members = self._membership.members()
         others = (one.name for one in members if one.holds_data and one.host != self._own_host)
-        stranger = next(others, None)
+        remote = next(others, None)
         for group in self._shared.values():
-            group.refusal = stranger and (
-                f"{stranger} on another host cannot share its log; give all processes the same `peers`"
+            group.reject_calls(
+                remote
+                and (
+                    f"{remote} on another host cannot share its log; give all processes the same `peers`"
+                )
             )
 
     # -- leaving ---------------------------------------------------------------------------------

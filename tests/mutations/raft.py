@@ -256,7 +256,7 @@ TRANSCRIPT_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "lease-after-a-transfer",
         "keep the lease after asking somebody to campaign",
         LEADERSHIP,
-        "            self.reads.lease_broken = True\n",
+        "            self.reads.break_lease()\n",
         "",
     ),
     _of(

@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from random import Random
 from typing import Final
@@ -154,32 +153,12 @@ class GroupCaller(SessionKeeper):
             def ask(uuid: bytes, remaining: float, hold: float = hold) -> QueryGroup:
                 return QueryGroup(self.name, uuid, data, hold, lease, remaining)
 
-            with self._holding(hold):
+            with self._host.holding(hold):
                 answer = await self._call(ask, trying, hold=hold)
             if answer.outcome == Outcome.DONE:
                 return answer.data
             if self._clock.monotonic() >= ends_at:
                 return None
-
-    @contextmanager
-    def _holding(self, seconds: float) -> Iterator[None]:
-        """Count a query that the leader holds for `seconds`. It does so even if the caller is cancelled."""
-
-        def release() -> None:
-            self._host.held_count -= seconds > 0
-
-        self._host.held_count += seconds > 0
-        is_abandoned = False
-        try:
-            yield
-        except asyncio.CancelledError:
-            is_abandoned = seconds > 0
-            raise
-        finally:
-            if is_abandoned:
-                asyncio.get_running_loop().call_later(seconds, release)
-            else:
-                release()
 
     async def session(self) -> int:
         """See `Group`."""
@@ -364,7 +343,7 @@ class GroupCaller(SessionKeeper):
         except (IndeterminateError, ClosedError) as error:
             trying.maybe_applied = trying.maybe_applied or isinstance(question, CallGroup)
             logger.debug("group.unanswered group=%s leader=%s %s", self.name, leader, error)
-            self._doubt(leader)
+            self._hosted.doubt(leader)
             return None
         except OverloadedError:
             if not trying.maybe_applied:
@@ -372,16 +351,16 @@ class GroupCaller(SessionKeeper):
             return None
         except RejectedError as error:
             logger.debug("group.unreachable group=%s leader=%s %s", self.name, leader, error)
-            self._doubt(leader)
+            self._hosted.doubt(leader)
             return None
         return self._read(reply, leader, trying)
 
-    def _read(self, reply: Reply, leader: str, trying: _Try) -> GroupAnswer | None:
+    def _read(self, reply: Reply, leader: ReplicaId, trying: _Try) -> GroupAnswer | None:
         if not isinstance(reply, GroupAnswer):
             raise RemoteProtocolError(f"{type(reply).__name__} is no answer of a group")
         match reply.outcome:
             case Outcome.NOT_LEADER | Outcome.NO_GROUP:
-                self._doubt(leader)
+                self._hosted.doubt(leader)
                 if reply.leader and reply.leader != leader and trying.count % 2 == 0:
                     self._hosted.leader = ReplicaId(
                         reply.leader
@@ -393,12 +372,9 @@ class GroupCaller(SessionKeeper):
             case _:
                 return reply
 
-    def _doubt(self, leader: str) -> None:
-        """Forget who leads, unless something newer was heard."""
-        if self._hosted.leader == leader:
-            self._hosted.leader = None
-
-    async def _send(self, leader: str, question: CallGroup | QueryGroup, timeout: float) -> Reply:
+    async def _send(
+        self, leader: ReplicaId, question: CallGroup | QueryGroup, timeout: float
+    ) -> Reply:
         hosted = self._hosted
         if leader == hosted.me:
             if isinstance(question, CallGroup):
@@ -417,7 +393,7 @@ class GroupCaller(SessionKeeper):
         if status is not None and status.leader is not None:
             hosted.hear(status.leader, status.term)
             return
-        self._host.want(hosted)
+        hosted.want()
         me = self._host.people.me
         members = [one for one in self._host.people.stayers() if one.id != me]
         start = self._asked % max(1, len(members))

@@ -80,7 +80,7 @@ class SharedGroup(SessionKeeper):
         self._boot = boot
         self._home = home
         self._closed = False
-        self.refusal: str | None = None
+        self._rejection: str | None = None
         """Why no call can be answered for certain, as long as that is so."""
         self._replica = SharedReplica(
             name, folder, boot=boot, clock=clock, scope=scope, on_changed=self._wake
@@ -172,6 +172,10 @@ class SharedGroup(SessionKeeper):
         self._replica.close()
         self._wake(list(self._held))
 
+    def reject_calls(self, reason: str | None) -> None:
+        """Reject all calls with `reason` from now on; None accepts them again."""
+        self._rejection = reason
+
     def _forked(self) -> None:
         """Let go of the parent's files in a child, so that its locks end with the parent alone."""
         self._closed = True
@@ -186,8 +190,8 @@ class SharedGroup(SessionKeeper):
             self._home.check()
         if self._closed:
             raise ClosedError(f"group {self.name}: this node is closed")
-        if self.refusal is not None:
-            raise UnavailableError(f"group {self.name}: {self.refusal}")
+        if self._rejection is not None:
+            raise UnavailableError(f"group {self.name}: {self._rejection}")
         if not self._is_cared_for:
             self._is_cared_for = True
             self._scope.spawn(self._care(), name=f"log.{self.name}")

@@ -613,7 +613,7 @@ class SharedReplica:
                     continue
                 self._has_unflushed, index = False, self.state.index
                 await self.flush()
-                self.state.flushed = max(self.state.flushed, index)
+                self.state.note_flushed(index)
         except OSError as error:
             logger.error(
                 "shared_log.not_flushed %s: %s; a power cut loses what was written since",

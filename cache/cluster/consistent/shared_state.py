@@ -112,6 +112,10 @@ class SharedState:
         self.time = max(self.time, batch.time)
         return [self._apply(one) for one in batch.operations]
 
+    def note_flushed(self, index: int) -> None:
+        """Record that all entries up to `index` are on disk."""
+        self.flushed = max(self.flushed, index)
+
     def miss(self, *, may_be_cut: bool) -> None:
         """Apply nothing behind a record that cannot be read.
 

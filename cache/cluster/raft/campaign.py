@@ -71,7 +71,7 @@ class Campaign:
             case VoteReply():
                 belongs = election.role is Role.CANDIDATE and message.term == election.term
         if belongs:
-            election.votes[message.sender] = message.granted
+            election.record_vote(message.sender, granted=message.granted)
 
     def outcome(self) -> VoteResult:
         """Return what the answers so far decide."""

@@ -51,7 +51,6 @@ from cache.cluster.raft.outputs import (
     ChangeMembers,
     Event,
     Failed,
-    HardState,
     MakeSnapshot,
     Output,
     Persist,
@@ -61,7 +60,6 @@ from cache.cluster.raft.outputs import (
     ReadReady,
     Reason,
     Received,
-    Restore,
     Role,
     RoleChanged,
     SnapshotMade,
@@ -94,10 +92,7 @@ class Consensus:
         self._replica = Replica(
             group, me, config, Log(snapshot, persisted.entries), Changes(snapshot), snapshot
         )
-        for entry in persisted.entries:
-            if entry.index > snapshot.index:
-                self._replica.changes.take(entry)
-        self._replica.restore_due = snapshot.index > 0
+        self._replica.resume(persisted.entries)
         self._log = self._replica.log
         self._election = Election(config, rng, persisted.hard_state, now)
         self._campaign = Campaign(self._replica, self._election)
@@ -213,41 +208,24 @@ class Consensus:
             self._confirm(leadership.flush(self._now))
         hard_state = self._election.take_hard_state()
         if leadership is not None and hard_state is None:
-            self._take_sends(outputs)
-        persist = self._take_persist(hard_state)
+            self._replica.drain_outbox(outputs)
+        persist = self._replica.take_persist(hard_state)
         if persist != NOTHING:
             outputs.append(persist)
         if leadership is not None and leadership.wrote():
             self._confirm(leadership.flush(self._now))
-        self._take_sends(outputs)
+        self._replica.drain_outbox(outputs)
         self._take_applied(outputs)
         if leadership is not None and leadership is self._leadership and leadership.is_removed:
             leadership.transfer(None, self._now)  # Somebody who stays goes on at once.
             self._follow(None, self._now)
-            self._take_sends(outputs)
+            self._replica.drain_outbox(outputs)
         outputs += self._results
         self._results = []
 
-    def _take_sends(self, outputs: list[Output]) -> None:
-        outputs += self._replica.outbox
-        self._replica.outbox.clear()
-
-    def _take_persist(self, hard_state: HardState | None) -> Persist:
-        below, above, entries = self._log.take_unstable()
-        snapshot = self._replica.snapshot if self._replica.snapshot_unsaved else None
-        self._replica.snapshot_unsaved = False
-        return Persist(
-            hard_state=hard_state,
-            snapshot=snapshot,
-            delete_below=below,
-            delete_above=above,
-            entries=entries,
-        )
-
     def _take_applied(self, outputs: list[Output]) -> None:
         if self._replica.restore_due:
-            self._replica.restore_due = False
-            outputs.append(Restore(self._replica.snapshot))
+            outputs.append(self._replica.take_restore())
         if entries := self._log.take_committed():
             outputs.append(Apply(entries, self._requests_of(entries)))
         if self._readable:
@@ -452,9 +430,9 @@ class Consensus:
     def _end_leadership(self, now: float) -> None:
         """Give up what was asked of the leader that was: whether it will be committed is unknown."""
         if self._leadership is not None:
-            self._election.heard_at = self._leadership.heard_at(now)
+            self._election.note_majority(self._leadership.heard_at(now))
         self._leadership = None
-        self._election.leader = None
+        self._election.clear_leader()
         for request in self._proposals.take_all():
             self._fail(request, Reason.LOST)
         for request in self._reads.take_all():
@@ -463,7 +441,7 @@ class Consensus:
     def _lead_on(self, leadership: Leadership, now: float) -> None:
         """Send heartbeats, unless a majority is silent: then somebody else may lead (§6.2)."""
         heard_at = leadership.heard_at(now)
-        self._election.heard_at = heard_at
+        self._election.note_majority(heard_at)
         if now - heard_at >= self._replica.config.election_timeout_max:
             self._follow(None, now)
         else:

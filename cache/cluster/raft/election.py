@@ -79,6 +79,18 @@ class Election:
         self.heard_at = now
         self.restart_timer(now)
 
+    def note_majority(self, heard_at: float) -> None:
+        """Record when this leader last had replies from a majority. That counts as contact with a leader."""
+        self.heard_at = heard_at
+
+    def clear_leader(self) -> None:
+        """Record that the leader is unknown."""
+        self.leader = None
+
+    def record_vote(self, voter: ReplicaId, *, granted: bool) -> None:
+        """Record a reply in the current election."""
+        self.votes[voter] = granted
+
     def begin_pre_vote(self, me: ReplicaId, now: float) -> None:
         """Ask whether a campaign would be won; nothing durable changes."""
         self.role, self.leader = Role.PRE_CANDIDATE, None

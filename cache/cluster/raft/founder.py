@@ -72,7 +72,7 @@ class Founder:
         """Say why this member does not found now; return whether that lasts until the members change."""
         present = [member.id for member in self._people.stayers()]
         wait = may_ask(self._people.me, present, self._config.expected_size)
-        hosted.waits_for = "" if wait is None else wait.reason
+        hosted.note_delay("" if wait is None else wait.reason)
         return wait is not None
 
     async def found(self, hosted: GroupReplica) -> None:
@@ -84,12 +84,12 @@ class Founder:
         known = {one: Known(view.uuid, view.expected_size) for one, view in answers.items()}
         decision = decide(self._people.me, list(present), known, self._config.expected_size)
         if isinstance(decision, Wait):
-            hosted.waits_for = decision.reason
+            hosted.note_delay(decision.reason)
             if decision.is_mistake and decision != self._mistake:
                 logger.warning("raft.not_founded group=%s: %s", hosted.name, decision.reason)
                 self._mistake = decision
             return
-        hosted.waits_for = "the founding is under way"
+        hosted.note_delay("the founding is under way")
         await self._reserve(hosted, [present[member] for member in decision.members])
 
     async def _ask(
@@ -122,7 +122,7 @@ class Founder:
         # then hold places that the other had held before.
         is_late = self._clock.monotonic() - now >= self._reserved_for / 2
         if is_late or len(replicas) < len(chosen):
-            hosted.waits_for = (
+            hosted.note_delay(
                 "a member is reserved for another founder, or does not answer in time"
             )
             hosted.witness.release(uuid)

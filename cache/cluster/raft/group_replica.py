@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING, Final
@@ -94,6 +94,10 @@ class GroupReplica:
         self._held: dict[bytes, dict[asyncio.Future[bool], None]] = {}
         self._held_count = 0
 
+    def renew_id(self) -> None:
+        """Choose another id for the next log, which names this member's current store."""
+        self.me = self.new_log()
+
     def new_log(self) -> ReplicaId:
         """Return a name that no log had before."""
         number = self._around.rng.getrandbits(LOG_ID_BITS)
@@ -139,7 +143,7 @@ class GroupReplica:
         self.close()
         self.replica = self._machine = self.birth = None
         self.leaderless_since = None
-        self.me = self.new_log()
+        self.renew_id()
 
     def forget(self) -> None:
         """Know nothing of the group any more, and never hear of it again."""
@@ -223,6 +227,37 @@ class GroupReplica:
             for call, asked in self._asked.items():
                 if asked != leader and not call.done():
                     call.set_exception(IndeterminateError(f"{leader} leads instead of {asked}"))
+
+    def doubt(self, leader: ReplicaId) -> None:
+        """Stop sending calls to `leader`. A different leader that became known since then stays."""
+        if self.leader == leader:
+            self.leader = None
+
+    def redirect(self, leader: ReplicaId) -> None:
+        """Send the next calls to `leader`, which another member named without a term."""
+        self.leader = leader
+
+    def mark_gone(self, replica: ReplicaId) -> None:
+        """Record that the log of `replica` no longer exists."""
+        self.gone[replica] = None
+
+    def mark_present(self, replica: ReplicaId) -> None:
+        """Record that the log of `replica` exists."""
+        self.gone.pop(replica, None)
+
+    def prune_gone(self, members: Container[str]) -> None:
+        """Stop tracking the lost logs that are not among `members`."""
+        self.gone = {one: None for one in self.gone if one in members}
+
+    def want(self) -> None:
+        """Have the group created, if it does not exist and this member is the one to create it."""
+        if not self.is_wanted:
+            self.is_wanted = True
+            self._around.wake(self.name)
+
+    def note_delay(self, reason: str) -> None:
+        """Record why the group does not exist yet, for errors and `GroupInfo`."""
+        self.waits_for = reason
 
     async def asked(
         self, leader: ReplicaId, call: asyncio.Future[messages.Reply]

@@ -11,8 +11,8 @@ import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from random import Random
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -177,7 +177,7 @@ class RaftHost:
                 self._membership.resume_store(replica_store(hosted.me))
         for hosted in self._all():
             if hosted.replica is None and self._membership.local().resumed_store:
-                hosted.me = hosted.new_log()
+                hosted.renew_id()
 
     def listen(self) -> None:
         """Answer others."""
@@ -230,16 +230,30 @@ class RaftHost:
         local = self._membership.local()
         return local.votes and not local.leaving and not self._closed
 
-    def want(self, hosted: GroupReplica) -> None:
-        """Somebody wants to use a group: found it, if it is this member's turn and there is none."""
-        if not hosted.is_wanted:
-            hosted.is_wanted = True
-            self._wake(hosted.name)
+    @contextmanager
+    def holding(self, seconds: float) -> Iterator[None]:
+        """Count a query that the leader holds for `seconds`. It does so even if the caller is cancelled."""
+
+        def release() -> None:
+            self.held_count -= seconds > 0
+
+        self.held_count += seconds > 0
+        is_abandoned = False
+        try:
+            yield
+        except asyncio.CancelledError:
+            is_abandoned = seconds > 0
+            raise
+        finally:
+            if is_abandoned:
+                asyncio.get_running_loop().call_later(seconds, release)
+            else:
+                release()
 
     def _on_find(self, message: FindGroup, peer: Peer) -> GroupView:
         hosted = self.hosted(message.group)
         if message.is_wanted:
-            self.want(hosted)
+            hosted.want()
         return hosted.view()
 
     def _on_know(self, message: KnowGroup, peer: Peer) -> GroupView:
@@ -381,7 +395,7 @@ class RaftHost:
         message = decode_message(notice.body)
         if not self.people.speaks_for(peer.member, message.sender):
             return
-        hosted.gone.pop(message.sender, None)  # A namesake may have answered while it was away.
+        hosted.mark_present(message.sender)  # A namesake may have answered while it was away.
         if isinstance(message, Heartbeat) and message.commit > replica.last_index:
             replica.close()
             self._scope.spawn(self._end_rolled_back(hosted), name="raft.end")
@@ -432,7 +446,7 @@ class RaftHost:
             if status is None or hosted.witness.known != notice.uuid or replica in hosted.gone:
                 continue
             if replica in everyone(status.members):
-                hosted.gone[replica] = None
+                hosted.mark_gone(replica)
                 logger.info("raft.gone group=%s replica=%s", hosted.name, replica)
                 self._wake(hosted.name)
 

@@ -77,7 +77,7 @@ class Keeper:
 
     def _forget_strangers(self, members: Members) -> None:
         known = dict.fromkeys((*members.voters, *members.learners))
-        self._hosted.gone = {one: None for one in self._hosted.gone if one in known}
+        self._hosted.prune_gone(known)
         self._dead_since = {one: at for one, at in self._dead_since.items() if one in known}
 
     async def _tell_all(self) -> bool:
@@ -165,7 +165,7 @@ class Keeper:
         answer = await self._people.ask(member, question)
         if isinstance(answer, Enlisted) and replica_member(answer.replica) == member.name:
             replica = ReplicaId(answer.replica)
-            hosted.gone.pop(replica, None)
+            hosted.mark_present(replica)
             return replica
         self._declined[name] = self._clock.monotonic() + DECLINED_FOR
         logger.info("raft.not_enlisted group=%s member=%s", hosted.name, name)

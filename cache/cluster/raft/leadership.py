@@ -255,7 +255,7 @@ class Leadership:
     def _continue_transfer(self) -> None:
         target = self.transfer_to
         if target is not None and self._match_of(target) == self._log.last_index:
-            self.reads.lease_broken = True
+            self.reads.break_lease()
             self._replica.send(target, TimeoutNow(*self._head))
 
     # -- time ------------------------------------------------------------------------------------

@@ -75,6 +75,10 @@ class ReadRounds:
             confirmed.append(self._waiting.popleft()[1])
         return confirmed
 
+    def break_lease(self) -> None:
+        """Serve no more lease reads in this term."""
+        self.lease_broken = True
+
     def has_lease(self, members: Members, round_of: Callable[[str], int], now: float) -> bool:
         """Return whether nobody else can have been elected yet."""
         if self.lease_broken:

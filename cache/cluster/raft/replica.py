@@ -8,7 +8,7 @@ from cache.cluster.config.raft import RaftConfig
 from cache.cluster.raft.changes import Changes
 from cache.cluster.raft.log import Log
 from cache.cluster.raft.messages import AnyMessage, GroupId, LogEntry, Members, ReplicaId, Snapshot
-from cache.cluster.raft.outputs import Send
+from cache.cluster.raft.outputs import HardState, Output, Persist, Restore, Send
 
 
 @dataclass(slots=True)
@@ -32,9 +32,39 @@ class Replica:
         """The members in force."""
         return self.changes.current
 
+    def resume(self, entries: tuple[LogEntry, ...]) -> None:
+        """Read the configurations in the stored `entries`, and have the stored snapshot restored."""
+        for entry in entries:
+            if entry.index > self.snapshot.index:
+                self.changes.take(entry)
+        self.restore_due = self.snapshot.index > 0
+
     def send(self, to: ReplicaId, message: AnyMessage) -> None:
         """Put a message into the outbox."""
         self.outbox.append(Send(to, message))
+
+    def drain_outbox(self, outputs: list[Output]) -> None:
+        """Move the messages of the outbox to `outputs`."""
+        outputs += self.outbox
+        self.outbox.clear()
+
+    def take_persist(self, hard_state: HardState | None) -> Persist:
+        """Return everything that has to be stored since the last call."""
+        below, above, entries = self.log.take_unstable()
+        snapshot = self.snapshot if self.snapshot_unsaved else None
+        self.snapshot_unsaved = False
+        return Persist(
+            hard_state=hard_state,
+            snapshot=snapshot,
+            delete_below=below,
+            delete_above=above,
+            entries=entries,
+        )
+
+    def take_restore(self) -> Restore:
+        """Return the output that `restore_due` calls for, and clear that flag."""
+        self.restore_due = False
+        return Restore(self.snapshot)
 
     def append(self, entry: LogEntry) -> None:
         """Append a leader's own entry."""
