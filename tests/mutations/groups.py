@@ -44,8 +44,8 @@ GROUP_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "groups: a command that is sent again is a new one",
         CALLER,
-        "                sequence,\n                session.answered,\n",
-        "                session.begin(),\n                0,\n",
+        "            sequence,\n            session.answered,\n",
+        "            session.begin(),\n            0,\n",
         CONSISTENT_LOAD,
         first=3,
     ),

@@ -144,15 +144,15 @@ HOST_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "calls: a repeated command gets another number",
         CALLER,
-        "                sequence,\n                session.answered,\n",
-        "                session.begin(),\n                0,\n",
+        "            sequence,\n            session.answered,\n",
+        "            session.begin(),\n            0,\n",
         _nodes("test_commands_go_on_when_the_leader_dies_and_count_once"),
     ),
     Mutation(
         "calls: commands under way are said to be over",
         CALLER,
-        "                session.answered,\n",
-        "                session.sequence,\n",
+        "            session.answered,\n",
+        "            session.sequence,\n",
         _nodes("test_commands_go_on_when_the_leader_dies_and_count_once"),
     ),
     Mutation(

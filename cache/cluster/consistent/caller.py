@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 from typing import Final
 
@@ -31,7 +32,6 @@ from cache.cluster.wire.messages import (
     GroupAnswer,
     GroupView,
     QueryGroup,
-    Reply,
 )
 from cache.errors import (
     CacheError,
@@ -121,11 +121,30 @@ class GroupCaller(SessionKeeper):
         try:
             while True:
                 session = await self._open(trying)
-                answer = await self._command(session, data, trying)
-                if answer is not None:
-                    return answer
+                sequence, sent_at = session.begin(), self._clock.monotonic()
+                ask = partial(self._command, session, sequence, data)
+                try:
+                    answer = await self._call(ask, trying, session)
+                finally:
+                    session.end(sequence)
+                if answer.outcome != Outcome.SESSION_UNKNOWN:
+                    break
+                self._lose(session)
+                if trying.maybe_applied:
+                    raise IndeterminateError(
+                        f"group {self.name}: the session ended before the command was answered"
+                    )
+                if session.is_needed:
+                    raise self._session_lost(session)
+                # The command was not applied and nothing depended on the session: retry in a new one.
         finally:
             self._room.release()
+        if answer.outcome != Outcome.DONE:
+            raise IndeterminateError(f"group {self.name}: the answer was not kept")
+        if session.group != self._hosted.witness.known:
+            raise IndeterminateError(f"group {self.name}: it was given up, and all it held")
+        session.confirm(sent_at)
+        return answer.data
 
     async def query(
         self,
@@ -198,45 +217,19 @@ class GroupCaller(SessionKeeper):
         now = self._clock.monotonic()
         return _Try(now + self._config.operation_timeout if deadline is None else deadline)
 
-    # -- commands --------------------------------------------------------------------------------
-
-    async def _command(self, session: Session, data: bytes, trying: _Try) -> bytes | None:
-        """Return the answer to a command, or None if it was not applied and another session may try."""
-        sequence, sent_at = session.begin(), self._clock.monotonic()
-
-        def ask(uuid: bytes, remaining: float) -> CallGroup:
-            return CallGroup(
-                self.name,
-                session.group,
-                Kind.COMMAND,
-                data,
-                session.number,
-                sequence,
-                session.answered,
-                remaining,
-            )
-
-        try:
-            answer = await self._call(ask, trying, session)
-        finally:
-            session.end(sequence)
-        match answer.outcome:
-            case Outcome.DONE if session.group != self._hosted.witness.known:
-                raise IndeterminateError(f"group {self.name}: it was given up, and all it held")
-            case Outcome.DONE:
-                session.confirm(sent_at)
-                return answer.data
-            case Outcome.SESSION_UNKNOWN:
-                self._lose(session)
-                if trying.maybe_applied:
-                    raise IndeterminateError(
-                        f"group {self.name}: the session ended before the command was answered"
-                    )
-                if session.is_needed:
-                    raise self._session_lost(session)
-                return None
-            case _:
-                raise IndeterminateError(f"group {self.name}: the answer was not kept")
+    def _command(
+        self, session: Session, sequence: int, data: bytes, uuid: bytes, remaining: float
+    ) -> CallGroup:
+        return CallGroup(
+            self.name,
+            session.group,
+            Kind.COMMAND,
+            data,
+            session.number,
+            sequence,
+            session.answered,
+            remaining,
+        )
 
     def _entry(
         self, uuid: bytes, kind: Kind, data: bytes, session: int, remaining: float
@@ -312,14 +305,42 @@ class GroupCaller(SessionKeeper):
         Raises:
             RejectedError: not applied. IndeterminateError: it may be.
         """
+        hosted = self._hosted
         while True:
             if self._clock.monotonic() >= trying.deadline:
                 raise self._too_late(trying)
             if session is not None and self._living() is not session:
                 return GroupAnswer(Outcome.SESSION_UNKNOWN)
-            answer = await self._try_once(ask, trying, hold)
-            if answer is not None:
-                return answer
+            hosted.hear_replica()
+            if hosted.leader is None or hosted.witness.known == NO_GROUP:
+                await self._find(self._patience(trying))
+            leader, uuid, timeout = hosted.leader, hosted.witness.known, self._patience(trying)
+            if leader is not None and uuid != NO_GROUP and timeout > 0:
+                question = ask(uuid, timeout)
+                try:
+                    reply = await self._send(leader, question, timeout + hold)
+                except (IndeterminateError, ClosedError) as error:
+                    trying.maybe_applied = trying.maybe_applied or isinstance(question, CallGroup)
+                    logger.debug("group.unanswered group=%s leader=%s %s", self.name, leader, error)
+                    hosted.doubt(leader)
+                except OverloadedError:
+                    if not trying.maybe_applied:
+                        raise
+                except RejectedError as error:
+                    logger.debug(
+                        "group.unreachable group=%s leader=%s %s", self.name, leader, error
+                    )
+                    hosted.doubt(leader)
+                else:
+                    if reply.outcome in (Outcome.NOT_LEADER, Outcome.NO_GROUP):
+                        hosted.doubt(leader)
+                        # The hint may be stale, so every other attempt searches for the leader instead.
+                        if reply.leader and reply.leader != leader and trying.count % 2 == 0:
+                            hosted.redirect(ReplicaId(reply.leader))
+                    elif reply.outcome == Outcome.UNKNOWN:
+                        trying.maybe_applied = True
+                    else:
+                        return reply
             if self._closed:
                 raise self._closed_under(trying)
             await self._pause(trying)
@@ -328,63 +349,21 @@ class GroupCaller(SessionKeeper):
         """Return for how many seconds the next question may wait."""
         return min(trying.deadline - self._clock.monotonic(), self._attempt_timeout)
 
-    async def _try_once(self, ask: Ask, trying: _Try, hold: float) -> GroupAnswer | None:
-        """Ask whoever leads, once; None when another try is due."""
-        hosted = self._hosted
-        hosted.hear_replica()
-        if hosted.leader is None or hosted.witness.known == NO_GROUP:
-            await self._find(self._patience(trying))
-        leader, timeout = hosted.leader, self._patience(trying)
-        if leader is None or hosted.witness.known == NO_GROUP or timeout <= 0:
-            return None
-        question = ask(hosted.witness.known, timeout)
-        try:
-            reply = await self._send(leader, question, timeout + hold)
-        except (IndeterminateError, ClosedError) as error:
-            trying.maybe_applied = trying.maybe_applied or isinstance(question, CallGroup)
-            logger.debug("group.unanswered group=%s leader=%s %s", self.name, leader, error)
-            self._hosted.doubt(leader)
-            return None
-        except OverloadedError:
-            if not trying.maybe_applied:
-                raise
-            return None
-        except RejectedError as error:
-            logger.debug("group.unreachable group=%s leader=%s %s", self.name, leader, error)
-            self._hosted.doubt(leader)
-            return None
-        return self._read(reply, leader, trying)
-
-    def _read(self, reply: Reply, leader: ReplicaId, trying: _Try) -> GroupAnswer | None:
-        if not isinstance(reply, GroupAnswer):
-            raise RemoteProtocolError(f"{type(reply).__name__} is no answer of a group")
-        match reply.outcome:
-            case Outcome.NOT_LEADER | Outcome.NO_GROUP:
-                self._hosted.doubt(leader)
-                if reply.leader and reply.leader != leader and trying.count % 2 == 0:
-                    self._hosted.leader = ReplicaId(
-                        reply.leader
-                    )  # Every other time: it may be stale.
-                return None
-            case Outcome.UNKNOWN:
-                trying.maybe_applied = True
-                return None
-            case _:
-                return reply
-
     async def _send(
         self, leader: ReplicaId, question: CallGroup | QueryGroup, timeout: float
-    ) -> Reply:
+    ) -> GroupAnswer:
         hosted = self._hosted
         if leader == hosted.me:
             if isinstance(question, CallGroup):
                 return await hosted.call(question)
             return await hosted.query(question)
-        member = ReplicaId(leader)
-        address = self._host.people.address_of(member)
+        address = self._host.people.address_of(leader)
         if address is None:
             raise NoQuorumError(f"{leader} is not there")
-        return await hosted.asked(member, self._rpc.call(address, question, timeout=timeout))
+        reply = await hosted.asked(leader, self._rpc.call(address, question, timeout=timeout))
+        if not isinstance(reply, GroupAnswer):
+            raise RemoteProtocolError(f"expected a GroupAnswer, received {type(reply).__name__}")
+        return reply
 
     async def _find(self, timeout: float) -> None:
         """Ask members who leads, until one knows."""
