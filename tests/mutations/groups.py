@@ -28,7 +28,7 @@ GROUP_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     Mutation(
         "groups: a lease never ends",
-        "cluster/raft/reads.py",
+        "cluster/raft/leadership.py",
         "        return began_at is not None and now < began_at + self._lease_duration\n",
         "        return True\n",
         "tests/unit/cluster/raft",

@@ -8,17 +8,14 @@ from typing import Final
 from tests.mutations.catalogue import RAFT_CAMPAIGN, Mutation
 
 ELECTION: Final = "cluster/raft/election.py"
-VOTES: Final = "cluster/raft/campaign.py"
 LEADERSHIP: Final = "cluster/raft/leadership.py"
 CONSENSUS: Final = "cluster/raft/consensus.py"
 LOG: Final = "cluster/raft/log.py"
 FOLLOWING: Final = "cluster/raft/following.py"
 PROGRESS: Final = "cluster/raft/progress.py"
-READS: Final = "cluster/raft/reads.py"
 CHANGES: Final = "cluster/raft/changes.py"
 REPLICA: Final = "cluster/raft/replica.py"
 SESSIONS: Final = "cluster/raft/sessions.py"
-SNAPSHOTS: Final = "cluster/raft/snapshots.py"
 CONFIG: Final = "cluster/config/raft.py"
 
 
@@ -213,14 +210,14 @@ TRANSCRIPT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     _of(
         "stale-read-of-a-deposed-leader",
         "answer reads without a majority",
-        READS,
+        LEADERSHIP,
         "answered = agreed(members, round_of) if self._waiting else 0",
         "answered = self.round",
     ),
     _of(
         "read-joins-no-earlier-round",
         "let a read join a round that began before",
-        READS,
+        LEADERSHIP,
         "        self._new.append(read)\n",
         "        self._waiting.append((self.round, read))\n",
     ),
@@ -241,7 +238,7 @@ TRANSCRIPT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     _of(
         "lease-ends",
         "a lease without an end",
-        READS,
+        LEADERSHIP,
         "return began_at is not None and now < began_at + self._lease_duration",
         "return began_at is not None",
     ),
@@ -304,14 +301,14 @@ TRANSCRIPT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     _of(
         "learner-does-not-campaign",
         "let learners campaign",
-        VOTES,
+        ELECTION,
         "return any(is_voter(members, replica.me) for members in possible)",
         "return any(members.voters for members in possible)",
     ),
     _of(
         "removed-leader-is-needed",
         "let only voters by the latest members campaign",
-        VOTES,
+        ELECTION,
         "possible = replica.changes.since(replica.log.commit)",
         "possible = [replica.members]",
     ),
@@ -396,7 +393,7 @@ TRANSCRIPT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     _of(
         "snapshot-catches-up",
         "add a repeated chunk twice",
-        SNAPSHOTS,
+        FOLLOWING,
         "if chunk.offset == len(self._parts):",
         "if chunk.offset >= 0:",
     ),

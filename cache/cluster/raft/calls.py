@@ -5,8 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Final, Protocol
 
-from cache.cluster.ids import STORE_DIGITS
-from cache.cluster.raft.messages import Kind, ReplicaId
+from cache.cluster.raft.messages import Kind
 from cache.cluster.raft.sessions import Effect, StateMachine
 
 CALLABLE: Final = (Kind.COMMAND, Kind.OPEN_SESSION, Kind.CLOSE_SESSION, Kind.KEEP_SESSION)
@@ -57,18 +56,3 @@ OUTCOMES: Final = {
     Effect.FORGOTTEN: Outcome.FORGOTTEN,
     Effect.TOO_MANY_SESSIONS: Outcome.TOO_MANY_SESSIONS,
 }
-
-
-def replica_id(member_name: str, log_id: str) -> ReplicaId:
-    """Return the name of a log."""
-    return ReplicaId(f"{member_name}/{log_id}")
-
-
-def replica_member(replica: str) -> str:
-    """Return the name of the member whose log it is."""
-    return replica.rpartition("/")[0]
-
-
-def replica_store(replica: str) -> str:
-    """Return the `Member.store` of the member whose log it is."""
-    return replica.rpartition("/")[2][:STORE_DIGITS]

@@ -12,10 +12,9 @@ from collections.abc import Mapping
 from typing import Final
 
 from cache.cluster.config.consistent import ConsistentConfig
-from cache.cluster.ids import Address, MemberId, member_name
+from cache.cluster.ids import STORE_DIGITS, Address, MemberId, member_name
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
-from cache.cluster.raft.calls import replica_member, replica_store
 from cache.cluster.raft.messages import ReplicaId
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.messages import Reply, Request
@@ -112,3 +111,18 @@ class MemberDirectory:
         answers = await asyncio.gather(*(self.ask(*question) for question in questions.values()))
         pairs = zip(questions, answers, strict=True)
         return {member: answer for member, answer in pairs if answer is not None}
+
+
+def replica_id(member_name: str, log_id: str) -> ReplicaId:
+    """Return the name of a log."""
+    return ReplicaId(f"{member_name}/{log_id}")
+
+
+def replica_member(replica: str) -> str:
+    """Return the name of the member whose log it is."""
+    return replica.rpartition("/")[0]
+
+
+def replica_store(replica: str) -> str:
+    """Return the `Member.store` of the member whose log it is."""
+    return replica.rpartition("/")[2][:STORE_DIGITS]

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 from cache.clock import Clock
 from cache.cluster.config.consistent import ConsistentConfig
-from cache.cluster.raft.calls import CALLABLE, OUTCOMES, Outcome, QueryMachine, replica_id
+from cache.cluster.raft.calls import CALLABLE, OUTCOMES, Outcome, QueryMachine
+from cache.cluster.raft.directory import replica_id
 from cache.cluster.raft.founding import NO_GROUP, Birth, Reply, Witness, index_offset
 from cache.cluster.raft.messages import AnyMessage, GroupId, Kind, ReplicaId, decode_members
 from cache.cluster.raft.outputs import Persisted, Role, RoleChanged

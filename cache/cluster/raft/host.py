@@ -23,9 +23,9 @@ from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.ids import MemberId
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
-from cache.cluster.raft.calls import QueryMachine, replica_member, replica_store
+from cache.cluster.raft.calls import QueryMachine
 from cache.cluster.raft.changes import everyone, is_voter
-from cache.cluster.raft.directory import MemberDirectory
+from cache.cluster.raft.directory import MemberDirectory, replica_member, replica_store
 from cache.cluster.raft.founder import Founder
 from cache.cluster.raft.founding import NO_GROUP, Birth, Reply
 from cache.cluster.raft.group_replica import GroupReplica, HostContext

@@ -14,8 +14,7 @@ from cache.clock import Clock
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.ids import MemberId
 from cache.cluster.membership.members import Member
-from cache.cluster.raft.calls import replica_member
-from cache.cluster.raft.directory import MemberDirectory
+from cache.cluster.raft.directory import MemberDirectory, replica_member
 from cache.cluster.raft.group_replica import GroupReplica
 from cache.cluster.raft.messages import Members, ReplicaId
 from cache.cluster.raft.voters import Fate, Voter, VoterCandidate, VoterPlan, choose

@@ -8,7 +8,9 @@ Source: Ongaro & Ousterhout 2014, §5.3, §5.4.2, §6, §8; dissertation §3.10,
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
 import msgspec
@@ -32,7 +34,6 @@ from cache.cluster.raft.messages import (
 )
 from cache.cluster.raft.outputs import Reason
 from cache.cluster.raft.progress import Followers, Progress, State
-from cache.cluster.raft.reads import PendingRead, ReadRounds
 from cache.cluster.raft.replica import Replica
 
 FORWARDS_KNOWN_MAX: Final = 4096
@@ -350,3 +351,67 @@ class Leadership:
         part, size = snapshot.data[progress.offset : end], len(snapshot.data)
         bare = msgspec.structs.replace(snapshot, data=b"")
         self._replica.send(to, Chunk(*self._head, bare, size, progress.offset, part))
+
+
+@dataclass(frozen=True, slots=True)
+class PendingRead:
+    """A read that waits for its round."""
+
+    index: int
+    origin: ReplicaId
+    request: int
+
+
+class ReadRounds:
+    """The rounds of one leader, and the reads that wait for them."""
+
+    def __init__(self, lease_duration: float) -> None:
+        self.round = 0
+        """The latest round that began."""
+        self.lease_broken = False
+        self._lease_duration = lease_duration
+        self._began_at: dict[int, float] = {}
+        self._new: list[PendingRead] = []
+        self._waiting: deque[tuple[int, PendingRead]] = deque()
+
+    def __len__(self) -> int:
+        return len(self._new) + len(self._waiting)
+
+    @property
+    def round_wanted(self) -> bool:
+        """Whether reads came that no round was begun for."""
+        return bool(self._new)
+
+    def add(self, read: PendingRead) -> None:
+        """Let a read wait for the next round: one that is under way began too early."""
+        self._new.append(read)
+
+    def begin_round(self, now: float) -> int:
+        """Begin a round of heartbeats, at `now`, for all reads that came before."""
+        self.round += 1
+        self._began_at = {
+            round_: at for round_, at in self._began_at.items() if now - at < self._lease_duration
+        }
+        self._began_at[self.round] = now
+        self._waiting.extend((self.round, read) for read in self._new)
+        self._new.clear()
+        return self.round
+
+    def take_confirmed(self, members: Members, round_of: Callable[[str], int]) -> list[PendingRead]:
+        """Return the reads whose round a majority has answered."""
+        confirmed: list[PendingRead] = []
+        answered = agreed(members, round_of) if self._waiting else 0
+        while self._waiting and self._waiting[0][0] <= answered:
+            confirmed.append(self._waiting.popleft()[1])
+        return confirmed
+
+    def break_lease(self) -> None:
+        """Serve no more lease reads in this term."""
+        self.lease_broken = True
+
+    def has_lease(self, members: Members, round_of: Callable[[str], int], now: float) -> bool:
+        """Return whether nobody else can have been elected yet."""
+        if self.lease_broken:
+            return False
+        began_at = self._began_at.get(int(max(0, agreed(members, round_of))))
+        return began_at is not None and now < began_at + self._lease_duration
