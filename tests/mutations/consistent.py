@@ -88,7 +88,7 @@ CONSISTENT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     _of(
         "wake nobody who waits for a grant",
         "state/grants.py",
-        "        self._room.changed(*place)\n        while",
+        "        self._budget.changed(*place)\n        while",
         "        while",
         "test_machine.py::test_a_held_query_changes_its_answer_only_when_its_object_was_named",
     ),
@@ -123,7 +123,7 @@ CONSISTENT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     _of(
         "do not count what a delete frees",
         "state/maps.py",
-        '        self._room.give(_size(name, key, entry.value or b""))\n',
+        '        self._budget.give(_size(name, key, entry.value or b""))\n',
         "",
         "test_machine.py::test_nothing_is_left_of_what_was_ended_and_destroyed",
     ),
@@ -207,7 +207,7 @@ CONSISTENT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     _of(
         "forget a release whose answer was lost",
         "claims.py",
-        "        except BaseException:\n            self._reach.settle(command)\n            raise\n",
+        "        except BaseException:\n            self._context.settle(command)\n            raise\n",
         "        except BaseException:\n            raise\n",
         "test_lock.py::test_a_release_whose_answer_was_lost_is_repeated",
     ),
@@ -270,7 +270,7 @@ CONSISTENT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     _of(
         "shared log: leave a removed folder as it is",
         "shared_replica.py",
-        "            await self._put_back()\n",
+        "            await self._recreate()\n",
         "            pass\n",
         "test_shared_group.py::test_who_began_another_log_beside_a_removed_one_comes_back",
     ),

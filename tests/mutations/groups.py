@@ -36,8 +36,8 @@ GROUP_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "groups: what may be applied is said not to be",
         CALLER,
-        "            trying.maybe_applied = trying.maybe_applied or isinstance(question, CallGroup)\n",
-        "            trying.maybe_applied = False\n",
+        "            call.maybe_applied = call.maybe_applied or isinstance(request, CallGroup)\n",
+        "            call.maybe_applied = False\n",
         CONSISTENT_LOAD,
         first=20,
     ),
@@ -68,9 +68,9 @@ GROUP_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "groups: a new log takes part under the name of the one that is no more",
         HOST,
-        "        hosted = next((one for one in self._all() if one.me == notice.target), None)\n",
-        "        named = replica_member(notice.target) == self.people.my_name\n"
-        "        hosted = next((one for one in self._all() if named), None)\n",
+        "        group = next((one for one in self._all() if one.me == notice.target), None)\n",
+        "        named = replica_member(notice.target) == self.directory.my_name\n"
+        "        group = next((one for one in self._all() if named), None)\n",
         GIVING_UP,
     ),
     Mutation(
@@ -92,14 +92,14 @@ GROUP_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "groups: the members of a log that is lost are not told",
         HOST,
         "            if replica in everyone(status.members):\n",
-        "            if replica in everyone(status.members) and hosted.leads:\n",
+        "            if replica in everyone(status.members) and group.leads:\n",
         "tests/integration/test_groups_campaign.py::test_a_group_that_really_lost_its_majority_says_so",
     ),
     Mutation(
         "groups: a log begins anew with every start",
         HOST,
-        "                hosted.resume(kept, self._logs)\n",
-        "                await self._logs.forget(hosted.name)\n",
+        "                group.resume(kept, self._logs)\n",
+        "                await self._logs.forget(group.name)\n",
         CONSISTENT_LOAD,
     ),
     Mutation(
@@ -133,8 +133,8 @@ GROUP_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "giving up: a majority that is only out of reach is given up",
         "cluster/raft/giving_up.py",
-        "        if not hosted.is_lost:\n",
-        "        if hosted.leads:\n",
+        "        if not group.is_lost:\n",
+        "        if group.leads:\n",
         f"{GIVING_UP}::test_a_group_that_may_live_is_not_given_up[simulated]",
     ),
     Mutation(

@@ -79,7 +79,7 @@ HOST_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "founding: a group that nobody uses is founded",
         HOST,
-        " or not hosted.is_wanted:",
+        " or not group.is_wanted:",
         ":",
         _nodes("test_a_group_is_founded_when_it_is_first_used"),
     ),
@@ -95,15 +95,15 @@ HOST_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "founding: a voter whose offer was lost never begins",
         HOST,
-        "            if hosted.offered(notice.uuid, notice.target) is Reply.ACCEPTED:\n",
-        "            if hosted.offered(notice.uuid, notice.target) is Reply.NEVER:\n",
+        "            if group.offered(notice.uuid, notice.target) is Reply.ACCEPTED:\n",
+        "            if group.offered(notice.uuid, notice.target) is Reply.NEVER:\n",
         TORN,
     ),
     Mutation(
         "founding: a replica that was removed before its group was born stays for ever",
         HOST,
-        "            await self._give_up_if_hopeless(hosted)\n        since",
-        "            await self._give_up_if_hopeless(hosted)\n            return soon\n        since",
+        "            await self._give_up_if_hopeless(group)\n        since",
+        "            await self._give_up_if_hopeless(group)\n            return soon\n        since",
         TORN,
     ),
     Mutation(
@@ -193,7 +193,7 @@ HOST_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "disks: a member with a damaged log does not start",
         HOST,
-        "                await self._logs.forget(hosted.name)\n                continue\n",
+        "                await self._logs.forget(group.name)\n                continue\n",
         "                raise\n",
         "tests/integration/test_consensus.py::test_a_damaged_log_is_forgotten_and_fetched_anew",
     ),
@@ -207,7 +207,7 @@ HOST_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "calls: a call waits for its next try when a leader is there",
         CALLER,
-        "        await self._hosted.await_leader(",
+        "        await self._group.await_leader(",
         "        await asyncio.sleep(",
         _nodes("test_calls_go_on_as_soon_as_there_is_a_leader"),
     ),
@@ -235,7 +235,7 @@ HOST_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "disks: a replica accepts its group before that is durable",
         HOST,
-        "            await self._logs.create(hosted.name, persisted, uuid=uuid, log_id=log_id)\n",
+        "            await self._logs.create(group.name, persisted, uuid=uuid, log_id=log_id)\n",
         "            str((uuid, log_id))\n",
         _nodes("test_members_with_disks_lose_nothing_when_all_are_killed"),
     ),

@@ -442,9 +442,9 @@ TRANSCRIPT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     _of(
         "restart-from-a-snapshot",
         "restart with an empty state",
-        CONSENSUS,
-        "self._replica.restore_due = snapshot.index > 0",
-        "self._replica.restore_due = snapshot.index < 0",
+        REPLICA,
+        "self.restore_due = self.snapshot.index > 0",
+        "self.restore_due = self.snapshot.index < 0",
     ),
     _of(
         "late-snapshot-members",

@@ -468,7 +468,7 @@ def test_an_interrupted_wait_for_a_consistent_lock_does_not_keep_it(
 
     def interrupt() -> None:
         look = Look(lock._access.name, StructureKind.LOCK)
-        wait_until(lambda: cluster._run(lock._access.ask, look, Seats).waiting == 1)
+        wait_until(lambda: cluster._run(lock._access.query, look, Seats).waiting == 1)
         signal.pthread_kill(main, signal.SIGINT)
 
     with ThreadPoolExecutor(2) as threads:

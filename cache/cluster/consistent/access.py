@@ -72,7 +72,7 @@ class Losable(Protocol):
         ...
 
 
-class Reach:
+class GroupContext:
     """One group, for all structures of this node that are in it."""
 
     def __init__(self, group: Group, clock: Clock, scope: Scope) -> None:
@@ -169,18 +169,18 @@ class GroupAccess:
     """
 
     def __init__(
-        self, what: str, name: str, reach: Reach, serializer: Serializer | None = None
+        self, what: str, name: str, context: GroupContext, serializer: Serializer | None = None
     ) -> None:
         self.label = f"{what} {name!r}"
         self.name = check_name(what, name)
-        self.reach = reach
-        self._context = name
+        self.context = context
+        self._codec_context = name
         self._serializer = serializer
 
     @property
     def clock(self) -> Clock:
         """The node's clock."""
-        return self.reach.clock
+        return self.context.clock
 
     # -- values ----------------------------------------------------------------------------------
 
@@ -192,34 +192,36 @@ class GroupAccess:
         """
         if self._serializer is None:
             return encode_value(value)
-        return self._serializer.encode(value, self._context)
+        return self._serializer.encode(value, self._codec_context)
 
     def decode(self, encoded: bytes) -> object:
         """Return the value of its bytes."""
         if self._serializer is None:
             return decode_value(encoded)
-        return self._serializer.decode(encoded, self._context)
+        return self._serializer.decode(encoded, self._codec_context)
 
     # -- requests --------------------------------------------------------------------------------
 
-    async def tell(self, command: Command, kind: type[A], *, deadline: float | None = None) -> A:
+    async def apply(self, command: Command, kind: type[A], *, deadline: float | None = None) -> A:
         """Apply a command; return its answer.
 
         Raises:
             RejectedError: not applied.
             IndeterminateError: it may be, now or later.
         """
-        data = await self.reach.group.command(encode(command), deadline=deadline)
+        data = await self.context.group.command(encode(command), deadline=deadline)
         return self._checked(decode_answer(data), kind)
 
-    async def ask(self, query: Query, kind: type[A], *, lease: bool = False) -> A:
+    async def query(self, query: Query, kind: type[A], *, lease: bool = False) -> A:
         """Return what the state says; it contains all that was acknowledged before this call."""
-        data = await self.reach.group.query(encode(query), lease=lease)
+        data = await self.context.group.query(encode(query), lease=lease)
         if data is None:
             raise RemoteProtocolError(f"{self.label}: a query that is not held was not answered")
         return self._checked(decode_answer(data), kind)
 
-    async def held(self, query: Query, kind: type[A], wait: float, *, session: int = 0) -> A | None:
+    async def await_response(
+        self, query: Query, kind: type[A], wait: float, *, session: int = 0
+    ) -> A | None:
         """Return the answer as soon as there is one; None after `wait` seconds.
 
         An answer that could not be had (no leader, no quorum) is asked for again until then.
@@ -232,7 +234,7 @@ class GroupAccess:
         while True:
             left = max(0.0, deadline - self.clock.monotonic())
             try:
-                data = await self.reach.group.query(encode(query), wait=min(left, HOLD_MAX))
+                data = await self.context.group.query(encode(query), wait=min(left, HOLD_MAX))
             except RejectedError:
                 self._require_session(session)
                 if self.clock.monotonic() + RETRY_MIN >= deadline:
@@ -246,7 +248,7 @@ class GroupAccess:
                 return None
 
     def _require_session(self, session: int) -> None:
-        if session and self.reach.is_lost(session):
+        if session and self.context.is_lost(session):
             raise SessionLostError(f"{self.label}: session {session} ended while it waited")
 
     async def poll(self, query: Query, kind: type[A]) -> A | None:
@@ -255,7 +257,7 @@ class GroupAccess:
         Raises:
             RejectedError: the group cannot be asked.
         """
-        data = await self.reach.group.query(encode(query), wait=HOLD_MAX, is_watch=True)
+        data = await self.context.group.query(encode(query), wait=HOLD_MAX, is_watch=True)
         return None if data is None else self._checked(decode_answer(data), kind)
 
     def _checked(self, answer: AnyAnswer, kind: type[A]) -> A:

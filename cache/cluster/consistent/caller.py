@@ -61,12 +61,12 @@ HOLD_MIN: Final = 2.0
 """Seconds for which one question is held at one leader, at least: a cut is noticed after that."""
 
 
-Ask = Callable[[bytes, float], CallGroup | QueryGroup]
+MakeRequest = Callable[[bytes, float], CallGroup | QueryGroup]
 """Makes the question to a group of that uuid, for so many seconds."""
 
 
 @dataclass(slots=True)
-class _Try:
+class _Call:
     """How far one call is."""
 
     deadline: float
@@ -96,41 +96,41 @@ class GroupCaller(SessionKeeper):
             clock=clock,
             scope=scope,
         )
-        self._hosted: GroupReplica = host.hosted(name)
+        self._group: GroupReplica = host.group(name)
         self._host = host
         self._rpc = rpc
         self._config = config
         self._rng = rng
-        self._attempt_timeout = host.people.timeout
+        self._attempt_timeout = host.directory.timeout
         self._hold_max = max(HOLD_MIN, self._attempt_timeout)
         self._asked = 0
         self._closed = False
         self._last_group = NO_GROUP
         """Which group opened the latest session."""
-        self._room = asyncio.Semaphore(COMMANDS_MAX)
+        self._slots = asyncio.Semaphore(COMMANDS_MAX)
 
     # -- Group -----------------------------------------------------------------------------------
 
     async def command(self, data: bytes, *, deadline: float | None = None) -> bytes:
         """See `Group`."""
-        trying = self._begin(deadline)
-        if self._room.locked():
-            await self._acquire(self._room.acquire(), trying)
+        call = self._begin(deadline)
+        if self._slots.locked():
+            await self._acquire(self._slots.acquire(), call)
         else:
-            await self._room.acquire()  # At once.
+            await self._slots.acquire()  # At once.
         try:
             while True:
-                session = await self._open(trying)
+                session = await self._open(call)
                 sequence, sent_at = session.begin(), self._clock.monotonic()
-                ask = partial(self._command, session, sequence, data)
+                make_request = partial(self._command, session, sequence, data)
                 try:
-                    answer = await self._call(ask, trying, session)
+                    answer = await self._call(make_request, call, session)
                 finally:
                     session.end(sequence)
                 if answer.outcome != Outcome.SESSION_UNKNOWN:
                     break
                 self._lose(session)
-                if trying.maybe_applied:
+                if call.maybe_applied:
                     raise IndeterminateError(
                         f"group {self.name}: the session ended before the command was answered"
                     )
@@ -138,10 +138,10 @@ class GroupCaller(SessionKeeper):
                     raise self._session_lost(session)
                 # The command was not applied and nothing depended on the session: retry in a new one.
         finally:
-            self._room.release()
+            self._slots.release()
         if answer.outcome != Outcome.DONE:
             raise IndeterminateError(f"group {self.name}: the answer was not kept")
-        if session.group != self._hosted.witness.known:
+        if session.group != self._group.witness.known:
             raise IndeterminateError(f"group {self.name}: it was given up, and all it held")
         session.confirm(sent_at)
         return answer.data
@@ -156,9 +156,9 @@ class GroupCaller(SessionKeeper):
         deadline: float | None = None,
     ) -> bytes | None:
         """See `Group`."""
-        trying = self._begin(deadline)
+        call = self._begin(deadline)
         ends_at = self._clock.monotonic() + wait
-        trying.deadline += wait
+        call.deadline += wait
         held_max = self._config.limits.in_flight_max // (4 if is_watch else 2)
         while True:
             hold = min(max(0.0, ends_at - self._clock.monotonic()), self._hold_max)
@@ -169,11 +169,11 @@ class GroupCaller(SessionKeeper):
                     return None  # Queries that began together would all ask now.
                 hold = 0.0
 
-            def ask(uuid: bytes, remaining: float, hold: float = hold) -> QueryGroup:
+            def make_request(uuid: bytes, remaining: float, hold: float = hold) -> QueryGroup:
                 return QueryGroup(self.name, uuid, data, hold, lease, remaining)
 
             with self._host.holding(hold):
-                answer = await self._call(ask, trying, hold=hold)
+                answer = await self._call(make_request, call, hold=hold)
             if answer.outcome == Outcome.DONE:
                 return answer.data
             if self._clock.monotonic() >= ends_at:
@@ -195,11 +195,11 @@ class GroupCaller(SessionKeeper):
             self.stop()
 
     async def _close_session(self, session: Session, timeout: float) -> None:
-        def ask(uuid: bytes, remaining: float) -> CallGroup:
+        def make_request(uuid: bytes, remaining: float) -> CallGroup:
             return self._entry(session.group, Kind.CLOSE_SESSION, b"", session.number, remaining)
 
         try:
-            await self._call(ask, _Try(self._clock.monotonic() + timeout))
+            await self._call(make_request, _Call(self._clock.monotonic() + timeout))
         except CacheError as error:
             logger.info("session.not_closed group=%s error=%s", self.name, error)
 
@@ -209,13 +209,13 @@ class GroupCaller(SessionKeeper):
         if self._session is not None:
             self._lose(self._session)
 
-    def _begin(self, deadline: float | None) -> _Try:
+    def _begin(self, deadline: float | None) -> _Call:
         if self._rpc.home is not None:
             self._rpc.home.check()
         if self._closed:
             raise ClosedError(f"group {self.name}: this node is closed")
         now = self._clock.monotonic()
-        return _Try(now + self._config.operation_timeout if deadline is None else deadline)
+        return _Call(now + self._config.operation_timeout if deadline is None else deadline)
 
     def _command(
         self, session: Session, sequence: int, data: bytes, uuid: bytes, remaining: float
@@ -238,33 +238,35 @@ class GroupCaller(SessionKeeper):
 
     # -- the session -----------------------------------------------------------------------------
 
-    async def _open(self, trying: _Try) -> Session:
+    async def _open(self, call: _Call) -> Session:
         """Return the session, opened if there is none that certainly lives."""
         session = self._living()
         if session is not None:
             return session
-        await self._acquire(self._opening.acquire(), trying)
+        await self._acquire(self._opening.acquire(), call)
         try:
             session = self._living()
             if session is None:
-                session = self._session = await self._open_another(trying)
+                session = self._session = await self._open_another(call)
             return session
         finally:
             self._opening.release()
 
-    async def _open_another(self, trying: _Try) -> Session:
+    async def _open_another(self, call: _Call) -> Session:
         lifetime = str(self._ttl).encode()
-        opening = _Try(trying.deadline)  # A session that is opened twice ends by itself.
+        opening = _Call(call.deadline)  # A session that is opened twice ends by itself.
         while True:
             sent_at = self._clock.monotonic()
             asked: list[bytes] = []
 
-            def ask(uuid: bytes, remaining: float, asked: list[bytes] = asked) -> CallGroup:
+            def make_request(
+                uuid: bytes, remaining: float, asked: list[bytes] = asked
+            ) -> CallGroup:
                 asked.append(uuid)
                 return self._entry(uuid, Kind.OPEN_SESSION, lifetime, 0, remaining)
 
             try:
-                answer = await self._call(ask, opening)
+                answer = await self._call(make_request, opening)
             except IndeterminateError as error:
                 raise NoQuorumError(str(error)) from error
             if answer.outcome == Outcome.TOO_MANY_SESSIONS:
@@ -284,139 +286,144 @@ class GroupCaller(SessionKeeper):
 
     def _living(self) -> Session | None:
         session = self._session
-        if session is not None and session.group != self._hosted.witness.known:
+        if session is not None and session.group != self._group.witness.known:
             self._lose(session)  # An operator gave up its group.
         return super()._living()
 
     async def _send_keep_alive(self, session: Session) -> bool:
-        def ask(uuid: bytes, remaining: float) -> CallGroup:
+        def make_request(uuid: bytes, remaining: float) -> CallGroup:
             return self._entry(session.group, Kind.KEEP_SESSION, b"", session.number, remaining)
 
-        answer = await self._call(ask, _Try(self._ends_at(session)), session)
+        answer = await self._call(make_request, _Call(self._ends_at(session)), session)
         return answer.outcome == Outcome.DONE
 
     # -- one call --------------------------------------------------------------------------------
 
     async def _call(
-        self, ask: Ask, trying: _Try, session: Session | None = None, *, hold: float = 0.0
+        self,
+        make_request: MakeRequest,
+        call: _Call,
+        session: Session | None = None,
+        *,
+        hold: float = 0.0,
     ) -> GroupAnswer:
         """Ask until there is an answer of the group.
 
         Raises:
             RejectedError: not applied. IndeterminateError: it may be.
         """
-        hosted = self._hosted
+        group = self._group
         while True:
-            if self._clock.monotonic() >= trying.deadline:
-                raise self._too_late(trying)
+            if self._clock.monotonic() >= call.deadline:
+                raise self._timeout_error(call)
             if session is not None and self._living() is not session:
                 return GroupAnswer(Outcome.SESSION_UNKNOWN)
-            hosted.hear_replica()
-            if hosted.leader is None or hosted.witness.known == NO_GROUP:
-                await self._find(self._patience(trying))
-            leader, uuid, timeout = hosted.leader, hosted.witness.known, self._patience(trying)
+            group.hear_replica()
+            if group.leader is None or group.witness.known == NO_GROUP:
+                await self._find(self._next_timeout(call))
+            leader, uuid, timeout = group.leader, group.witness.known, self._next_timeout(call)
             if leader is not None and uuid != NO_GROUP and timeout > 0:
-                question = ask(uuid, timeout)
+                request = make_request(uuid, timeout)
                 try:
-                    reply = await self._send(leader, question, timeout + hold)
+                    reply = await self._send(leader, request, timeout + hold)
                 except (IndeterminateError, ClosedError) as error:
-                    trying.maybe_applied = trying.maybe_applied or isinstance(question, CallGroup)
+                    call.maybe_applied = call.maybe_applied or isinstance(request, CallGroup)
                     logger.debug("group.unanswered group=%s leader=%s %s", self.name, leader, error)
-                    hosted.doubt(leader)
+                    group.doubt(leader)
                 except OverloadedError:
-                    if not trying.maybe_applied:
+                    if not call.maybe_applied:
                         raise
                 except RejectedError as error:
                     logger.debug(
                         "group.unreachable group=%s leader=%s %s", self.name, leader, error
                     )
-                    hosted.doubt(leader)
+                    group.doubt(leader)
                 else:
                     if reply.outcome in (Outcome.NOT_LEADER, Outcome.NO_GROUP):
-                        hosted.doubt(leader)
+                        group.doubt(leader)
                         # The hint may be stale, so every other attempt searches for the leader instead.
-                        if reply.leader and reply.leader != leader and trying.count % 2 == 0:
-                            hosted.redirect(ReplicaId(reply.leader))
+                        if reply.leader and reply.leader != leader and call.count % 2 == 0:
+                            group.redirect(ReplicaId(reply.leader))
                     elif reply.outcome == Outcome.UNKNOWN:
-                        trying.maybe_applied = True
+                        call.maybe_applied = True
                     else:
                         return reply
             if self._closed:
-                raise self._closed_under(trying)
-            await self._pause(trying)
+                raise self._closed_error(call)
+            await self._pause(call)
 
-    def _patience(self, trying: _Try) -> float:
+    def _next_timeout(self, call: _Call) -> float:
         """Return for how many seconds the next question may wait."""
-        return min(trying.deadline - self._clock.monotonic(), self._attempt_timeout)
+        return min(call.deadline - self._clock.monotonic(), self._attempt_timeout)
 
     async def _send(
-        self, leader: ReplicaId, question: CallGroup | QueryGroup, timeout: float
+        self, leader: ReplicaId, request: CallGroup | QueryGroup, timeout: float
     ) -> GroupAnswer:
-        hosted = self._hosted
-        if leader == hosted.me:
-            if isinstance(question, CallGroup):
-                return await hosted.call(question)
-            return await hosted.query(question)
-        address = self._host.people.address_of(leader)
+        group = self._group
+        if leader == group.me:
+            if isinstance(request, CallGroup):
+                return await group.call(request)
+            return await group.query(request)
+        address = self._host.directory.address_of(leader)
         if address is None:
             raise NoQuorumError(f"{leader} is not there")
-        reply = await hosted.asked(leader, self._rpc.call(address, question, timeout=timeout))
+        reply = await group.asked(leader, self._rpc.call(address, request, timeout=timeout))
         if not isinstance(reply, GroupAnswer):
             raise RemoteProtocolError(f"expected a GroupAnswer, received {type(reply).__name__}")
         return reply
 
     async def _find(self, timeout: float) -> None:
         """Ask members who leads, until one knows."""
-        hosted = self._hosted
-        status = hosted.status()
+        group = self._group
+        status = group.status()
         if status is not None and status.leader is not None:
-            hosted.hear(status.leader, status.term)
+            group.hear(status.leader, status.term)
             return
-        hosted.want()
-        me = self._host.people.me
-        members = [one for one in self._host.people.stayers() if one.id != me]
+        group.want()
+        me = self._host.directory.me
+        members = [one for one in self._host.directory.stayers() if one.id != me]
         start = self._asked % max(1, len(members))
         self._asked += ASKED_MAX
         asked = [*members[start:], *members[:start]][:ASKED_MAX]
-        if members and hosted.witness.known == NO_GROUP:
+        if members and group.witness.known == NO_GROUP:
             founder = min(members, key=lambda one: one.id)
             asked = [founder, *(one for one in asked if one is not founder)]
-        question = FindGroup(self.name, is_wanted=True)
-        waiting = [self._rpc.call(one.address, question, timeout=timeout) for one in asked]
+        request = FindGroup(self.name, is_wanted=True)
+        waiting = [self._rpc.call(one.address, request, timeout=timeout) for one in asked]
         try:
-            while waiting and hosted.leader is None:
+            while waiting and group.leader is None:
                 await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
                 for future in [one for one in waiting if one.done()]:
                     waiting.remove(future)
                     view = None if future.exception() is not None else future.result()
                     if isinstance(view, GroupView):
-                        hosted.learn(view)
+                        group.learn(view)
         finally:
             # Also when the caller was cancelled: an error that nobody asked for would be logged as ours.
             for future in waiting:
                 if not future.cancel():
                     future.exception()
 
-    async def _pause(self, trying: _Try) -> None:
+    async def _pause(self, call: _Call) -> None:
         """Wait before the next try, longer each time, but not beyond the news of a later leader."""
-        longest = min(PAUSE * 2 ** min(trying.count, 10), PAUSE_MAX)
-        trying.count += 1
-        left = max(0.0, trying.deadline - self._clock.monotonic())
-        await self._hosted.await_leader(min(left, longest * self._rng.uniform(0.5, 1.0)))
+        longest = min(PAUSE * 2 ** min(call.count, 10), PAUSE_MAX)
+        call.count += 1
+        left = max(0.0, call.deadline - self._clock.monotonic())
+        await self._group.await_leader(min(left, longest * self._rng.uniform(0.5, 1.0)))
 
-    async def _acquire(self, acquiring: Awaitable[bool], trying: _Try) -> None:
+    async def _acquire(self, acquiring: Awaitable[bool], call: _Call) -> None:
         try:
-            async with asyncio.timeout(max(0.0, trying.deadline - self._clock.monotonic())):
+            async with asyncio.timeout(max(0.0, call.deadline - self._clock.monotonic())):
                 await acquiring
         except TimeoutError:
-            raise self._too_late(trying) from None
+            raise self._timeout_error(call) from None
 
     # -- errors ----------------------------------------------------------------------------------
 
-    def _too_late(self, trying: _Try) -> CacheError:
+    def _timeout_error(self, call: _Call) -> CacheError:
         text = f"group {self.name} did not answer in time: {why_not(self._host, self.name)}"
-        return OperationTimeoutError(text) if trying.maybe_applied else NoQuorumError(text)
+        return OperationTimeoutError(text) if call.maybe_applied else NoQuorumError(text)
 
-    def _closed_under(self, trying: _Try) -> CacheError:
+    def _closed_error(self, call: _Call) -> CacheError:
         text = f"group {self.name}: this node was closed"
-        return IndeterminateError(text) if trying.maybe_applied else ClosedError(text)
+        return IndeterminateError(text) if call.maybe_applied else ClosedError(text)

@@ -60,7 +60,7 @@ class Hold:
         self.error: CacheError | None = None
         """Why it is lost, once it is."""
         self._label = access.label
-        self._reach = access.reach
+        self._context = access.context
         self._timer: asyncio.TimerHandle | None = None
 
     def lose(self) -> None:
@@ -80,7 +80,7 @@ class Hold:
         if self.error is None:
             self.error = error
             self.token.lost.set()
-            self._reach.forget(self)
+            self._context.forget(self)
 
     def extend(self, seconds: float) -> None:
         """Its lease goes on for so long."""
@@ -119,7 +119,7 @@ class Claims:
         reentrant: bool = False,
     ) -> None:
         self._access = access
-        self._reach = access.reach
+        self._context = access.context
         self._kind = kind
         self._capacity = capacity
         self._lease = 0.0 if lease is None else _lease_of(lease)
@@ -135,7 +135,7 @@ class Claims:
         mine = self._of_this_task()
         if mine is not None and self._kind is not StructureKind.SEMAPHORE:
             return self._reenter(mine)
-        attempt = _Attempt(self._reach.next_owner())
+        attempt = _Attempt(self._context.next_owner())
         command = Acquire(
             self._access.name,
             self._kind,
@@ -146,13 +146,13 @@ class Claims:
             self._lease,
             value,
         )
-        with self._reach.needing_session():
-            await self._reach.group.session()
+        with self._context.needing_session():
+            await self._context.group.session()
             try:
                 return await self._claim(command, attempt, seconds)
             except BaseException:
                 if attempt.is_open:
-                    self._reach.settle(Withdraw(self._access.name, self._kind, attempt.owner))
+                    self._context.settle(Withdraw(self._access.name, self._kind, attempt.owner))
                 raise
 
     def _of_this_task(self) -> Hold | None:
@@ -173,7 +173,7 @@ class Claims:
     async def _claim(self, command: Acquire, attempt: _Attempt, seconds: float) -> LockToken:
         began_at = self._access.clock.monotonic()
         try:
-            data = await self._reach.group.command(encode(command))
+            data = await self._context.group.command(encode(command))
         except RejectedError:
             attempt.is_open = False  # Not applied.
             raise
@@ -198,18 +198,18 @@ class Claims:
 
     async def _require_session(self, session: int) -> None:
         """Keep the session that the claim was made in: the one before may have been lost on the way."""
-        if await self._reach.group.session() != session:
+        if await self._context.group.session() != session:
             raise SessionLostError(f"{self._access.label}: session {session} ended under the claim")
 
     async def _wait(self, attempt: _Attempt, session: int, deadline: float) -> Answer:
         """Return the grant of a queued claim, or `Ended`."""
         query = AwaitGrant(self._access.name, self._kind, session, attempt.owner)
         left = deadline - self._access.clock.monotonic()
-        answer = await self._access.held(query, Answer, left, session=session)
+        answer = await self._access.await_response(query, Answer, left, session=session)
         if answer is None:
             with suppress(CacheError):  # `acquire` repeats it in the background.
                 command = Withdraw(self._access.name, self._kind, attempt.owner)
-                await self._access.tell(
+                await self._access.apply(
                     command, CommandResult, deadline=deadline + WITHDRAW_TIMEOUT
                 )
                 attempt.is_open = False
@@ -219,7 +219,7 @@ class Claims:
     def _granted(self, answer: Granted, attempt: _Attempt, began_at: float) -> LockToken:
         token = LockToken(answer.token)
         hold = Hold(attempt.owner, answer.session, token, self._access)
-        self._reach.depend(hold)
+        self._context.depend(hold)
         if hold.error is None and self._lease:
             hold.extend(began_at + self._lease - self._access.clock.monotonic())
         if hold.error is not None:
@@ -244,7 +244,7 @@ class Claims:
 
     async def _renewed(self, owner: int, token: int) -> bool:
         command = Renew(self._access.name, self._kind, owner, int(token))
-        return (await self._access.tell(command, CommandResult)).done
+        return (await self._access.apply(command, CommandResult)).done
 
     @property
     def lost(self) -> asyncio.Event:
@@ -263,7 +263,7 @@ class Claims:
         if hold.depth > 1 and hold.error is None:
             hold.depth -= 1
             return
-        with self._reach.needing_session():
+        with self._context.needing_session():
             self._drop(hold)
             await self._give_back(hold)
 
@@ -272,12 +272,12 @@ class Claims:
             raise hold.error
         command = Release(self._access.name, self._kind, hold.owner, int(hold.token))
         try:
-            released = await self._access.tell(command, CommandResult)
+            released = await self._access.apply(command, CommandResult)
         except SessionLostError:
             hold.lose()
             raise
         except BaseException:
-            self._reach.settle(command)
+            self._context.settle(command)
             raise
         if not released.done:
             hold.end_lease()
@@ -310,7 +310,7 @@ class Claims:
             hold.depth -= 1
             return
         command = Release(self._access.name, self._kind, hold.owner, int(token))
-        self._reach.settle(command)
+        self._context.settle(command)
         self._drop(hold)  # Afterwards, so that the session does not rest in between.
 
     async def _release_quietly(self, token: LockToken) -> CacheError | None:
@@ -338,7 +338,7 @@ class Claims:
     def _drop(self, hold: Hold) -> None:
         hold.stop()
         del self._holds[hold.owner]
-        self._reach.forget(hold)
+        self._context.forget(hold)
 
 
 def _lease_of(lease: Wait) -> float:

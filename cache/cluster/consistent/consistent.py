@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from cache.clock import Clock
-from cache.cluster.consistent.access import GroupAccess, Reach, Wait
+from cache.cluster.consistent.access import GroupAccess, GroupContext, Wait
 from cache.cluster.consistent.election import ConsistentElection
 from cache.cluster.consistent.group import Group
 from cache.cluster.consistent.lock import ConsistentLock
@@ -48,7 +48,7 @@ class Consistent:
         self._groups = groups
         self._clock = clock
         self._scope = scope
-        self._reaches: dict[str, Reach] = {}
+        self._contexts: dict[str, GroupContext] = {}
 
     def info(self) -> dict[str, GroupInfo]:
         """Return what this node has and knows of each group, by name: role, leader, term, indexes, voters."""
@@ -135,7 +135,7 @@ class Consistent:
 
     def _access(self, what: str, name: str, serializer: Serializer | None = None) -> GroupAccess:
         group = self._groups(name)
-        reach = self._reaches.get(group.name)
-        if reach is None:
-            reach = self._reaches[group.name] = Reach(group, self._clock, self._scope)
-        return GroupAccess(what, name, reach, serializer)
+        context = self._contexts.get(group.name)
+        if context is None:
+            context = self._contexts[group.name] = GroupContext(group, self._clock, self._scope)
+        return GroupAccess(what, name, context, serializer)

@@ -83,7 +83,7 @@ class ConsistentElection:
     async def leader(self, *, lease: bool = False) -> Leader | None:
         """Return who leads, None if nobody does; `lease` reads by the group leader's lease."""
         query = Look(self._access.name, StructureKind.ELECTION)
-        return self._leader_of(await self._access.ask(query, Seats, lease=lease))
+        return self._leader_of(await self._access.query(query, Seats, lease=lease))
 
     def observe(self) -> AsyncIterator[Leader | None]:
         """Yield who leads now, and then each change.

@@ -131,7 +131,7 @@ class ConsistentLock:
 
     async def locked(self, *, lease: bool = False) -> bool:
         """Return whether anybody holds the lock; `lease` reads by the leader's lease."""
-        seats = await self._access.ask(
+        seats = await self._access.query(
             Look(self._access.name, StructureKind.LOCK), Seats, lease=lease
         )
         return seats.token != 0

@@ -94,7 +94,7 @@ class ConsistentLog(Generic[V]):
         """Append up to 1000 records, 1 MiB, with nothing in between; return the first one's offset."""
         encoded = [self._access.encode(value) for value in values]
         command = AppendRecords(self._access.name, encoded, self._entries_max, self._bytes_max)
-        return (await self._access.tell(command, CommandResult)).number
+        return (await self._access.apply(command, CommandResult)).number
 
     async def read(self, offset: int = 0, limit: int = 100, *, lease: bool = False) -> LogPage[V]:
         """Return up to `limit` records (1000 at most, about 1 MiB) from an offset on.
@@ -102,7 +102,7 @@ class ConsistentLog(Generic[V]):
         `lease` reads by the leader's lease.
         """
         query = self._query(offset, limit)
-        return self._page(await self._access.ask(query, Records, lease=lease))
+        return self._page(await self._access.query(query, Records, lease=lease))
 
     def subscribe(self, offset: int = 0, *, generation: int = 0) -> AsyncIterator[LogRecord[V]]:
         """Yield the records from an offset on, and each new one when it is there.
@@ -128,7 +128,7 @@ class ConsistentLog(Generic[V]):
     async def destroy(self) -> bool:
         """Forget the log, which begins again at offset 0; return whether there was one."""
         return (
-            await self._access.tell(Destroy(self._access.name, StructureKind.LOG), CommandResult)
+            await self._access.apply(Destroy(self._access.name, StructureKind.LOG), CommandResult)
         ).done
 
     def _query(self, offset: int, limit: int) -> LogRead:

@@ -60,22 +60,22 @@ class ConsistentMachine:
     """Maps, counters, locks, semaphores, latches, identifiers, offices and logs of one group."""
 
     def __init__(self) -> None:
-        self._room = StateBudget()
+        self._budget = StateBudget()
         self._clear()
 
     def _clear(self) -> None:
-        self._room.used = 0
-        self._maps = Maps(self._room)
-        self._counters = Counters(self._room)
-        self._latches = Latches(self._room)
-        self._ids = Sequences(self._room)
-        self._grants = Grants(self._room)
-        self._logs = Logs(self._room)
+        self._budget.used = 0
+        self._maps = Maps(self._budget)
+        self._counters = Counters(self._budget)
+        self._latches = Latches(self._budget)
+        self._ids = Sequences(self._budget)
+        self._grants = Grants(self._budget)
+        self._logs = Logs(self._budget)
 
     @property
     def used_bytes(self) -> int:
         """Bytes that the state counts for, of `STATE_BYTES_MAX`."""
-        return self._room.used
+        return self._budget.used
 
     # -- commands --------------------------------------------------------------------------------
 
@@ -188,7 +188,7 @@ class ConsistentMachine:
 
     def take_changed(self) -> list[bytes]:
         """Return the objects that were changed since the last call."""
-        return self._room.take_changed()
+        return self._budget.take_changed()
 
     # -- snapshots -------------------------------------------------------------------------------
 
@@ -223,17 +223,17 @@ class ConsistentMachine:
     def _mark(self) -> None:
         for name, entries in self._maps.state():
             for key, _, _ in entries:
-                self._room.changed(StructureKind.MAP, name, key)
+                self._budget.changed(StructureKind.MAP, name, key)
         for kind, numbers in (
             (StructureKind.COUNTER, self._counters),
             (StructureKind.LATCH, self._latches),
             (StructureKind.IDS, self._ids),
         ):
             for name, _ in numbers.state():
-                self._room.changed(kind, name)
+                self._budget.changed(kind, name)
         self._grants.mark_changed()
         for name, *_ in self._logs.state():
-            self._room.changed(StructureKind.LOG, name)
+            self._budget.changed(StructureKind.LOG, name)
 
 
 _Numbers = list[tuple[bytes, int]]

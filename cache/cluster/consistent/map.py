@@ -51,7 +51,7 @@ class _Cell(Generic[V]):
         self._key = key
 
     async def get(self, *, lease: bool) -> Versioned[V]:
-        entry = await self._access.ask(MapGet(self._name, self._key), MapEntry, lease=lease)
+        entry = await self._access.query(MapGet(self._name, self._key), MapEntry, lease=lease)
         return self._versioned(entry)
 
     async def set(self, value: V, if_version: int | None) -> int:
@@ -61,7 +61,7 @@ class _Cell(Generic[V]):
             if if_version is None
             else MapExchangeVersion(self._name, self._key, if_version, encoded)
         )
-        result = await self._access.tell(command, CommandResult)
+        result = await self._access.apply(command, CommandResult)
         return result.number if result.done else 0
 
     async def delete(self, if_version: int | None) -> bool:
@@ -70,17 +70,17 @@ class _Cell(Generic[V]):
             if if_version is None
             else MapExchangeVersion(self._name, self._key, if_version, None)
         )
-        return (await self._access.tell(command, CommandResult)).done
+        return (await self._access.apply(command, CommandResult)).done
 
     async def add(self, value: V) -> bool:
         command = MapPutIfAbsent(self._name, self._key, self._access.encode(value))
-        return (await self._access.tell(command, CommandResult)).done
+        return (await self._access.apply(command, CommandResult)).done
 
     async def compare_and_set(self, expected: V | None, value: V | None) -> bool:
         command = MapExchange(
             self._name, self._key, self._or_absent(expected), self._or_absent(value)
         )
-        return (await self._access.tell(command, CommandResult)).done
+        return (await self._access.apply(command, CommandResult)).done
 
     def watch(self, known: int) -> AsyncIterator[Versioned[V]]:
         def advance(query: MapGet, entry: MapEntry) -> tuple[list[Versioned[V]], MapGet]:
@@ -228,7 +228,7 @@ class ConsistentMap(Generic[V]):
         after, more = b"", True
         while more:
             query = MapPage(self._access.name, after, BATCH_MAX)
-            page = await self._access.ask(query, Page)
+            page = await self._access.query(query, Page)
             for key, value, _ in page.entries:
                 yield decode_key(key), cast(V, self._access.decode(value))
                 after = key
@@ -237,5 +237,5 @@ class ConsistentMap(Generic[V]):
     async def clear(self) -> bool:
         """Remove all entries at once; return whether there were any."""
         return (
-            await self._access.tell(Destroy(self._access.name, StructureKind.MAP), CommandResult)
+            await self._access.apply(Destroy(self._access.name, StructureKind.MAP), CommandResult)
         ).done

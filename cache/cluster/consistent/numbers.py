@@ -43,25 +43,25 @@ class ConsistentCounter:
             WrongTypeError: the sum would leave 64 bits; nothing was changed.
         """
         command = CounterAdd(self._access.name, _whole("delta", delta))
-        return (await self._access.tell(command, CommandResult)).number
+        return (await self._access.apply(command, CommandResult)).number
 
     async def get(self, *, lease: bool = False) -> int:
         """Return the number; `lease` reads by the leader's lease."""
         return (
-            await self._access.ask(CounterGet(self._access.name), CommandResult, lease=lease)
+            await self._access.query(CounterGet(self._access.name), CommandResult, lease=lease)
         ).number
 
     async def compare_and_set(self, expected: int, value: int) -> bool:
         """Set the number if it is `expected`; return whether it was."""
         numbers = _whole("expected", expected), _whole("value", value)
         return (
-            await self._access.tell(CounterExchange(self._access.name, *numbers), CommandResult)
+            await self._access.apply(CounterExchange(self._access.name, *numbers), CommandResult)
         ).done
 
     async def destroy(self) -> bool:
         """Forget the number, which is 0 then; return whether there was one."""
         return (
-            await self._access.tell(
+            await self._access.apply(
                 Destroy(self._access.name, StructureKind.COUNTER), CommandResult
             )
         ).done
@@ -99,22 +99,22 @@ class ConsistentLatch:
         if type(by) is not int or not 0 <= by <= COUNT_MAX:
             raise ConfigError(f"{self._access.label}: by={by!r}: must be 0 to {COUNT_MAX}")
         command = CountDown(self._access.name, self.count, by)
-        return (await self._access.tell(command, CommandResult)).number
+        return (await self._access.apply(command, CommandResult)).number
 
     async def left(self, *, lease: bool = False) -> int:
         """Return what is left to count; `lease` reads by the leader's lease."""
-        outcome = await self._access.ask(LatchGet(self._access.name), CommandResult, lease=lease)
+        outcome = await self._access.query(LatchGet(self._access.name), CommandResult, lease=lease)
         return self.count if outcome.number < 0 else outcome.number
 
     async def wait(self, wait: Wait = "1m") -> bool:
         """Return True when it is open, False if it is not within `wait`."""
         query = LatchGet(self._access.name, until_open=True)
-        return await self._access.held(query, CommandResult, seconds_of(wait)) is not None
+        return await self._access.await_response(query, CommandResult, seconds_of(wait)) is not None
 
     async def destroy(self) -> bool:
         """Forget it, so that it begins anew; who waits goes on waiting. Return whether it was begun."""
         return (
-            await self._access.tell(Destroy(self._access.name, StructureKind.LATCH), CommandResult)
+            await self._access.apply(Destroy(self._access.name, StructureKind.LATCH), CommandResult)
         ).done
 
 
@@ -157,13 +157,13 @@ class ConsistentIds:
             WrongTypeError: there are no more in 64 bits.
         """
         command = TakeIds(self._access.name, _count(self._access, "count", count))
-        first = (await self._access.tell(command, CommandResult)).number
+        first = (await self._access.apply(command, CommandResult)).number
         return range(first, first + count)
 
     async def destroy(self) -> bool:
         """Begin again with 1: only when no number is in use any more. Return whether any was taken."""
         return (
-            await self._access.tell(Destroy(self._access.name, StructureKind.IDS), CommandResult)
+            await self._access.apply(Destroy(self._access.name, StructureKind.IDS), CommandResult)
         ).done
 
 

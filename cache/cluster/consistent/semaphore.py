@@ -80,4 +80,4 @@ class ConsistentSemaphore:
     async def available(self, *, lease: bool = False) -> int:
         """Return how many permits are free; `lease` reads by the leader's lease."""
         query = Look(self._access.name, StructureKind.SEMAPHORE)
-        return self.permits - (await self._access.ask(query, Seats, lease=lease)).taken
+        return self.permits - (await self._access.query(query, Seats, lease=lease)).taken

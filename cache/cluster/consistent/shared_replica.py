@@ -420,8 +420,8 @@ class SharedReplica:
             # Another user may have replaced a folder that was removed.
             make_private_folder(self._folder)
             return
-        around = (self._folder.parent.parent, self._folder.parent)
-        for folder in (*(one for one in around if not one.exists()), self._folder):
+        parents = (self._folder.parent.parent, self._folder.parent)
+        for folder in (*(one for one in parents if not one.exists()), self._folder):
             make_private_folder(folder)
         mounts = MOUNTS.read_text("utf-8", "replace") if MOUNTS.exists() else ""
         kind = file_system(mounts, self._folder.stat().st_dev)
@@ -547,16 +547,16 @@ class SharedReplica:
             self._touched_at = self._clock.monotonic()
             self._log.touch()
         if self._log.is_reported() or self._log.has_shrunk():
-            await self._write_anew()
+            await self._rewrite()
         if not self._is_in_place():
             await self.catch_up()  # Others may just have begun another file.
         if not self._is_in_place():
-            await self._put_back()
+            await self._recreate()
 
     def _is_in_place(self) -> bool:
         return self._log.has_name() and self._log.latest() == self._top
 
-    async def _put_back(self) -> None:
+    async def _recreate(self) -> None:
         logger.error(
             "shared_log.removed %s while it was used: put back. A process that started in between may lose "
             "what it wrote to another one",
@@ -566,7 +566,7 @@ class SharedReplica:
         self._end_file()
         await self.catch_up()
 
-    async def _write_anew(self) -> None:
+    async def _rewrite(self) -> None:
         damaged = self.path
         if self._log.has_shrunk():  # Nobody would find an end. Others may have read more, or less.
             self._leaps, self._phase = True, _Phase.ENDED
@@ -589,7 +589,7 @@ class SharedReplica:
         if self._log.has_name() and not await in_thread(self._log.checking()):
             await self.catch_up()
             if self._log.number == number:  # Else others have begun another file meanwhile.
-                await self._write_anew()
+                await self._rewrite()
         await self.flush()
 
     async def flush(self) -> None:

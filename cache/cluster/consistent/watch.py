@@ -73,7 +73,7 @@ class Watch(AsyncIterator[T], Generic[Q, A, T]):
         asking = self._asking
         if asking is None or asking.done():
             try:
-                asking = self._asking = self._access.reach.scope.spawn(self._ask(), name="watch")
+                asking = self._asking = self._access.context.scope.spawn(self._ask(), name="watch")
             except RuntimeError:
                 raise ClosedError(f"{self._access.label}: this node is closed") from None
         await asyncio.wait((asking,))

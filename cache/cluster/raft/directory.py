@@ -97,19 +97,19 @@ class MemberDirectory:
         self._by_name = None
         self._disowned.clear()
 
-    async def ask(self, member: Member, question: Request) -> Reply | None:
+    async def ask(self, member: Member, request: Request) -> Reply | None:
         """Return what a member answers, or None if it does not."""
         try:
-            return await self._rpc.call(member.address, question, timeout=self.timeout)
+            return await self._rpc.call(member.address, request, timeout=self.timeout)
         except CacheError:
             return None
 
     async def ask_all(
-        self, questions: Mapping[MemberId, tuple[Member, Request]]
+        self, requests: Mapping[MemberId, tuple[Member, Request]]
     ) -> dict[MemberId, Reply]:
         """Return what members answer, those that do, by their ids."""
-        answers = await asyncio.gather(*(self.ask(*question) for question in questions.values()))
-        pairs = zip(questions, answers, strict=True)
+        answers = await asyncio.gather(*(self.ask(*request) for request in requests.values()))
+        pairs = zip(requests, answers, strict=True)
         return {member: answer for member, answer in pairs if answer is not None}
 
 

@@ -51,88 +51,86 @@ class Founder:
     def __init__(
         self,
         config: ConsistentConfig,
-        people: MemberDirectory,
+        directory: MemberDirectory,
         clock: Clock,
         rng: Random,
         accept: Accept,
         foundings: Counter,
     ) -> None:
         self._config = config
-        self._people = people
+        self._directory = directory
         self._clock = clock
         self._rng = rng
         self._accept = accept
         self._foundings = foundings
         """Groups that this member began to found."""
-        self._reserved_for = RESERVED_FOR * people.timeout
+        self._reserved_for = RESERVED_FOR * directory.timeout
         self._mistake: Wait | None = None
         """The last one that was logged."""
 
-    def is_idle(self, hosted: GroupReplica) -> bool:
+    def is_idle(self, group: GroupReplica) -> bool:
         """Say why this member does not found now; return whether that lasts until the members change."""
-        present = [member.id for member in self._people.stayers()]
-        wait = may_ask(self._people.me, present, self._config.expected_size)
-        hosted.note_delay("" if wait is None else wait.reason)
+        present = [member.id for member in self._directory.stayers()]
+        wait = may_ask(self._directory.me, present, self._config.expected_size)
+        group.note_delay("" if wait is None else wait.reason)
         return wait is not None
 
-    async def found(self, hosted: GroupReplica) -> None:
+    async def found(self, group: GroupReplica) -> None:
         """Found the group, if all agree that there is none."""
-        present = {member.id: member for member in self._people.stayers()}
-        answers = await self._ask(hosted, present)
-        if hosted.witness.known != NO_GROUP:
+        present = {member.id: member for member in self._directory.stayers()}
+        answers = await self._ask(group, present)
+        if group.witness.known != NO_GROUP:
             return
         known = {one: Known(view.uuid, view.expected_size) for one, view in answers.items()}
-        decision = decide(self._people.me, list(present), known, self._config.expected_size)
+        decision = decide(self._directory.me, list(present), known, self._config.expected_size)
         if isinstance(decision, Wait):
-            hosted.note_delay(decision.reason)
+            group.note_delay(decision.reason)
             if decision.is_mistake and decision != self._mistake:
-                logger.warning("raft.not_founded group=%s: %s", hosted.name, decision.reason)
+                logger.warning("raft.not_founded group=%s: %s", group.name, decision.reason)
                 self._mistake = decision
             return
-        hosted.note_delay("the founding is under way")
-        await self._reserve(hosted, [present[member] for member in decision.members])
+        group.note_delay("the founding is under way")
+        await self._reserve(group, [present[member] for member in decision.members])
 
     async def _ask(
-        self, hosted: GroupReplica, present: dict[MemberId, Member]
+        self, group: GroupReplica, present: dict[MemberId, Member]
     ) -> dict[MemberId, GroupView]:
         """Return what each member knows, and learn of a group that lives."""
-        question = FindGroup(hosted.name)
+        request = FindGroup(group.name)
         others = {
-            one: (member, question) for one, member in present.items() if one != self._people.me
+            one: (member, request) for one, member in present.items() if one != self._directory.me
         }
-        answers = await self._people.ask_all(others)
+        answers = await self._directory.ask_all(others)
         views = {one: view for one, view in answers.items() if isinstance(view, GroupView)}
         for view in views.values():
-            hosted.learn(view)
-        return {**views, self._people.me: hosted.view()}
+            group.learn(view)
+        return {**views, self._directory.me: group.view()}
 
-    async def _reserve(self, hosted: GroupReplica, chosen: list[Member]) -> None:
+    async def _reserve(self, group: GroupReplica, chosen: list[Member]) -> None:
         uuid = new_uuid(self._clock.wall(), self._rng)
         now = self._clock.monotonic()
         self._foundings.add()
-        if not hosted.witness.reserve(uuid, now, self._reserved_for):
+        if not group.witness.reserve(uuid, now, self._reserved_for):
             return
-        replicas = {self._people.me: hosted.me}
-        others = [member for member in chosen if member.id != self._people.me]
-        question = ReserveMember(hosted.name, uuid, self._reserved_for)
-        for one, answer in (await self._ask_each(others, question)).items():
+        replicas = {self._directory.me: group.me}
+        others = [member for member in chosen if member.id != self._directory.me]
+        request = ReserveMember(group.name, uuid, self._reserved_for)
+        for one, answer in (await self._ask_each(others, request)).items():
             if isinstance(answer, Enlisted) and answer.replica:
                 replicas[one] = ReplicaId(answer.replica)
         # If this member stood still meanwhile the answers may be of any age: of two founders each could
         # then hold places that the other had held before.
         is_late = self._clock.monotonic() - now >= self._reserved_for / 2
         if is_late or len(replicas) < len(chosen):
-            hosted.note_delay(
-                "a member is reserved for another founder, or does not answer in time"
-            )
-            hosted.witness.release(uuid)
-            await self._ask_each(others, ReserveMember(hosted.name, uuid, 0.0))
+            group.note_delay("a member is reserved for another founder, or does not answer in time")
+            group.witness.release(uuid)
+            await self._ask_each(others, ReserveMember(group.name, uuid, 0.0))
             return
-        await self._offer_first(hosted, uuid, chosen, replicas)
+        await self._offer_first(group, uuid, chosen, replicas)
 
     async def _offer_first(
         self,
-        hosted: GroupReplica,
+        group: GroupReplica,
         uuid: bytes,
         chosen: list[Member],
         replicas: dict[MemberId, ReplicaId],
@@ -141,40 +139,40 @@ class Founder:
         candidates = [VoterCandidate(one.id, one.zone, one.host) for one in chosen]
         seated = choose((), candidates, self._config.voters).add
         voters = tuple(sorted(replicas[MemberId(one)] for one in seated))
-        logger.info("raft.founding group=%s uuid=%s voters=%s", hosted.name, uuid.hex(), voters)
-        members = [one for one in chosen if one.id in seated and one.id != self._people.me]
-        offers = (self._offer(hosted, uuid, one, replicas[one.id], voters) for one in members)
+        logger.info("raft.founding group=%s uuid=%s voters=%s", group.name, uuid.hex(), voters)
+        members = [one for one in chosen if one.id in seated and one.id != self._directory.me]
+        offers = (self._offer(group, uuid, one, replicas[one.id], voters) for one in members)
         await asyncio.gather(*offers)
-        if replicas[self._people.me] in voters:
-            await self._accept(hosted, uuid, replicas[self._people.me], voters)
+        if replicas[self._directory.me] in voters:
+            await self._accept(group, uuid, replicas[self._directory.me], voters)
 
-    async def offer_again(self, hosted: GroupReplica) -> None:
+    async def offer_again(self, group: GroupReplica) -> None:
         """Offer an unborn group to those of its voters that may not have it; `birth` tells what they say."""
-        birth = hosted.birth
+        birth = group.birth
         assert birth is not None, "or the group is not unborn"
-        uuid = hosted.witness.known
+        uuid = group.witness.known
 
         async def offer(voter: ReplicaId) -> None:
-            member = self._people.member_of(voter)
-            if member is not None and voter != hosted.me:
-                birth.answered(voter, await self._offer(hosted, uuid, member, voter, birth.voters))
+            member = self._directory.member_of(voter)
+            if member is not None and voter != group.me:
+                birth.answered(voter, await self._offer(group, uuid, member, voter, birth.voters))
 
         await asyncio.gather(*map(offer, birth.voters))
 
     async def _offer(
         self,
-        hosted: GroupReplica,
+        group: GroupReplica,
         uuid: bytes,
         member: Member,
         replica: ReplicaId,
         voters: tuple[ReplicaId, ...],
     ) -> Reply:
-        message = OfferGroup(hosted.name, uuid, replica, list(voters))
-        answer = await self._people.ask(member, message)
+        message = OfferGroup(group.name, uuid, replica, list(voters))
+        answer = await self._directory.ask(member, message)
         if isinstance(answer, OfferAnswer) and answer.reply in tuple(Reply):
             return Reply(answer.reply)
         return Reply.LATER  # It may have accepted.
 
-    async def _ask_each(self, members: list[Member], question: Request) -> dict[MemberId, object]:
-        answers = await self._people.ask_all({one.id: (one, question) for one in members})
+    async def _ask_each(self, members: list[Member], request: Request) -> dict[MemberId, object]:
+        answers = await self._directory.ask_all({one.id: (one, request) for one in members})
         return dict(answers)

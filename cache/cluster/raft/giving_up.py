@@ -37,15 +37,15 @@ class GivingUp:
 
     async def give_up(self, name: str, uuid: str) -> None:
         """See `Consistent.give_up`."""
-        hosted = self._host.hosted(name)
-        self._require_lost(hosted, uuid)
-        known, gone = hosted.witness.known, [str(one) for one in hosted.gone]
+        group = self._host.group(name)
+        self._require_lost(group, uuid)
+        known, gone = group.witness.known, [str(one) for one in group.gone]
         views = await self._ask(FindGroup(name))
         # What others remember of this replica, which leads no more, or of logs that are gone, is old.
-        over = ("", hosted.me, *gone)
+        over = ("", group.me, *gone)
         leading = [v.leader for v in views.values() if v.uuid == known and v.leader not in over]
-        if leading or hosted.leads:
-            leading = leading or [hosted.me]
+        if leading or group.leads:
+            leading = leading or [group.me]
             raise RejectedError(f"group {name} has a leader: {leading[0]}; nothing was given up")
         logger.warning("raft.give_up group=%s uuid=%s gone=%s", name, uuid, gone)
         views = await self._ask(ForgetGroup(name, known, gone))
@@ -56,53 +56,53 @@ class GivingUp:
                 f"group {name} is not given up: members that do not answer {silent}, members that "
                 f"know a majority that may live {refusing}; remove the cause and ask again"
             )
-        async with hosted.changing:
-            await self._host.forget(hosted)
+        async with group.changing:
+            await self._host.forget(group)
 
-    def _require_lost(self, hosted: GroupReplica, uuid: str) -> None:
-        known = hosted.witness.known
+    def _require_lost(self, group: GroupReplica, uuid: str) -> None:
+        known = group.witness.known
         if known == NO_GROUP or known.hex() != uuid:
             raise RejectedError(
-                f"group {hosted.name} has the uuid {known.hex() or 'of none'} here, not {uuid!r}"
+                f"group {group.name} has the uuid {known.hex() or 'of none'} here, not {uuid!r}"
             )
         if self._host.has_disk:
             raise RejectedError(
-                f"group {hosted.name} is kept on disks: start its members with their data_dir"
+                f"group {group.name} is kept on disks: start its members with their data_dir"
             )
-        if not hosted.is_lost:
+        if not group.is_lost:
             raise RejectedError(
-                f"group {hosted.name}: this member does not know that a majority of its logs is lost. "
+                f"group {group.name}: this member does not know that a majority of its logs is lost. "
                 "Start the members of its voters, and ask one whose info() names them as gone"
             )
 
     def _others(self) -> dict[str, object]:
-        people = self._host.people
-        return {one.id: one for one in people.live().values() if one.id != people.me}
+        directory = self._host.directory
+        return {one.id: one for one in directory.live().values() if one.id != directory.me}
 
-    async def _ask(self, question: Request) -> dict[str, GroupView]:
+    async def _ask(self, request: Request) -> dict[str, GroupView]:
         """Return what the other live members say, by their ids."""
-        people = self._host.people
-        live = {one.id: one for one in people.live().values() if one.id != people.me}
-        answers = await people.ask_all({one: (member, question) for one, member in live.items()})
+        directory = self._host.directory
+        live = {one.id: one for one in directory.live().values() if one.id != directory.me}
+        answers = await directory.ask_all({one: (member, request) for one, member in live.items()})
         return {one: view for one, view in answers.items() if isinstance(view, GroupView)}
 
     async def _on_forget(self, message: ForgetGroup, peer: Peer) -> GroupView:
         if peer.member is None:
             raise RemoteProtocolError("only members give up groups")
-        hosted = self._host.hosted(message.group)
-        async with hosted.changing:
-            may_forget = not self._host.has_disk and _is_lost(hosted, message.gone)
-            if hosted.witness.known == message.uuid and may_forget:
-                await self._host.forget(hosted)
-            elif hosted.witness.known == NO_GROUP:
-                hosted.witness.give_up(message.uuid)
-        return hosted.view()
+        group = self._host.group(message.group)
+        async with group.changing:
+            may_forget = not self._host.has_disk and _is_lost(group, message.gone)
+            if group.witness.known == message.uuid and may_forget:
+                await self._host.forget(group)
+            elif group.witness.known == NO_GROUP:
+                group.witness.give_up(message.uuid)
+        return group.view()
 
 
-def _is_lost(hosted: GroupReplica, gone: Iterable[str]) -> bool:
+def _is_lost(group: GroupReplica, gone: Iterable[str]) -> bool:
     """Return whether a majority is gone by what the log here says; without a log there is nothing to lose."""
-    status = hosted.status()
+    status = group.status()
     if status is None:
         return True
-    voters, lost = status.members.voters, {*gone, *hosted.gone}
-    return not hosted.leads and 2 * sum(one in lost for one in voters) >= len(voters)
+    voters, lost = status.members.voters, {*gone, *group.gone}
+    return not group.leads and 2 * sum(one in lost for one in voters) >= len(voters)

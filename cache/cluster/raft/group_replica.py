@@ -65,8 +65,8 @@ class HostContext:
 class GroupReplica:
     """A group, as this node knows it."""
 
-    def __init__(self, name: GroupId, around: HostContext) -> None:
-        self._around = around
+    def __init__(self, name: GroupId, context: HostContext) -> None:
+        self._context = context
         self.name = name
         self.me = self.new_log()
         """The log that is here, or would be."""
@@ -81,7 +81,7 @@ class GroupReplica:
         """Members of the group whose log does not exist any more."""
         self.foreign: dict[bytes, None] = {}
         """Other groups of the same name."""
-        self.is_wanted = around.config.found_at_start
+        self.is_wanted = context.config.found_at_start
         """Whether it is to be founded if there is none."""
         self.waits_for = ""
         """Why there is no group yet."""
@@ -101,8 +101,8 @@ class GroupReplica:
 
     def new_log(self) -> ReplicaId:
         """Return a name that no log had before."""
-        number = self._around.rng.getrandbits(LOG_ID_BITS)
-        return replica_id(self._around.member_name, f"{self._around.store()}{number:016x}")
+        number = self._context.rng.getrandbits(LOG_ID_BITS)
+        return replica_id(self._context.member_name, f"{self._context.store()}{number:016x}")
 
     # -- the replica -----------------------------------------------------------------------------
 
@@ -110,31 +110,31 @@ class GroupReplica:
         self, persisted: Persisted, storage: LogStorage | None, birth: Birth | None = None
     ) -> None:
         """Take part, from what is stored; `birth` tells the voters of a group that may be unborn."""
-        around = self._around
-        self._machine = around.make_machine()
+        context = self._context
+        self._machine = context.make_machine()
         self.birth = birth
-        self.leaderless_since = around.clock.monotonic()
+        self.leaderless_since = context.clock.monotonic()
         uuid = self.witness.known
         self.replica = RaftGroup(
             self.name,
             self.me,
-            config=around.config.raft,
+            config=context.config.raft,
             persisted=persisted,
             storage=storage,
             state=AppliedState(self._machine, index_offset=index_offset(uuid)),
-            send=lambda to, message: around.send(uuid, to, message),
+            send=lambda to, message: context.send(uuid, to, message),
             on_role=self._role_changed,
             on_applied=self._applied,
-            clock=around.clock,
-            rng=around.rng,
-            scope=around.scope,
+            clock=context.clock,
+            rng=context.rng,
+            scope=context.scope,
         )
         self.replica.start()
         logger.info("raft.replica group=%s replica=%s uuid=%s", self.name, self.me, uuid.hex())
 
     def resume(self, kept: StoredLog, storage: LogStorage) -> None:
         """Take part with the log that a former process of this member left."""
-        self.me = replica_id(self._around.member_name, kept.log_id)
+        self.me = replica_id(self._context.member_name, kept.log_id)
         self.witness.known = kept.uuid
         self.begin(kept.persisted, storage, _birth_of(kept.persisted))
 
@@ -200,7 +200,7 @@ class GroupReplica:
             self.hear(change.leader, change.term)
             self.leaderless_since = None
         elif self.leaderless_since is None:
-            self.leaderless_since = self._around.clock.monotonic()
+            self.leaderless_since = self._context.clock.monotonic()
         if change.role is not Role.LEADER:
             self._release_all()
         leads = change.role is Role.LEADER
@@ -213,7 +213,7 @@ class GroupReplica:
             change.term,
             change.leader,
         )
-        self._around.wake(self.name)
+        self._context.wake(self.name)
 
     # -- what is known ---------------------------------------------------------------------------
 
@@ -254,7 +254,7 @@ class GroupReplica:
         """Have the group created, if it does not exist and this member is the one to create it."""
         if not self.is_wanted:
             self.is_wanted = True
-            self._around.wake(self.name)
+            self._context.wake(self.name)
 
     def note_delay(self, reason: str) -> None:
         """Record why the group does not exist yet, for errors and `GroupInfo`."""
@@ -329,7 +329,7 @@ class GroupReplica:
     def view(self) -> GroupView:
         """Return what this node knows of the group."""
         status = self.status()
-        uuid, expected = self.witness.known, self._around.config.expected_size
+        uuid, expected = self.witness.known, self._context.config.expected_size
         if status is None:
             leader = self.leader or ""
             born = uuid != NO_GROUP
@@ -423,14 +423,14 @@ class GroupReplica:
         """
         if self._held_count >= HELD_MAX:
             raise OverloadedError(f"group {self.name}: {HELD_MAX} questions wait here already")
-        ends_at = self._around.clock.monotonic() + message.wait
+        ends_at = self._context.clock.monotonic() + message.wait
         topic = machine.topic(message.data)
         self._held_count += 1
         try:
             while True:
                 if not self.leads or self._machine is not machine:
                     return self._refusal(message.uuid) or GroupAnswer(Outcome.NOT_LEADER)
-                left = ends_at - self._around.clock.monotonic()
+                left = ends_at - self._context.clock.monotonic()
                 if left <= 0 or not await self._changed(topic, left):
                     return GroupAnswer(Outcome.NOTHING)
                 if self._machine is machine and (answer := machine.query(message.data)) is not None:

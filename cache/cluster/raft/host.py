@@ -107,7 +107,7 @@ class RaftHost:
         logs: StoredLogs | None = None,
     ) -> None:
         self.config = config
-        self.people = MemberDirectory(config, membership, rpc)
+        self.directory = MemberDirectory(config, membership, rpc)
         self._membership = membership
         self._rpc = rpc
         self._clock = clock
@@ -119,9 +119,9 @@ class RaftHost:
         """Where replicas are kept; None: in memory."""
         self.has_disk = logs is not None
         foundings = metrics.counter("raft.foundings")
-        self.founder = Founder(config, self.people, clock, rng, self._accept, foundings)
-        around = HostContext(
-            member_name=self.people.my_name,
+        self.founder = Founder(config, self.directory, clock, rng, self._accept, foundings)
+        context = HostContext(
+            member_name=self.directory.my_name,
             store=lambda: membership.local().store,
             config=config,
             clock=clock,
@@ -131,9 +131,10 @@ class RaftHost:
             send=self._send,
             wake=self._wake,
         )
-        self.groups = {name: GroupReplica(name, around) for name in group_names(config.groups)}
+        self.groups = {name: GroupReplica(name, context) for name in group_names(config.groups)}
         self._keepers = {
-            name: Keeper(hosted, config, self.people, clock) for name, hosted in self.groups.items()
+            name: Keeper(group, config, self.directory, clock)
+            for name, group in self.groups.items()
         }
         self._wakes = {name: asyncio.Event() for name in self.groups}
         self._namesakes: dict[MemberId, None] = {}
@@ -145,7 +146,7 @@ class RaftHost:
         self._gone_told = metrics.counter("raft.gone_told")
         self._unreachable = metrics.counter("raft.unreachable")
         metrics.gauge("raft.replicas", lambda: sum(h.status() is not None for h in self._all()))
-        metrics.gauge("raft.leads", lambda: sum(hosted.leads for hosted in self._all()))
+        metrics.gauge("raft.leads", lambda: sum(group.leads for group in self._all()))
 
     async def load(self) -> None:
         """Take up the logs that a former process of this member left.
@@ -159,25 +160,25 @@ class RaftHost:
         """
         if self._logs is None:
             return
-        for hosted in self._all():
+        for group in self._all():
             try:
-                kept = await self._logs.load(hosted.name)
+                kept = await self._logs.load(group.name)
             except CorruptStorageError as error:
                 if target_size(self.config.expected_size, self.config.voters) == 1:
                     raise CorruptStorageError(
-                        f"{error}. It may be the only log of group {hosted.name}, so it is kept. To start"
+                        f"{error}. It may be the only log of group {group.name}, so it is kept. To start"
                         " without it, give this member an empty data_dir",
                         error.record,
                     ) from error
-                logger.error("raft.log_damaged group=%s error=%s", hosted.name, error)
-                await self._logs.forget(hosted.name)
+                logger.error("raft.log_damaged group=%s error=%s", group.name, error)
+                await self._logs.forget(group.name)
                 continue
             if kept is not None:
-                hosted.resume(kept, self._logs)
-                self._membership.resume_store(replica_store(hosted.me))
-        for hosted in self._all():
-            if hosted.replica is None and self._membership.local().resumed_store:
-                hosted.renew_id()
+                group.resume(kept, self._logs)
+                self._membership.resume_store(replica_store(group.me))
+        for group in self._all():
+            if group.replica is None and self._membership.local().resumed_store:
+                group.renew_id()
 
     def listen(self) -> None:
         """Answer others."""
@@ -203,26 +204,26 @@ class RaftHost:
     def close(self) -> None:
         """Take part no longer."""
         self._closed = True
-        for hosted in self._all():
-            hosted.close()
+        for group in self._all():
+            group.close()
 
     def _all(self) -> list[GroupReplica]:
         return list(self.groups.values())
 
     # -- what others ask of this node ------------------------------------------------------------
 
-    def hosted(self, name: str) -> GroupReplica:
+    def group(self, name: str) -> GroupReplica:
         """Return a group as this node knows it.
 
         Raises:
             RemoteProtocolError: there is none of that name; `ConsistentConfig.groups` differs.
         """
-        hosted = self.groups.get(GroupId(name))
-        if hosted is None:
+        group = self.groups.get(GroupId(name))
+        if group is None:
             raise RemoteProtocolError(
                 f"no group {name!r} here; ConsistentConfig.groups has to be the same on every member"
             )
-        return hosted
+        return group
 
     @property
     def may_take_part(self) -> bool:
@@ -251,94 +252,94 @@ class RaftHost:
                 release()
 
     def _on_find(self, message: FindGroup, peer: Peer) -> GroupView:
-        hosted = self.hosted(message.group)
+        group = self.group(message.group)
         if message.is_wanted:
-            hosted.want()
-        return hosted.view()
+            group.want()
+        return group.view()
 
     def _on_know(self, message: KnowGroup, peer: Peer) -> GroupView:
         _require_member(peer)
-        hosted = self.hosted(message.group)
-        hosted.know(message.uuid)
-        return hosted.view()
+        group = self.group(message.group)
+        group.know(message.uuid)
+        return group.view()
 
     def _on_reserve(self, message: ReserveMember, peer: Peer) -> Enlisted:
         _require_member(peer)
-        hosted = self.hosted(message.group)
+        group = self.group(message.group)
         if message.seconds == 0:
-            hosted.witness.release(message.uuid)
+            group.witness.release(message.uuid)
             return Enlisted("")
         now = self._clock.monotonic()
-        granted = self.may_take_part and hosted.witness.reserve(message.uuid, now, message.seconds)
-        return Enlisted(hosted.me if granted else "")
+        granted = self.may_take_part and group.witness.reserve(message.uuid, now, message.seconds)
+        return Enlisted(group.me if granted else "")
 
     def _on_enlist(self, message: EnlistReplica, peer: Peer) -> Awaitable[WireReply]:
         _require_member(peer)
         return self._answer(self._enlist, message)
 
     async def _enlist(self, message: EnlistReplica) -> Enlisted:
-        hosted = self.hosted(message.group)
-        async with hosted.changing:
+        group = self.group(message.group)
+        async with group.changing:
             if not self.may_take_part:
                 return Enlisted("")
-            if not hosted.know(message.uuid):  # Only a leader enlists: the group was born.
+            if not group.know(message.uuid):  # Only a leader enlists: the group was born.
                 return Enlisted("")
-            if hosted.replica is None:
-                await self._begin(hosted, Persisted())
-            return Enlisted("" if hosted.status() is None else hosted.me)
+            if group.replica is None:
+                await self._begin(group, Persisted())
+            return Enlisted("" if group.status() is None else group.me)
 
     def _on_offer(self, message: OfferGroup, peer: Peer) -> Awaitable[WireReply]:
         _require_member(peer)
         return self._answer(self._take_offer, message)
 
     async def _take_offer(self, message: OfferGroup) -> OfferAnswer:
-        hosted = self.hosted(message.group)
+        group = self.group(message.group)
         voters = tuple(map(ReplicaId, message.voters))
         if message.replica not in voters:
             raise RemoteProtocolError(f"{message.replica} is no voter of the group it is offered")
-        return OfferAnswer(await self._accept(hosted, message.uuid, message.replica, voters))
+        return OfferAnswer(await self._accept(group, message.uuid, message.replica, voters))
 
     async def _accept(
-        self, hosted: GroupReplica, uuid: bytes, replica: str, voters: tuple[ReplicaId, ...]
+        self, group: GroupReplica, uuid: bytes, replica: str, voters: tuple[ReplicaId, ...]
     ) -> Reply:
         """Become one of the first voters; the first entry is durable when this says so."""
-        async with hosted.changing:
-            reply = hosted.offered(uuid, replica)
-            if reply is Reply.ACCEPTED and hosted.replica is None:
-                await self._begin(hosted, bootstrap(voters), Birth(voters))
+        async with group.changing:
+            reply = group.offered(uuid, replica)
+            if reply is Reply.ACCEPTED and group.replica is None:
+                await self._begin(group, bootstrap(voters), Birth(voters))
             return reply
 
     async def _begin(
-        self, hosted: GroupReplica, persisted: Persisted, birth: Birth | None = None
+        self, group: GroupReplica, persisted: Persisted, birth: Birth | None = None
     ) -> None:
         """Take part with a new log, which is durable when this returns; `changing` is held."""
         if self._logs is not None:
-            log_id = hosted.me.rpartition("/")[2]
-            uuid = hosted.witness.known
-            await self._logs.create(hosted.name, persisted, uuid=uuid, log_id=log_id)
-        hosted.begin(persisted, self._logs, birth)
-        self._wake(hosted.name)
+            log_id = group.me.rpartition("/")[2]
+            uuid = group.witness.known
+            await self._logs.create(group.name, persisted, uuid=uuid, log_id=log_id)
+        group.begin(persisted, self._logs, birth)
+        self._wake(group.name)
 
-    async def _end(self, hosted: GroupReplica, reason: str) -> None:
+    async def _end(self, group: GroupReplica, reason: str) -> None:
         """Take part no longer, and forget the log; `changing` is held."""
-        replica = hosted.replica
-        hosted.end(reason)
+        replica = group.replica
+        group.end(reason)
         if replica is not None:
             await replica.wait_written()
         if self._logs is not None:
-            await self._logs.forget(hosted.name)
+            await self._logs.forget(group.name)
 
-    async def forget(self, hosted: GroupReplica) -> None:
+    async def forget(self, group: GroupReplica) -> None:
         """Give a group up; `changing` is held."""
-        await self._end(hosted, "an operator gave it up")
-        hosted.forget()
-        self._wake(hosted.name)
+        await self._end(group, "an operator gave it up")
+        group.forget()
+        self._wake(group.name)
 
     def _on_call(self, message: CallGroup, peer: Peer) -> Awaitable[WireReply]:
-        return self._answer(self.hosted(message.group).call, message)
+        return self._answer(self.group(message.group).call, message)
 
     def _on_query(self, message: QueryGroup, peer: Peer) -> Awaitable[WireReply]:
-        return self._answer(self.hosted(message.group).query, message)
+        return self._answer(self.group(message.group).query, message)
 
     def _answer(
         self, serve: Callable[[M], Awaitable[WireReply]], message: M
@@ -366,7 +367,7 @@ class RaftHost:
     # -- messages between replicas ---------------------------------------------------------------
 
     def _send(self, uuid: bytes, to: ReplicaId, message: AnyMessage) -> None:
-        address = self.people.address_of(to)
+        address = self.directory.address_of(to)
         if address is None or self._closed:
             self._unreachable.add()
         else:
@@ -381,53 +382,53 @@ class RaftHost:
     def _on_notice(self, notice: RaftNotice, peer: Peer) -> None:
         if peer.member is None or self._closed:
             return
-        hosted = next((one for one in self._all() if one.me == notice.target), None)
-        if hosted is None or hosted.witness.known not in (NO_GROUP, notice.uuid):
+        group = next((one for one in self._all() if one.me == notice.target), None)
+        if group is None or group.witness.known not in (NO_GROUP, notice.uuid):
             self._tell_gone(notice, peer)
             return
-        replica = hosted.replica
+        replica = group.replica
         if replica is None:
-            self._scope.spawn(self._begin_as(hosted, notice), name="raft.begin")
+            self._scope.spawn(self._begin_as(group, notice), name="raft.begin")
             return
         if replica.halted is not None:
             self._tell_gone(notice, peer)
             return
         message = decode_message(notice.body)
-        if not self.people.speaks_for(peer.member, message.sender):
+        if not self.directory.speaks_for(peer.member, message.sender):
             return
-        hosted.mark_present(message.sender)  # A namesake may have answered while it was away.
+        group.mark_present(message.sender)  # A namesake may have answered while it was away.
         if isinstance(message, Heartbeat) and message.commit > replica.last_index:
             replica.close()
-            self._scope.spawn(self._end_rolled_back(hosted), name="raft.end")
+            self._scope.spawn(self._end_rolled_back(group), name="raft.end")
         else:
             replica.receive(message)
 
-    async def _end_rolled_back(self, hosted: GroupReplica) -> None:
+    async def _end_rolled_back(self, group: GroupReplica) -> None:
         """Discard a log that lacks entries which it acknowledged; a heartbeat commits no others."""
         logger.error(
             "raft.log_rolled_back group=%s replica=%s: the log lacks entries that it acknowledged, as an"
             " old copy of a data_dir does. This member joins the group again with a new log",
-            *(hosted.name, hosted.me),
+            *(group.name, group.me),
         )
-        async with hosted.changing:
-            await self._end(hosted, "it lacks entries that it acknowledged")
+        async with group.changing:
+            await self._end(group, "it lacks entries that it acknowledged")
 
-    async def _begin_as(self, hosted: GroupReplica, notice: RaftNotice) -> None:
+    async def _begin_as(self, group: GroupReplica, notice: RaftNotice) -> None:
         """Begin with an empty log, where the group counts on this one, and its offer was lost.
 
         1. A founder offers the group to three. 2. Two accept; the offer to the third is lost. 3. The group
         elects a leader, so that nobody offers it any more. 4. One of the two dies. This log has
         promised nothing so far, so that it may vote as one that lags behind.
         """
-        async with hosted.changing:
-            if hosted.replica is not None or self._closed:
+        async with group.changing:
+            if group.replica is not None or self._closed:
                 return
-            if hosted.offered(notice.uuid, notice.target) is Reply.ACCEPTED:
-                await self._begin(hosted, Persisted())
+            if group.offered(notice.uuid, notice.target) is Reply.ACCEPTED:
+                await self._begin(group, Persisted())
 
     def _tell_gone(self, notice: RaftNotice, peer: Peer) -> None:
         """Say that a log of this member is no more; of another member's nothing is known here."""
-        if replica_member(notice.target) == self.people.my_name and peer.address is not None:
+        if replica_member(notice.target) == self.directory.my_name and peer.address is not None:
             self._gone_told.add()
             is_foreign = replica_store(notice.target) in self._other_stores
             self._rpc.notify(peer.address, ReplicaGone(notice.uuid, "", notice.target, is_foreign))
@@ -435,25 +436,29 @@ class RaftHost:
     def _on_gone(self, notice: ReplicaGone, peer: Peer) -> None:
         """Believe a member about its own logs only."""
         replica = ReplicaId(notice.replica)
-        if peer.member is None or not self.people.speaks_for(peer.member, replica):
+        if peer.member is None or not self.directory.speaks_for(peer.member, replica):
             return
         if notice.is_foreign:
-            self.people.disown(peer.member, replica)
+            self.directory.disown(peer.member, replica)
             self._wake_all()
             return
-        for hosted in self._all():
-            status = hosted.status()
-            if status is None or hosted.witness.known != notice.uuid or replica in hosted.gone:
+        for group in self._all():
+            status = group.status()
+            if status is None or group.witness.known != notice.uuid or replica in group.gone:
                 continue
             if replica in everyone(status.members):
-                hosted.mark_gone(replica)
-                logger.info("raft.gone group=%s replica=%s", hosted.name, replica)
-                self._wake(hosted.name)
+                group.mark_gone(replica)
+                logger.info("raft.gone group=%s replica=%s", group.name, replica)
+                self._wake(group.name)
 
     # -- members of the same name ----------------------------------------------------------------
 
     def _find_namesakes(self) -> None:
-        found = [one for one in self.people.named(self.people.my_name) if one.id != self.people.me]
+        found = [
+            one
+            for one in self.directory.named(self.directory.my_name)
+            if one.id != self.directory.me
+        ]
         known, self._namesakes = self._namesakes, {one.id: None for one in found}
         for other in found:
             if other.id not in known:
@@ -464,8 +469,8 @@ class RaftHost:
 
         Clones stop their replicas for good. In a later split each of them would vote on its own side.
         """
-        while await self.people.ask(other, StreamPing(target=other.id)) is None:
-            await asyncio.sleep(self.people.timeout)
+        while await self.directory.ask(other, StreamPing(target=other.id)) is None:
+            await asyncio.sleep(self.directory.timeout)
             if other.id not in self._namesakes:
                 return
         if not other.is_clone_of(self._membership.local()):
@@ -476,8 +481,8 @@ class RaftHost:
             " Restart both, and give one of them an empty data_dir",
             *(other.name, other.address),
         )
-        for hosted in self._all():
-            hosted.close()
+        for group in self._all():
+            group.close()
 
     # -- looking after the groups ----------------------------------------------------------------
 
@@ -489,14 +494,14 @@ class RaftHost:
             self._wake(name)
 
     async def _look_after(self, name: GroupId) -> None:
-        hosted, wake = self.groups[name], self._wakes[name]
+        group, wake = self.groups[name], self._wakes[name]
         while True:
             wake.clear()
             try:
-                pause = await self._step(hosted)
+                pause = await self._step(group)
             except Exception:
                 logger.exception("raft.step_failed group=%s", name)
-                pause = self.people.timeout
+                pause = self.directory.timeout
             if pause == math.inf:
                 await wake.wait()
                 continue
@@ -504,67 +509,67 @@ class RaftHost:
                 async with asyncio.timeout(pause):
                     await wake.wait()
 
-    async def _step(self, hosted: GroupReplica) -> float:
+    async def _step(self, group: GroupReplica) -> float:
         """Do what a group needs of this node; return the seconds until it should be looked at again."""
         soon = self.config.raft.election_timeout_min * (1 + self._rng.random())
-        status = hosted.status()
-        if hosted.replica is None:
-            return await self._without_replica(hosted, soon)
+        status = group.status()
+        if group.replica is None:
+            return await self._without_replica(group, soon)
         if status is None:
             return math.inf  # Halted: it says that it is gone, and may be enlisted anew.
-        keeper = self._keepers[hosted.name]
-        if hosted.leads:
+        keeper = self._keepers[group.name]
+        if group.leads:
             beat = self.config.raft.heartbeat_interval
             return math.inf if await keeper.step() else beat * (1 + self._rng.random())
         keeper.forget()
         patience = STRAY_AFTER * self.config.raft.election_timeout_max
-        if hosted.leaderless_since is None:
-            if is_voter(status.members, hosted.me):
+        if group.leaderless_since is None:
+            if is_voter(status.members, group.me):
                 return math.inf
-            await self._end_if_removed(hosted)
+            await self._end_if_removed(group)
             # One that knows of its removal stays only until somebody confirms it.
-            return self.config.replace_after if hosted.me in status.members.learners else patience
-        if hosted.is_unborn:
-            await self.founder.offer_again(hosted)
-            await self._give_up_if_hopeless(hosted)
-        since = hosted.leaderless_since
+            return self.config.replace_after if group.me in status.members.learners else patience
+        if group.is_unborn:
+            await self.founder.offer_again(group)
+            await self._give_up_if_hopeless(group)
+        since = group.leaderless_since
         if since is not None and self._clock.monotonic() - since >= patience:
-            await self._end_if_removed(hosted)
+            await self._end_if_removed(group)
         return soon
 
-    async def _without_replica(self, hosted: GroupReplica, soon: float) -> float:
-        if hosted.witness.known != NO_GROUP or not hosted.is_wanted:
+    async def _without_replica(self, group: GroupReplica, soon: float) -> float:
+        if group.witness.known != NO_GROUP or not group.is_wanted:
             return math.inf
-        if self.founder.is_idle(hosted) or not self.may_take_part:
+        if self.founder.is_idle(group) or not self.may_take_part:
             return math.inf
-        await self.founder.found(hosted)
+        await self.founder.found(group)
         return soon
 
-    async def _give_up_if_hopeless(self, hosted: GroupReplica) -> None:
-        async with hosted.changing:
-            if hosted.birth is not None and hosted.birth.is_hopeless and hosted.is_unborn:
-                await self._end(hosted, "its group was never born, and cannot be any more")
-                hosted.witness.give_up()
+    async def _give_up_if_hopeless(self, group: GroupReplica) -> None:
+        async with group.changing:
+            if group.birth is not None and group.birth.is_hopeless and group.is_unborn:
+                await self._end(group, "its group was never born, and cannot be any more")
+                group.witness.give_up()
 
-    async def _end_if_removed(self, hosted: GroupReplica) -> None:
+    async def _end_if_removed(self, group: GroupReplica) -> None:
         """End a replica that the present leader does not count among the members."""
-        asked = hosted.status()
+        asked = group.status()
         if asked is None:
             return
-        question = FindGroup(hosted.name)
-        replicas = (*everyone(asked.members), hosted.leader or hosted.me)
-        members = [one for one in map(self.people.member_of, replicas) if one is not None]
-        answers = await self.people.ask_all(
-            {one.id: (one, question) for one in members if one.id != self.people.me}
+        request = FindGroup(group.name)
+        replicas = (*everyone(asked.members), group.leader or group.me)
+        members = [one for one in map(self.directory.member_of, replicas) if one is not None]
+        answers = await self.directory.ask_all(
+            {one.id: (one, request) for one in members if one.id != self.directory.me}
         )
-        status = hosted.status()
+        status = group.status()
         for view in answers.values():
-            if not isinstance(view, GroupView) or not hosted.learn(view) or status is None:
+            if not isinstance(view, GroupView) or not group.learn(view) or status is None:
                 continue
             later = view.term >= status.term and view.commit >= status.commit
-            if later and view.leader and hosted.me not in (*view.voters, *view.learners):
-                async with hosted.changing:
-                    await self._end(hosted, "it is no member any more")
+            if later and view.leader and group.me not in (*view.voters, *view.learners):
+                async with group.changing:
+                    await self._end(group, "it is no member any more")
                 return
 
     # -- leaving ---------------------------------------------------------------------------------
@@ -575,12 +580,12 @@ class RaftHost:
         A group that lost a majority of its logs does not count: nobody can take the vote.
         """
         return [
-            hosted.name
-            for hosted in self._all()
-            if (status := hosted.status()) is not None
-            and is_voter(status.members, hosted.me)
-            and not hosted.is_lost
-            and (not with_state or (self._logs is None and hosted.has_state))
+            group.name
+            for group in self._all()
+            if (status := group.status()) is not None
+            and is_voter(status.members, group.me)
+            and not group.is_lost
+            and (not with_state or (self._logs is None and group.has_state))
         ]
 
 

@@ -31,11 +31,15 @@ class Keeper:
     """Keeps the voters of one group, while the replica here leads."""
 
     def __init__(
-        self, hosted: GroupReplica, config: ConsistentConfig, people: MemberDirectory, clock: Clock
+        self,
+        group: GroupReplica,
+        config: ConsistentConfig,
+        directory: MemberDirectory,
+        clock: Clock,
     ) -> None:
-        self._hosted = hosted
+        self._group = group
         self._config = config
-        self._people = people
+        self._directory = directory
         self._clock = clock
         self._dead_since: dict[str, float] = {}
         self._declined: dict[str, float] = {}
@@ -50,9 +54,9 @@ class Keeper:
 
     async def step(self) -> bool:
         """Do what is next; return whether there is nothing to do until something changes."""
-        hosted = self._hosted
-        status, replica = hosted.status(), hosted.replica
-        if status is None or replica is None or not hosted.leads:
+        group = self._group
+        status, replica = group.status(), group.replica
+        if status is None or replica is None or not group.leads:
             return True
         members = status.members
         if members.outgoing:
@@ -66,34 +70,34 @@ class Keeper:
             is_missing = any(voter.fate is Fate.MISSING for voter in voters)
             return all_know and not is_missing and not plan.add
         try:
-            await replica.change_members(*wanted, timeout=self._people.timeout)
+            await replica.change_members(*wanted, timeout=self._directory.timeout)
         except CacheError as error:
             level = logging.DEBUG if isinstance(error, RejectedError) else logging.WARNING
-            logger.log(level, "raft.change_failed group=%s error=%s", hosted.name, error)
+            logger.log(level, "raft.change_failed group=%s error=%s", group.name, error)
             return False
-        logger.info("raft.members group=%s voters=%s learners=%s", hosted.name, *wanted)
+        logger.info("raft.members group=%s voters=%s learners=%s", group.name, *wanted)
         return False
 
     def _forget_strangers(self, members: Members) -> None:
         known = dict.fromkeys((*members.voters, *members.learners))
-        self._hosted.prune_gone(known)
+        self._group.prune_gone(known)
         self._dead_since = {one: at for one, at in self._dead_since.items() if one in known}
 
     async def _tell_all(self) -> bool:
         """Tell members of the group, lest they found another; return whether all know."""
-        hosted = self._hosted
-        live = {member.id: member for member in self._people.stayers()}
+        group = self._group
+        live = {member.id: member for member in self._directory.stayers()}
         self._told = {one: None for one in self._told if one in live}
-        question = KnowGroup(hosted.name, hosted.witness.known)
+        request = KnowGroup(group.name, group.witness.known)
         untold = {one: member for one, member in live.items() if one not in self._told}
-        untold.pop(self._people.me, None)
-        questions: dict[MemberId, tuple[Member, Request]] = {}
+        untold.pop(self._directory.me, None)
+        requests: dict[MemberId, tuple[Member, Request]] = {}
         for one, member in untold.items():
-            questions[one] = (member, question)
-        answers = await self._people.ask_all(questions)
+            requests[one] = (member, request)
+        answers = await self._directory.ask_all(requests)
         for one, view in answers.items():
             if isinstance(view, GroupView):
-                hosted.learn(view)  # It may know another one, which is noted.
+                group.learn(view)  # It may know another one, which is noted.
                 self._told[one] = None
         return len(answers) == len(untold)
 
@@ -104,12 +108,12 @@ class Keeper:
 
     def _holder(self, replica: ReplicaId) -> str:
         """Return the id of the member that has a replica; the replica's own if that member is away."""
-        member = self._people.member_of(replica)
+        member = self._directory.member_of(replica)
         return replica if member is None else member.id
 
     def _fate(self, replica: ReplicaId) -> Fate:
-        member = self._people.member_of(replica)
-        if replica in self._hosted.gone:
+        member = self._directory.member_of(replica)
+        if replica in self._group.gone:
             return Fate.GONE
         if member is not None:
             self._dead_since.pop(replica, None)
@@ -122,16 +126,18 @@ class Keeper:
     def _candidates(self, members: Members) -> list[VoterCandidate]:
         now = self._clock.monotonic()
         learning = {self._holder(learner) for learner in self._learners(members)}
-        self._declined = {name: until for name, until in self._declined.items() if now < until}
+        self._declined = {
+            member_id: until for member_id, until in self._declined.items() if now < until
+        }
         return [
             VoterCandidate(member.id, member.zone, member.host, member.id in learning)
-            for member in self._people.stayers()
+            for member in self._directory.stayers()
             if member.id not in self._declined
         ]
 
     def _learners(self, members: Members) -> list[ReplicaId]:
         learners = map(ReplicaId, members.learners)
-        return [learner for learner in learners if learner not in self._hosted.gone]
+        return [learner for learner in learners if learner not in self._group.gone]
 
     # -- steps -----------------------------------------------------------------------------------
 
@@ -140,34 +146,34 @@ class Keeper:
     ) -> tuple[tuple[str, ...], tuple[str, ...]] | None:
         """Return the next voters and learners, or None when these are right."""
         learning = {self._holder(one): one for one in self._learners(members)}
-        new = [name for name in plan.add if name not in learning]
-        enlisted = [one for name in new if (one := await self._enlist(name)) is not None]
+        new = [member_id for member_id in plan.add if member_id not in learning]
+        enlisted = [one for member_id in new if (one := await self._enlist(member_id)) is not None]
         if enlisted:
-            there = [learning[name] for name in plan.add if name in learning]
+            there = [learning[member_id] for member_id in plan.add if member_id in learning]
             return members.voters, _sorted([*there, *enlisted])
         if new:
             return None
-        voters = _sorted([*plan.keep, *(learning[name] for name in plan.add)])
+        voters = _sorted([*plan.keep, *(learning[member_id] for member_id in plan.add)])
         if voters == _sorted(members.voters) and not members.learners:
             return None
         return voters, ()
 
-    async def _enlist(self, name: str) -> ReplicaId | None:
+    async def _enlist(self, member_id: str) -> ReplicaId | None:
         """Return the log that a member has, or will have, for this group."""
-        member = self._people.live().get(name)
+        member = self._directory.live().get(member_id)
         if member is None:
             return None
-        hosted = self._hosted
-        if member.id == self._people.me:
+        group = self._group
+        if member.id == self._directory.me:
             return None
-        question = EnlistReplica(hosted.name, hosted.witness.known)
-        answer = await self._people.ask(member, question)
+        request = EnlistReplica(group.name, group.witness.known)
+        answer = await self._directory.ask(member, request)
         if isinstance(answer, Enlisted) and replica_member(answer.replica) == member.name:
             replica = ReplicaId(answer.replica)
-            hosted.mark_present(replica)
+            group.mark_present(replica)
             return replica
-        self._declined[name] = self._clock.monotonic() + DECLINED_FOR
-        logger.info("raft.not_enlisted group=%s member=%s", hosted.name, name)
+        self._declined[member_id] = self._clock.monotonic() + DECLINED_FOR
+        logger.info("raft.not_enlisted group=%s member=%s", group.name, member_id)
         return None
 
 

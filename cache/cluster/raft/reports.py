@@ -12,26 +12,26 @@ from cache.cluster.raft.status import GroupInfo
 
 def why_not(host: RaftHost, name: str) -> str:
     """Return what is in the way of a group's answering, in words."""
-    hosted = host.hosted(name)
-    status = hosted.status()
-    if hosted.witness.known == NO_GROUP:
-        if not hosted.is_wanted:
+    group = host.group(name)
+    status = group.status()
+    if group.witness.known == NO_GROUP:
+        if not group.is_wanted:
             return "it is founded when it is first used"
-        host.founder.is_idle(hosted)
-        return f"it is not founded yet: {hosted.waits_for or 'the members are being asked'}"
+        host.founder.is_idle(group)
+        return f"it is not founded yet: {group.waits_for or 'the members are being asked'}"
     if status is None:
-        voting = [one.name for one in host.people.stayers()]
+        voting = [one.name for one in host.directory.stayers()]
         return f"no leader was found among {voting}; more than half of the voters have to run"
     voters = status.members.voters
-    gone = [voter for voter in voters if voter in hosted.gone]
-    dead = [one for one in voters if one not in gone and host.people.member_of(one) is None]
+    gone = [voter for voter in voters if voter in group.gone]
+    dead = [one for one in voters if one not in gone and host.directory.member_of(one) is None]
     text = f"{len(voters)} voters, not there: {dead or 'none'}, their log lost: {gone or 'none'}"
-    if hosted.is_lost and host.has_disk:
+    if group.is_lost and host.has_disk:
         text += (
             "; a majority of its logs is lost, or stopped by their disks (raft.halted): "
             "repair the disks and restart those members with their data_dir"
         )
-    elif hosted.is_lost:
+    elif group.is_lost:
         text += (
             "; a majority of its logs is lost, and with it what they held: "
             "give it up by node.consistent.give_up, to found another"
@@ -41,31 +41,31 @@ def why_not(host: RaftHost, name: str) -> str:
 
 def info(host: RaftHost) -> dict[str, GroupInfo]:
     """Return what a node has and knows of each group, by name."""
-    return {name: _info(host, hosted) for name, hosted in host.groups.items()}
+    return {name: _info(host, group) for name, group in host.groups.items()}
 
 
-def _info(host: RaftHost, hosted: GroupReplica) -> GroupInfo:
-    status, replica = hosted.status(), hosted.replica
-    view = hosted.view()
+def _info(host: RaftHost, group: GroupReplica) -> GroupInfo:
+    status, replica = group.status(), group.replica
+    view = group.view()
     return GroupInfo(
-        group=hosted.name,
+        group=group.name,
         uuid=view.uuid.hex(),
-        replica=None if replica is None else hosted.me,
+        replica=None if replica is None else group.me,
         halted=None if replica is None else replica.halted,
         role=None if status is None else status.role.value,
         leader=view.leader,
         term=view.term,
         voters=view.voters,
         learners=view.learners,
-        gone=list(hosted.gone),
+        gone=list(group.gone),
         commit=view.commit,
         applied=0 if status is None else status.applied,
         first_index=0 if status is None else status.first_index,
         last_index=0 if status is None else status.last_index,
         snapshot_index=0 if status is None else status.snapshot_index,
         lag={} if status is None else dict(status.lag),
-        waits_for="" if view.uuid else why_not(host, hosted.name),
-        other_groups=[uuid.hex() for uuid in hosted.foreign],
+        waits_for="" if view.uuid else why_not(host, group.name),
+        other_groups=[uuid.hex() for uuid in group.foreign],
     )
 
 
@@ -74,7 +74,7 @@ def digests(host: RaftHost) -> dict[str, list[int]]:
 
     Replicas of one group that applied the same entries have equal digests. Takes a snapshot of each state.
     """
-    found = {name: hosted.digest() for name, hosted in host.groups.items()}
+    found = {name: group.digest() for name, group in host.groups.items()}
     return {name: list(digest) for name, digest in found.items() if digest is not None}
 
 
@@ -84,7 +84,7 @@ def members(host: RaftHost) -> dict[str, list[Any]]:
     `outgoing` is empty unless the voters are just being changed: then a majority of both is needed.
     """
     # Any: a name, and two lists of names
-    found = {name: hosted.status() for name, hosted in host.groups.items()}
+    found = {name: group.status() for name, group in host.groups.items()}
     return {
         name: [status.replica, list(status.members.voters), list(status.members.outgoing)]
         for name, status in found.items()

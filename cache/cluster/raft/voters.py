@@ -46,8 +46,8 @@ class Voter:
     """One that votes now."""
 
     replica: ReplicaId
-    name: str
-    """Identifies its member, as `VoterCandidate.name` does."""
+    member_id: str
+    """Identifies its member, as `VoterCandidate.member_id` does."""
     fate: Fate
 
 
@@ -55,7 +55,7 @@ class Voter:
 class VoterCandidate:
     """A member that is there, stays, and holds data: it may vote."""
 
-    name: str
+    member_id: str
     zone: str | None = None
     host: str | None = None
     learns: bool = False
@@ -125,16 +125,20 @@ def _seat(
     candidates: Iterable[VoterCandidate], seated: Sequence[Voter], seat_count: int
 ) -> tuple[str, ...]:
     """Return who takes the free seats, each where the fewest sit already."""
-    by_name = {candidate.name: candidate for candidate in candidates}
-    sitting = [by_name.get(voter.name, VoterCandidate(voter.name)) for voter in seated]
-    free = [by_name[name] for name in sorted(by_name) if all(name != one.name for one in sitting)]
+    by_id = {candidate.member_id: candidate for candidate in candidates}
+    sitting = [by_id.get(voter.member_id, VoterCandidate(voter.member_id)) for voter in seated]
+    free = [
+        by_id[member_id]
+        for member_id in sorted(by_id)
+        if all(member_id != one.member_id for one in sitting)
+    ]
     chosen: list[VoterCandidate] = []
     while free and len(chosen) < seat_count:
         taken = [*sitting, *chosen]
-        best = min(free, key=lambda one: (*_crowding(one, taken), not one.learns, one.name))
+        best = min(free, key=lambda one: (*_crowding(one, taken), not one.learns, one.member_id))
         free.remove(best)
         chosen.append(best)
-    return tuple(candidate.name for candidate in chosen)
+    return tuple(candidate.member_id for candidate in chosen)
 
 
 def _crowding(candidate: VoterCandidate, taken: Sequence[VoterCandidate]) -> tuple[int, int]:

@@ -22,9 +22,9 @@ from cache.cluster.consistent.state.commands import (
 class Numbers:
     """A number for each name of one kind; what has never been set is not there."""
 
-    def __init__(self, kind: StructureKind, room: StateBudget) -> None:
+    def __init__(self, kind: StructureKind, budget: StateBudget) -> None:
         self._kind = kind
-        self._room = room
+        self._budget = budget
         self._numbers: dict[bytes, int] = {}
 
     def get(self, name: bytes) -> int | None:
@@ -34,19 +34,19 @@ class Numbers:
     def set(self, name: bytes, number: int) -> CommandFailure | None:
         """Set it, or return why not."""
         if name not in self._numbers:
-            if not self._room.has(len(name)):
-                return CommandFailure(Code.FULL, self._room.limit)
-            self._room.take(len(name))
+            if not self._budget.has(len(name)):
+                return CommandFailure(Code.FULL, self._budget.limit)
+            self._budget.take(len(name))
         self._numbers[name] = number
-        self._room.changed(self._kind, name)
+        self._budget.changed(self._kind, name)
         return None
 
     def destroy(self, name: bytes) -> bool:
         """Forget it; return whether it was there."""
         if self._numbers.pop(name, None) is None:
             return False
-        self._room.give(len(name))
-        self._room.changed(self._kind, name)
+        self._budget.give(len(name))
+        self._budget.changed(self._kind, name)
         return True
 
     def state(self) -> list[tuple[bytes, int]]:
@@ -56,16 +56,16 @@ class Numbers:
     def restore(self, state: list[tuple[bytes, int]]) -> None:
         """Add what `state` returned to what is empty."""
         for name, number in state:
-            self._room.take(len(name))
+            self._budget.take(len(name))
             self._numbers[name] = number
-            self._room.changed(self._kind, name)
+            self._budget.changed(self._kind, name)
 
 
 class Counters(Numbers):
     """Counts, of 64 bits; those that are not there are 0."""
 
-    def __init__(self, room: StateBudget) -> None:
-        super().__init__(StructureKind.COUNTER, room)
+    def __init__(self, budget: StateBudget) -> None:
+        super().__init__(StructureKind.COUNTER, budget)
 
     def apply(self, command: CounterAdd | CounterExchange) -> CommandResult | CommandFailure:
         """Add, or replace a count that is the expected one; return the count that is there then."""
@@ -90,9 +90,9 @@ class Counters(Numbers):
 class Latches(Numbers):
     """What is left to count down; a latch at 0 is open and stays so."""
 
-    def __init__(self, room: StateBudget) -> None:
-        super().__init__(StructureKind.LATCH, room)
-        self._counts = Numbers(StructureKind.LATCH, room)
+    def __init__(self, budget: StateBudget) -> None:
+        super().__init__(StructureKind.LATCH, budget)
+        self._counts = Numbers(StructureKind.LATCH, budget)
         """What each began with."""
 
     def count_down(self, command: CountDown) -> CommandResult | CommandFailure:
@@ -138,8 +138,8 @@ class Latches(Numbers):
 class Sequences(Numbers):
     """Identifiers: the next one, from 1."""
 
-    def __init__(self, room: StateBudget) -> None:
-        super().__init__(StructureKind.IDS, room)
+    def __init__(self, budget: StateBudget) -> None:
+        super().__init__(StructureKind.IDS, budget)
 
     def take(self, command: TakeIds) -> CommandResult | CommandFailure:
         """Take identifiers; return the first of them."""

@@ -94,8 +94,8 @@ class _Object:
 class Grants:
     """All locks, semaphores and offices of a group."""
 
-    def __init__(self, room: StateBudget) -> None:
-        self._room = room
+    def __init__(self, budget: StateBudget) -> None:
+        self._budget = budget
         self._objects: dict[Place, _Object] = {}
         self._sessions: dict[int, dict[tuple[StructureKind, bytes, int], None]] = {}
         """The claims of each session; found in the objects, and no part of the state."""
@@ -136,8 +136,8 @@ class Grants:
             return CommandFailure(Code.HELD)
         if len(held.waiting) >= WAITERS_MAX:
             return CommandFailure(Code.WAITERS, WAITERS_MAX)
-        if not self._room.has(_size(command.name, command.value)):
-            return CommandFailure(Code.FULL, self._room.limit)
+        if not self._budget.has(_size(command.name, command.value)):
+            return CommandFailure(Code.FULL, self._budget.limit)
         self._objects[place] = held
         claim = _Claim(command.permits, command.lease, command.value)
         self._enter(place, holder, claim)
@@ -257,9 +257,9 @@ class Grants:
     def mark_changed(self) -> None:
         """Report every object and every claim as changed."""
         for place, held in self._objects.items():
-            self._room.changed(*place)
+            self._budget.changed(*place)
             for holder in (*held.holding, *held.waiting):
-                self._room.changed(*place, claim_key(holder))
+                self._budget.changed(*place, claim_key(holder))
 
     # -- steps -----------------------------------------------------------------------------------
 
@@ -279,8 +279,8 @@ class Grants:
 
     def _enter(self, place: Place, holder: Holder, claim: _Claim) -> None:
         session, owner = holder
-        self._room.changed(*place, claim_key(holder))
-        self._room.take(_size(place[1], claim.value))
+        self._budget.changed(*place, claim_key(holder))
+        self._budget.take(_size(place[1], claim.value))
         self._sessions.setdefault(session, {})[*place, owner] = None
 
     def _leave(self, place: Place, holder: Holder, index: int) -> bool:
@@ -294,8 +294,8 @@ class Grants:
         if not self._sessions[session]:
             del self._sessions[session]
         self._leases.pop((claim.ends_at, *place, holder), None)
-        self._room.changed(*place, claim_key(holder))
-        self._room.give(_size(place[1], claim.value))
+        self._budget.changed(*place, claim_key(holder))
+        self._budget.give(_size(place[1], claim.value))
         self._grant(place, held, index)
         if not held.holding and not held.waiting:
             del self._objects[place]
@@ -303,12 +303,12 @@ class Grants:
 
     def _grant(self, place: Place, held: _Object, index: int) -> None:
         """Grant to those who wait, from the first on, for as long as there is enough for it."""
-        self._room.changed(*place)
+        self._budget.changed(*place)
         while held.waiting:
             holder, claim = next(iter(held.waiting.items()))
             if claim.permits > held.capacity - held.taken:
                 return
-            self._room.changed(*place, claim_key(holder))
+            self._budget.changed(*place, claim_key(holder))
             del held.waiting[holder]
             claim.token = index
             held.hold(holder, claim)

@@ -51,8 +51,8 @@ class _Log:
 class Logs:
     """All logs of a group. One that was created is there until it is destroyed, also when it is empty."""
 
-    def __init__(self, room: StateBudget) -> None:
-        self._room = room
+    def __init__(self, budget: StateBudget) -> None:
+        self._budget = budget
         self._logs: dict[bytes, _Log] = {}
 
     def append(self, command: AppendRecords, index: int) -> CommandResult | CommandFailure:
@@ -62,16 +62,16 @@ class Logs:
         log = self._logs.get(command.name)
         added = sum(map(len, command.values))
         own = 0 if log is not None else len(command.name)
-        if not self._room.has(added + own + len(command.values) * COST):
-            return CommandFailure(Code.FULL, self._room.limit)
+        if not self._budget.has(added + own + len(command.values) * COST):
+            return CommandFailure(Code.FULL, self._budget.limit)
         if log is None:
             log = self._logs[command.name] = _Log(index)
-            self._room.take(len(command.name))
+            self._budget.take(len(command.name))
         offset = log.end
         for value in command.values:
             self._add(log, value)
         self._retain(log, command, len(command.values))
-        self._room.changed(StructureKind.LOG, command.name)
+        self._budget.changed(StructureKind.LOG, command.name)
         return CommandResult(True, offset)
 
     def read(self, query: LogRead) -> Records | None:
@@ -97,8 +97,8 @@ class Logs:
             return False
         while log.values:
             self._drop(log)
-        self._room.give(len(name))
-        self._room.changed(StructureKind.LOG, name)
+        self._budget.give(len(name))
+        self._budget.changed(StructureKind.LOG, name)
         return True
 
     def state(self) -> State:
@@ -112,21 +112,21 @@ class Logs:
         """Add what `state` returned to what is empty."""
         for name, first, values, generation in state:
             log = self._logs[name] = _Log(generation, first)
-            self._room.take(len(name))
+            self._budget.take(len(name))
             for value in values:
                 self._add(log, value)
-            self._room.changed(StructureKind.LOG, name)
+            self._budget.changed(StructureKind.LOG, name)
 
     def _add(self, log: _Log, value: bytes) -> None:
         log.values[log.end] = value
         log.size += len(value)
-        self._room.take(len(value))
+        self._budget.take(len(value))
 
     def _drop(self, log: _Log) -> None:
         value = log.values.pop(log.first)
         log.first += 1
         log.size -= len(value)
-        self._room.give(len(value))
+        self._budget.give(len(value))
 
     def _retain(self, log: _Log, command: AppendRecords, brought: int) -> None:
         while len(log.values) > brought and (

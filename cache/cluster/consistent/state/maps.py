@@ -40,8 +40,8 @@ State = list[tuple[bytes, list[tuple[bytes, bytes, int]]]]
 class Maps:
     """All maps of a group."""
 
-    def __init__(self, room: StateBudget) -> None:
-        self._room = room
+    def __init__(self, budget: StateBudget) -> None:
+        self._budget = budget
         self._maps: dict[bytes, SortedDict[bytes, MapEntry]] = {}
 
     def apply(self, command: MapCommand, index: int) -> CommandResult | CommandFailure:
@@ -132,8 +132,8 @@ class Maps:
     ) -> CommandResult | CommandFailure:
         if len(value) > VALUE_BYTES_MAX:
             return CommandFailure(Code.TOO_LARGE, VALUE_BYTES_MAX)
-        if not self._room.has(_size(name, key, value) - self._size_of(name, key)):
-            return CommandFailure(Code.FULL, self._room.limit)
+        if not self._budget.has(_size(name, key, value) - self._size_of(name, key)):
+            return CommandFailure(Code.FULL, self._budget.limit)
         self._store(name, key, MapEntry(value, index))
         return CommandResult(True, index)
 
@@ -146,10 +146,10 @@ class Maps:
         if entries is None:
             entries = self._maps[name] = SortedDict()
         if (held := entries.get(key)) is not None:
-            self._room.give(_size(name, key, held.value or b""))
+            self._budget.give(_size(name, key, held.value or b""))
         entries[key] = entry
-        self._room.take(_size(name, key, entry.value or b""))
-        self._room.changed(StructureKind.MAP, name, key)
+        self._budget.take(_size(name, key, entry.value or b""))
+        self._budget.changed(StructureKind.MAP, name, key)
 
     def _remove(self, name: bytes, key: bytes) -> None:
         entries = self._maps.get(name)
@@ -158,8 +158,8 @@ class Maps:
             return
         if not entries:
             del self._maps[name]
-        self._room.give(_size(name, key, entry.value or b""))
-        self._room.changed(StructureKind.MAP, name, key)
+        self._budget.give(_size(name, key, entry.value or b""))
+        self._budget.changed(StructureKind.MAP, name, key)
 
 
 def _size(name: bytes, key: bytes, value: bytes) -> int:

@@ -183,8 +183,8 @@ def test_a_full_state_refuses_and_takes_again_what_was_freed() -> None:
     """Each kind of structure counts what it keeps."""
     scene = Scene()
     scene.tell(MapSet(b"x", b"k", b"v" * 1000))
-    scene.machine._room.limit = scene.machine.used_bytes + COST  # room for nothing with a name
-    full = CommandFailure(Code.FULL, scene.machine._room.limit)
+    scene.machine._budget.limit = scene.machine.used_bytes + COST  # room for nothing with a name
+    full = CommandFailure(Code.FULL, scene.machine._budget.limit)
     commands = (
         MapSet(b"x", b"l", b"v"),
         CounterAdd(b"x", 1),

@@ -65,7 +65,7 @@ class Willing:
 async def found(seconds: float) -> Willing:
     """Found a group; return what the others were told."""
     clock, config = FrozenClock(), ConsistentConfig.local()
-    people = Willing(clock, seconds)
+    directory = Willing(clock, seconds)
     around = HostContext(
         member_name="m0",
         store=lambda: "00000000",
@@ -84,23 +84,23 @@ async def found(seconds: float) -> Willing:
         return hosted.offered(uuid, replica)
 
     counter = Metrics().counter("foundings")
-    founder = Founder(config, cast(MemberDirectory, people), clock, Random(2), accept, counter)
+    founder = Founder(config, cast(MemberDirectory, directory), clock, Random(2), accept, counter)
     await founder.found(GroupReplica(GroupId("main"), around))
-    return people
+    return directory
 
 
 async def test_a_founder_that_is_answered_in_time_offers_its_group() -> None:
     """To all others."""
-    people = await found(0.5)
+    directory = await found(0.5)
 
-    assert [MEMBERS[1].id, MEMBERS[2].id] == people.offered
-    assert [] == people.released
+    assert [MEMBERS[1].id, MEMBERS[2].id] == directory.offered
+    assert [] == directory.released
 
 
 @pytest.mark.parametrize("times", [RESERVED_FOR / 2, RESERVED_FOR, 100.0])
 async def test_a_founder_that_stood_still_gives_the_places_back(times: float) -> None:
     """Another one may have been there meanwhile, and hold some of them."""
-    people = await found(times * Willing.timeout)
+    directory = await found(times * Willing.timeout)
 
-    assert [] == people.offered
-    assert [MEMBERS[1].id, MEMBERS[2].id] == people.released
+    assert [] == directory.offered
+    assert [MEMBERS[1].id, MEMBERS[2].id] == directory.released

@@ -75,4 +75,4 @@ async def test_the_own_replica_is_believed_when_it_knows_a_later_leader() -> Non
     assert NEW == group.leader
 
     group.close()
-    await group._around.scope.close()
+    await group._context.scope.close()

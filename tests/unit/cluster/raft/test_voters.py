@@ -229,7 +229,7 @@ def test_each_new_voter_is_in_the_emptiest_zone(
     """Compared with every candidate that was passed over."""
     _, candidates = cluster
     chosen = choose([], candidates)
-    zones = {candidate.name: candidate.zone for candidate in candidates}
+    zones = {candidate.member_id: candidate.zone for candidate in candidates}
     count = Counter(zones[name] for name in chosen.add)
     passed_over = {zones[name] for name in zones if name not in chosen.add}
 
