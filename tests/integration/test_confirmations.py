@@ -230,6 +230,7 @@ LOOKS: dict[str, Callable[[DistributedMap[Any]], Awaitable[object]]] = {
 WRITES: dict[str, Callable[[DistributedMap[Any], int], Awaitable[object]]] = {
     "set": lambda users, value: users.set(KEY, value),
     "set_many": lambda users, value: users.set_many({KEY: value}),
+    "refresh": lambda users, value: users.get_or_set(KEY, lambda: value, min_ttl=FOR_EVER),
     "replace": lambda users, value: users.replace(KEY, value),
 }
 

@@ -146,11 +146,10 @@ class PendingWrite:
             ended(error)
 
     def changes_key(self, map_name: str, key: bytes) -> bool:
-        """Return whether a caller's write changes `key`. Merges and loads do not count."""
-        for name, changed, entry in self.changes:
+        """Return whether this write changes `key`. Merges of earlier versions do not count."""
+        for name, changed, _ in self.changes:
             if changed == key and name == map_name:
-                is_load = entry.value is not None and not self.operation and not self.operations
-                return not self.merging and not is_load
+                return not self.merging
         return False
 
     def may_repeat(self) -> bool:
