@@ -99,3 +99,19 @@ async def test_over_a_narrow_link_only_what_was_late_is_sent_again(cluster: Test
     await cluster.wait_for_convergence()
     _, latest = await _ends(cluster, 1)
     assert latest <= written_at + TTL + TRANSIT_MAX
+
+
+@cluster_test("simulated", size=3, partition_count=4)
+async def test_large_entries_that_expire_are_copied_over_a_narrow_link(
+    cluster: TestCluster,
+) -> None:
+    await (
+        cluster.member(0).map("files").set_many(dict.fromkeys(range(100), bytes(100_000)), ttl="1d")
+    )
+    cluster.link(0, 1, bandwidth=100_000)
+    cluster.link(1, 0, bandwidth=100_000)
+
+    await cluster.kill(2)
+
+    await cluster.wait_for_convergence(timeout=200)
+    assert {2} == set(map(len, (await cluster.key_copies("files")).values()))

@@ -32,6 +32,12 @@ from cache.metrics import Metrics
 CHUNK_TIMEOUT: Final = 5.0
 """Seconds for one chunk; copying is repeated, so this only bounds a wait."""
 
+BANDWIDTH_MIN: Final = 10_000
+"""Bytes per second of the slowest supported link. The timeout of a chunk grows with the bytes in flight."""
+
+QUEUE_SECONDS: Final = 1.0
+"""Seconds of data that may be in flight to one member. Writes queue behind that data."""
+
 URGENT: Final = 8
 """Times as many chunks may be under way for partitions that lack copies."""
 
@@ -60,6 +66,10 @@ class Window:
             chunks * chunk_bytes - chunk_bytes // 2
         )  # A chunk may be a little smaller.
         self._bytes = 0
+        self._in_flight = 0
+        """Bytes in flight, with large messages counted in full."""
+        self._in_flight_max = 4.0 * chunk_bytes
+        """Bytes that the link delivers in `QUEUE_SECONDS`, as measured by the last response."""
         self._gate = asyncio.Lock()
         """Whoever sends next holds it. While the window is full, it stays closed behind the last sender."""
         self._is_full = False
@@ -74,16 +84,29 @@ class Window:
 
     def add(self, size: int, answer: asyncio.Future[Reply]) -> None:
         """So many bytes are under way until they are answered. A message counts as one chunk at most."""
-        size = min(size, self._chunk_bytes)
-        self._bytes += size
-        self._is_full = self._bytes >= self._full_bytes
+        self._count(size, 1)
+        self._is_full = not self._has_room()
         if not self._is_full:
             self._gate.release()
-        answer.add_done_callback(lambda _: self._remove(size))
+        now = answer.get_loop().time
+        sent_at, queued = now(), self._in_flight
+        answer.add_done_callback(lambda _: self._remove(size, queued / max(now() - sent_at, 1e-6)))
 
-    def _remove(self, size: int) -> None:
-        self._bytes -= size
-        if self._is_full and self._bytes < self._full_bytes:
+    def timeout(self, size: int) -> float:
+        """Return the seconds that a further message of `size` bytes may take."""
+        return CHUNK_TIMEOUT + (self._in_flight + size) / BANDWIDTH_MIN
+
+    def _count(self, size: int, sign: int) -> None:
+        self._bytes += sign * min(size, self._chunk_bytes)
+        self._in_flight += sign * size
+
+    def _has_room(self) -> bool:
+        return self._bytes < self._full_bytes and self._in_flight < self._in_flight_max
+
+    def _remove(self, size: int, bandwidth: float) -> None:
+        self._count(size, -1)
+        self._in_flight_max = max(self._chunk_bytes, bandwidth * QUEUE_SECONDS)
+        if self._is_full and self._has_room():
             self._is_full = False
             self._gate.release()
 
@@ -156,7 +179,9 @@ class Copier:
                 if message is None:
                     window.pass_on()
                     break
-                call = self._replication.rpc.call(address, message, timeout=CHUNK_TIMEOUT)
+                call = self._replication.rpc.call(
+                    address, message, timeout=window.timeout(cutter.size_bytes)
+                )
                 window.add(cutter.size_bytes, call)
                 sent.append((now, message, call))
                 self._keys_sent.add(len(message.keys))
@@ -193,7 +218,7 @@ class Copier:
             place = (ownership.partition, ownership.epoch)
             message = Replicate(*place, entries=[], operations=done, evicted=[])
             await window.open()
-            call = replication.rpc.call(address, message, timeout=CHUNK_TIMEOUT)
+            call = replication.rpc.call(address, message, timeout=window.timeout(size))
             window.add(size, call)
             await call
 
