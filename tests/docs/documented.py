@@ -180,7 +180,7 @@ AFTERWARDS: Final[Mapping[str, Callable[[Names], Any]]] = {  # Any: None, or an 
     "docs/recipes.md, A nightly job": _nightly,
     "docs/siblings.md, Recipes": _lifespan,
     "docs/quick_start.md, Worker processes": _lifespan,
-    "README.md, Worker processes": _lifespan,
+    "README.md, top": _lifespan,
 }
 """What uses what a section has made: by place."""
 

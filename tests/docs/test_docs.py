@@ -59,7 +59,7 @@ def environment() -> Iterator[dict[str, str]]:
     """A runtime directory of its own: no other run's siblings, and nothing left behind."""
     with tempfile.TemporaryDirectory(prefix="pc") as made:
         paths = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
-        own = {"XDG_RUNTIME_DIR": made, "PYTHONPATH": paths, "SHOP_SECRET": "only for examples"}
+        own = {"XDG_RUNTIME_DIR": made, "PYTHONPATH": paths, "CACHE_SECRET": "only for examples", "POD_IP": "10.1.2.3"}
         yield {**os.environ, **own}
 
 
@@ -163,8 +163,9 @@ def check_command(words: list[str]) -> None:
             tasks = set(re.findall(r"^  ([a-z-]+):$", (ROOT / "Taskfile.yml").read_text(), re.M))
             assert {name for name in names[:1] if name != "--"} <= tasks
         case ["pip", "install", *packages]:
+            assert "cachegrid" not in " ".join(packages), "not on PyPI: install from the clone"
             known = set(re.findall(r"^(\w+) = \[", (ROOT / "pyproject.toml").read_text(), re.M))
-            extras = re.findall(r"cachegrid\[([\w,]+)\]", " ".join(packages))
+            extras = re.findall(r"\[([\w,]+)\]", " ".join(packages))
             assert {extra for found in extras for extra in found.split(",")} <= known
         case ["uvicorn" | "gunicorn" | "celery" | "pytest" | "curl", *_]:
             pass  # Of others; `test_workers.py` runs the first two.
