@@ -176,6 +176,13 @@ tasks:
     desc: Compile what can be, for this checkout and its Python (--remove after -- goes back); a changed source runs in Python again
     cmds: ["{{.PYTHON}} -m cache.compiling {{.CLI_ARGS}}"]
 
+  docs:
+    desc: Build the searchable documentation with its API reference (open site/index.html); a dead link fails it
+    cmds:
+      - '"{{.PYTHON}}" -m pip install -qq "pip>=25.1"' # the first version with --group
+      - '"{{.PYTHON}}" -m pip install -qq --group docs'
+      - '"{{.PYTHON}}" -m mkdocs build {{.CLI_ARGS}}'
+
   demo:
     desc: Three processes form a cluster, lose one, take in a fourth; nothing is lost
     cmds: ["{{.PYTHON}} -m cache demo {{.CLI_ARGS}}"]

@@ -59,7 +59,12 @@ def environment() -> Iterator[dict[str, str]]:
     """A runtime directory of its own: no other run's siblings, and nothing left behind."""
     with tempfile.TemporaryDirectory(prefix="pc") as made:
         paths = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
-        own = {"XDG_RUNTIME_DIR": made, "PYTHONPATH": paths, "CACHE_SECRET": "only for examples", "POD_IP": "10.1.2.3"}
+        own = {
+            "XDG_RUNTIME_DIR": made,
+            "PYTHONPATH": paths,
+            "CACHE_SECRET": "only for examples",
+            "POD_IP": "10.1.2.3",
+        }
         yield {**os.environ, **own}
 
 
