@@ -68,7 +68,7 @@ COPYING_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "copying: a small message closes the window like a whole chunk",
         COPYING,
-        "        self._is_full = self._bytes >= self._full_bytes\n        if not",
+        "        self._is_full = not self._has_room()\n        if not",
         "        self._is_full = self._bytes > 0\n        if not",
         TESTS,
     ),
