@@ -102,7 +102,9 @@ class EventOwner:
                 self._note(map_name, change)
 
     def _note(self, map_name: str, change: LoggedChange) -> None:
-        watched = self._maps[map_name]
+        watched = self._maps.get(map_name)
+        if watched is None:  # The first of a write's two events found the log idle.
+            return
         watched.log.add(change)
         if watched.waiting and not watched.is_waking:
             watched.is_waking = True
