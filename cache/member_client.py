@@ -1,8 +1,8 @@
-"""`MemberClient`: a connection to one member, for those who look after it.
+"""`MemberClient`: an administrative connection to one member.
 
-Each call goes to that member, which answers for itself and runs map calls as if they were made there: what it
-sees is the point. The command line, the demo and the test cluster use it. An application uses a node, or a
-`ClusterClient`, which goes to the owners of keys.
+The member reports its own state, and runs map calls as if they were made there. The command line, the demo
+and the test cluster use this to see the cluster as that member does. Applications use a node or a
+`ClusterClient`, which send each call to the key's owner.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from cache.errors import CodecError, RemoteProtocolError
 from cache.metrics import Metrics
 
 CALL_TIMEOUT: Final = 10.0
-"""Seconds a call may take: above a member's own `operation_timeout`, so that its answer arrives."""
+"""Seconds a call may take. This exceeds a member's default `operation_timeout`, so that its error arrives."""
 
 DRAIN_MARGIN: Final = 15.0
-"""Seconds on top of a member's `leave_timeout` to wait for its receipt."""
+"""Seconds to wait for the drain result beyond the member's `leave_timeout`."""
 
 NOWHERE: Final = Address("127.0.0.1:0")
 
@@ -40,19 +40,19 @@ R = TypeVar("R")
 class MemberClient:
     """Calls one member. Use as `async with MemberClient("127.0.0.1:7400") as client:`.
 
+    Methods raise the member's errors (`RejectedError`: not applied; `IndeterminateError`: may have been
+    applied), and `UnavailableError` if the member cannot be reached.
+
     Args:
-        at: address of a member, `host:port`.
-        cluster_name: the cluster's name; a member of another cluster refuses.
-        secret: the cluster's secret, if it has one; a tuple while it changes, see `ClusterConfig`.
+        at: the member's address, `host:port`.
+        cluster_name: the cluster's name. A member of another cluster rejects the connection.
+        secret: the cluster's secret, if it has one; a tuple during a rotation, see `ClusterConfig`.
         tls: certificates, for a cluster whose members use TLS.
         timeout: seconds for each call.
         transport: the network; real sockets by default.
 
-    Methods raise what the map raises at the member (`RejectedError`: not applied; `IndeterminateError`:
-    may have been applied), and `UnavailableError` when the member cannot be reached.
-
     Raises:
-        ConfigError: an argument is bad, or a file of `tls`; names the field.
+        ConfigError: an argument or a file of `tls` is invalid.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class MemberClient:
     ) -> None:
         self.at = Address(at)
         self._timeout = timeout
-        # The peer is only checked here: a client does not join, it has no seeds.
+        # `peers` only validates the address, because a client does not join.
         self._config = ClusterConfig(
             peers=(self.at,), cluster_name=cluster_name, secret=secret, tls=tls
         )
@@ -104,18 +104,18 @@ class MemberClient:
         await self._transport.close()
 
     async def connect(self) -> dict[str, Any]:
-        """Make sure that the member answers; return its status.
+        """Check that the member responds; return its status.
 
         Raises:
-            UnavailableError: nobody answers at the address.
-            JoinRefusedError: the member refuses this client (cluster name, secret, protocol version).
+            UnavailableError: no member responds at the address.
+            JoinRefusedError: the cluster name, secret or protocol version differs.
         """
         # Any: MessagePack values, see `cache.cluster.inspection`.
         status: dict[str, Any] = await self.inspect("status")
         return status
 
     async def call(self, map_name: str, method: str, **arguments: object) -> Any:
-        """Run a method of `DistributedMap` on the member; arguments left out have its defaults."""
+        """Run a method of `DistributedMap` on the member. Omitted arguments take the member's defaults."""
         # Any: what the map's method returns.
         if "items" in arguments:
             arguments["items"] = _pairs(arguments["items"])
@@ -125,15 +125,15 @@ class MemberClient:
         return dict(result) if method == "get_many" else result
 
     async def inspect(self, what: str) -> Any:
-        """Ask the member about itself: see `Node.inspect` for what there is to ask."""
+        """Return a report of the member about itself. `Node.inspect` lists the values of `what`."""
         # Any: MessagePack values.
         return _unpack((await self._ask(Inspect(what), Inspected, self._timeout)).result)
 
     async def drain(self, *, timeout: float | None = None) -> dict[str, Any]:
-        """Let the member hand over its data and leave; return its receipt.
+        """Make the member migrate its data and leave; return the drain result.
 
         Args:
-            timeout: seconds to wait, by default those a member with default settings may take.
+            timeout: seconds to wait. The default suits a member with the default `leave_timeout`.
         """
         # Any: the fields of `DrainReceipt`.
         limit = self._config.leave_timeout + DRAIN_MARGIN if timeout is None else timeout
@@ -151,12 +151,12 @@ class MemberClient:
 
 def _sockets(tls: TlsConfig | None) -> SocketTransport:
     transport = SocketTransport(NOWHERE, tls=tls)
-    transport.load_tls()  # Now, so that a bad file is an error of the settings, not of a call.
+    transport.load_tls()  # Reports a bad file now instead of in the first call.
     return transport
 
 
 def _pairs(items: object) -> object:
-    """Return a mapping as the pairs in which it travels, so that its keys keep their types."""
+    """Convert a mapping to pairs for the wire, so that its keys keep their types."""
     return [list(item) for item in items.items()] if isinstance(items, Mapping) else items
 
 

@@ -27,9 +27,9 @@ def cli() -> None:
 @click.option("--keys", "key_count", default=10_000, show_default=True, type=click.IntRange(min=1))
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object at the end.")
 def demo(key_count: int, *, as_json: bool) -> None:
-    """Form a cluster of three processes, lose one, take in a fourth, drain one; lose no key.
+    """Start three processes, kill one, add a fourth and drain one, without losing a key.
 
-    Exits with 0 only if every key was there at every check.
+    Exits with 0 only if every key was present at every check.
     """
     import asyncio
 

@@ -26,7 +26,7 @@ from cache.cli.outcome import NOT_FOUND, fail, run
 def get(key: str, map_name: str, *, as_json: bool, target: Target) -> None:
     """Print the value of KEY; exit with 1 if it is absent.
 
-    Text is printed as it is, bytes too, anything else as JSON. With --json everything is JSON, with bytes
+    Text and bytes are printed unchanged, other values as JSON. With --json everything is JSON, with bytes
     as {"base64": …}.
     """
     found, value = run(_get(target, map_name, key))
@@ -80,7 +80,7 @@ def set_(
 @map_option
 @target_options
 def delete(keys: tuple[str, ...], map_name: str, target: Target) -> None:
-    """Remove KEYS; print how many were there, exit with 1 if none was."""
+    """Remove KEYS and print how many existed; exit with 1 if none did."""
     count = run(_call(target, map_name, "delete_many", keys=list(keys)))
     click.echo(count)
     if count == 0:

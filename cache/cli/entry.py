@@ -1,4 +1,4 @@
-"""Where the console script starts: without the libraries of the command line it says what to install."""
+"""The entry point of the console script, which names the extra to install if libraries are missing."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import NoReturn
 def main() -> NoReturn:
     """Run the command line and exit with its code."""
     try:
-        import click  # noqa: F401  (only whether it is there)
+        import click  # noqa: F401  (checks that it is installed)
         import rich  # noqa: F401
     except ModuleNotFoundError:
         print(

@@ -1,4 +1,4 @@
-"""`cache members`, `stats`, `ready`, `drain`: questions to one member, and its graceful leave."""
+"""`cache members`, `stats`, `ready` and `drain`: inspect one member, or shut it down gracefully."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from cache.cli.outcome import NOT_FOUND, run
 from cache.errors import ClosedError, UnavailableError
 
 READY_INTERVAL: Final = 0.2
-"""Seconds between two looks of `cache ready --wait`."""
+"""Seconds between two checks of `cache ready --wait`."""
 
 
 @click.command()
 @json_option
 @target_options
 def members(*, as_json: bool, target: Target) -> None:
-    """Show the members as one of them sees them, with what each holds."""
+    """Show the members and their partition counts, as one member sees them."""
     rows: list[dict[str, Any]] = run(_inspect(target, "members"))  # Any: MessagePack values
     if as_json:
         click.echo(json.dumps(rows, indent=2))
@@ -85,7 +85,7 @@ def _number(value: object) -> str:
 def ready(wait: float, *, target: Target) -> None:
     """Exit with 0 if this member serves and nothing is left to copy or move, else with 1.
 
-    What a rolling restart waits for before it stops the next member.
+    In a rolling restart, wait for this before you stop the next member.
     """
     unfinished = run(_ready(target, wait))
     click.echo("ready" if not unfinished else f"not ready: {unfinished}")
@@ -94,7 +94,7 @@ def ready(wait: float, *, target: Target) -> None:
 
 
 async def _ready(target: Target, wait: float) -> str:
-    """Return what is unfinished, or nothing."""
+    """Return a description of the unfinished work, or "" if the member is ready."""
     deadline = time.monotonic() + wait
     while True:
         try:
@@ -118,10 +118,10 @@ async def _ready(target: Target, wait: float) -> str:
 @json_option
 @target_options
 def drain(wait: float, *, as_json: bool, target: Target) -> None:
-    """Let a member hand over its data and leave; print its receipt.
+    """Make a member migrate its data and leave; print the result.
 
-    Exits with 1 if something could not be handed over, for example by the last member of a cluster
-    without a place for a dump.
+    Exits with 1 if some data could not be migrated, for example because the last member of a cluster
+    has no folder for a dump.
     """
     receipt = run(_drain(target, wait))
     click.echo(json.dumps(receipt) if as_json else describe_receipt(receipt))
@@ -130,7 +130,7 @@ def drain(wait: float, *, as_json: bool, target: Target) -> None:
 
 
 def describe_receipt(receipt: dict[str, Any]) -> str:  # Any: MessagePack values
-    """Return the receipt as one line."""
+    """Format a drain result as one line."""
     outcome = "complete" if receipt["complete"] else f"INCOMPLETE, {receipt['remaining']} remaining"
     dumped = receipt.get("dumped")
     return (

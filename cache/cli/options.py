@@ -33,7 +33,7 @@ class Target:
 
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[MemberClient]:
-        """Connect, or exit with a clear line."""
+        """Connect to the member, or exit with an error message."""
         from cache.cluster.config import TlsConfig
         from cache.errors import IndeterminateError, JoinRefusedError, UnavailableError
         from cache.member_client import MemberClient
@@ -143,7 +143,7 @@ json_option: Final = click.option("--json", "as_json", is_flag=True, help="Print
 
 
 def check_ttl(text: str | None) -> str | None:
-    """Return `text` if it is a time to live; a usage error otherwise."""
+    """Return `text` if it is a valid time to live; raise a usage error otherwise."""
     if text is None or text == "never":
         return text
     ttl_value(text)

@@ -1,4 +1,4 @@
-"""How a command ends: its exit code, and one clear line on stderr instead of a traceback."""
+"""Exit codes, and one-line error messages in place of tracebacks."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ import click
 
 OK: Final = 0
 NOT_FOUND: Final = 1
-"""The key is absent, or a drain could not hand over everything."""
+"""The key is absent, the member is not ready, or a drain could not migrate all data."""
 USAGE: Final = 2
 NO_CONNECTION: Final = 3
-"""Nobody answers at the address, or it refuses this cluster name or secret."""
+"""No member responds at the address, or it rejects the cluster name or secret."""
 REJECTED: Final = 4
-"""The member said no; nothing was applied."""
+"""The member rejected the request; nothing was applied."""
 INDETERMINATE: Final = 5
-"""The connection was lost or the time was up after sending: it may have been applied."""
+"""The request timed out or lost its connection after it was sent, and may have been applied."""
 INTERRUPTED: Final = 130
 
 T = TypeVar("T")
 
 
 def fail(message: str, code: int) -> NoReturn:
-    """Say why on stderr, and exit."""
+    """Print `message` on stderr, and exit with `code`."""
     click.echo(f"cache: {message}", err=True)
     raise SystemExit(code)
 
@@ -34,7 +34,7 @@ def run(work: Coroutine[Any, Any, T]) -> T:  # Any: asyncio's own parameters
     """Run a command's coroutine; turn the library's errors into exit codes."""
     from cache.errors import CacheError
 
-    # What the library logs is said again by the error; one line is enough.
+    # The library's log would only repeat the error message.
     logging.getLogger("cache").addHandler(logging.NullHandler())
     try:
         return asyncio.run(work)
@@ -51,7 +51,7 @@ def exit_code(error: Exception) -> int:
     match error:
         case ConfigError() | CodecError():
             return USAGE
-        case IndeterminateError():  # Before OSError: a time-out is one, too.
+        case IndeterminateError():  # Comes first, because a timeout is also an OSError.
             return INDETERMINATE
         case JoinRefusedError() | OSError():
             return NO_CONNECTION

@@ -1,4 +1,4 @@
-"""A node as a process: from the ready line through signals to the receipt and the exit code."""
+"""Runs a node as a process: prints the ready line, handles signals and reports the drain result."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ class ServedNode(Node):
         self._map_ttls = dict(map_ttls)
 
     def map(self, name: str, *, ttl: Ttl = DEFAULT, **options: Any) -> DistributedMap[Any]:
-        """Return the map; its default is that of the command line unless `ttl` says otherwise."""
+        """Return a map. `ttl` defaults to the map's `--map-ttl`."""
         # Any: values and options as in `Node.map`.
         default = self._map_ttls.get(name, DEFAULT)
         return super().map(name, ttl=default if ttl is DEFAULT else ttl, **options)
 
 
 class NodeProcess:
-    """Runs one node until a signal or a drain request ends it.
+    """Runs one node until a signal or a drain request stops it.
 
     Args:
-        stop_at_eof: end when standard input closes, so that the node does not outlive who started it.
+        stop_at_eof: stop when standard input closes, so that the node does not outlive its parent.
     """
 
     def __init__(
@@ -76,11 +76,11 @@ class NodeProcess:
             self._serving = True
             self._say_ready(node)
             await node.wait_closed()
-            receipt = asdict(await node.drain())  # The receipt of the drain that has closed it.
+            receipt = asdict(await node.drain())  # Returns the result of the finished drain.
         except asyncio.CancelledError:
             if not self._stopping:
                 raise
-            return INTERRUPTED  # Asked to stop before it served.
+            return INTERRUPTED  # The node was stopped while it started.
         finally:
             await node.abort()
             await scope.close()
@@ -88,7 +88,7 @@ class NodeProcess:
         return OK if receipt["complete"] else NOT_FOUND
 
     def _watch_signals(self, node: Node, scope: Scope, task: asyncio.Task[Any]) -> None:
-        """Drain at the first signal, end at the second.  # Any: the task's result is not used."""
+        """Drain on the first signal, and exit at once on the second."""
         loop = asyncio.get_running_loop()
 
         async def drain() -> None:
@@ -96,7 +96,7 @@ class NodeProcess:
 
         def stop() -> None:
             if self._stopping:
-                os._exit(INTERRUPTED)  # Asked twice: no more waiting for anything.
+                os._exit(INTERRUPTED)
             self._stopping = True
             if self._serving:
                 scope.spawn(drain(), name="drain")
@@ -124,13 +124,13 @@ class NodeProcess:
         self._say(event, line)
 
     def _say(self, event: Mapping[str, Any], line: str) -> None:  # Any: JSON values
-        with suppress(BrokenPipeError):  # Nobody reads any more; the node goes on.
+        with suppress(BrokenPipeError):  # The node keeps running if its output is closed.
             click.echo(json.dumps(event) if self._as_json else line)
             sys.stdout.flush()
 
 
 def _loop_factory(name: str) -> Callable[[], asyncio.AbstractEventLoop] | None:
-    """Return the maker of event loops of that name; None is asyncio's own."""
+    """Return the factory of the event loop `name`; None for asyncio's default."""
     if name == "asyncio":
         return None
     try:

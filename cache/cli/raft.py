@@ -13,7 +13,7 @@ from cache.cli.outcome import run
 
 @click.group()
 def raft() -> None:
-    """Look at the groups of consensus."""
+    """Inspect the Raft groups."""
 
 
 @raft.command()
@@ -22,8 +22,8 @@ def raft() -> None:
 def info(*, as_json: bool, target: Target) -> None:
     """Show each group as one member sees it: role, leader, term, indexes, voters and their lag.
 
-    Only the leader knows the lag of others: ask it with `--at`. The processes of one host have no leader:
-    they share a log, and its file is shown.
+    Only the leader knows the lag; select it with `--at`. Worker processes on one host share a log instead
+    of electing a leader, and its file is shown.
     """
     groups: dict[str, dict[str, Any]] = run(_groups(target))  # Any: fields of `GroupInfo`
     if as_json:
@@ -40,7 +40,7 @@ async def _groups(target: Target) -> Any:  # Any: MessagePack values
 
 
 def _lines(group: dict[str, Any], at: str) -> list[str]:  # Any: fields of `GroupInfo`
-    """Return what is said of one group."""
+    """Format the report of one group."""
     lines = [f"group {group['group']} as seen by {at}"]
     if not group["uuid"]:
         return [*lines, f"  none yet     {group['waits_for']}"]

@@ -1,4 +1,4 @@
-"""`cache node`: the options of a member that is a process of its own."""
+"""`cache node`: runs a member as a process of its own."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LOG_FORMAT: Final = "%(asctime)s %(levelname)s %(name)s %(message)s"
 
 
 def _map_ttls(_: object, __: object, texts: tuple[str, ...]) -> dict[str, Any]:
-    """Read NAME=TTL options.  # Any: a time to live, see `ttl_value`."""
+    """Parse NAME=TTL options into the results of `ttl_value`, by map name."""
     from cache.cli.options import ttl_value
 
     ttls: dict[str, Any] = {}
@@ -146,7 +146,7 @@ def _map_ttls(_: object, __: object, texts: tuple[str, ...]) -> dict[str, Any]:
 @click.option("--stop-at-eof", is_flag=True, hidden=True)
 def node(
     preset: str,
-    map_ttls: dict[str, Any],  # Any: as `_map_ttls`
+    map_ttls: dict[str, Any],  # Any: a time to live
     loop_name: str,
     log_level: str,
     *,
@@ -154,10 +154,10 @@ def node(
     stop_at_eof: bool,
     **settings: object,
 ) -> None:
-    """Run a member until SIGTERM or SIGINT, then hand over its data and leave.
+    """Run a member until SIGTERM or SIGINT, then migrate its data and leave.
 
-    Prints one line when it serves. Exits with 0 after handing over everything, with 1 if something
-    remained; a second signal ends it at once (130).
+    Prints one line when the member is ready. Exits with 0 if all data was migrated, else with 1.
+    A second signal stops the process at once (130).
     """
     from cache.cli.process import NodeProcess
     from cache.errors import CacheError
@@ -175,7 +175,7 @@ def node(
 
 
 def _config(preset: str, settings: dict[str, object]) -> ClusterConfig:
-    """Return the preset with what was given on the command line."""
+    """Build the configuration from a preset and the command line's options."""
     from cache.cluster.config import ClusterConfig, ConsistentConfig, TlsConfig
 
     further, secret = settings.pop("accept_secret"), settings["secret"]

@@ -1,4 +1,4 @@
-"""`ClientCache`: a map of a cluster with the client it needs, opened by its first use: `client://…`."""
+"""`ClientCache`: the cache behind `client://…`, which starts its own client on first use."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ V = TypeVar("V")
 
 
 class ClientCache(OpenedCache[V, ClusterClient]):
-    """A map of a cluster that this process is no member of.
+    """A map of a cluster that this process uses without joining it.
 
     Args:
         seeds, environment, settings: see `ClusterClient`.
         name, ttl, serializer, near_cache: see `OpenedCache`.
 
     Raises:
-        ConfigError: as `ClusterClient`.
+        ConfigError: a setting is invalid or applies only to members.
     """
 
     def __init__(
@@ -49,10 +49,10 @@ class ClientCache(OpenedCache[V, ClusterClient]):
 
     @property
     def client(self) -> ClusterClient:
-        """The client.
+        """The underlying client.
 
         Raises:
-            ClosedError: it is not open.
+            ClosedError: the cache is not open.
         """
         return self._link()
 

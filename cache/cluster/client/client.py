@@ -1,4 +1,4 @@
-"""`ClusterClient`: the maps of a cluster, used by a process that is no member of it."""
+"""`ClusterClient`: uses the maps of a cluster from a process that is not a member."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from cache.metrics import Metrics
 from cache.serializers import Serializer
 
 NOWHERE: Final = Address("127.0.0.1:0")
-"""A client does not listen."""
+"""A placeholder address, because a client does not listen."""
 
 SETTINGS: Final = (
     "cluster_name",
@@ -44,7 +44,7 @@ SETTINGS: Final = (
     "discovery",
     "limits",
 )
-"""Fields of `ClusterConfig` that a client has."""
+"""The fields of `ClusterConfig` that apply to a client."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,29 +52,28 @@ class ClientStats:
     """A snapshot of one client."""
 
     members: int
-    """Members of the table that it goes by."""
+    """The number of members in the client's table."""
     table_version: int
     readings: dict[str, float]
     """Every counter and gauge by name."""
 
 
 class ClusterClient:
-    """A process that uses a cluster and is no part of it. Use as `async with ClusterClient([…]) as client:`.
+    """Uses a cluster without joining it. Use as `async with ClusterClient([…]) as client:`.
 
-    It holds no data and takes no part in gossip: no member knows of it, and it may come and go at any time.
-    It has the partition table, so that each call goes straight to the owner of its key, over one
-    connection to each member that it needs. Its maps are those of `Node.map`, with the same guarantees; what
-    a member reads from its own memory is one round trip here, unless a near cache has it.
+    A client holds no data and takes no part in gossip, so it may come and go at any time. It keeps the
+    partition table and sends each call straight to the key's owner, over one connection per member. Its maps
+    have the same guarantees as those of `Node.map`. Every read takes a round trip unless a near cache has
+    the value.
 
     Args:
-        seeds: addresses of some members, `host:port`; one that answers is enough. Members that come
-            later are learnt from the table.
-        environment: where clock, randomness and network come from; the real world by default.
+        seeds: `host:port` of some members; one that responds is enough. The table names the others.
+        environment: the clock, randomness and network; the real ones by default.
         settings: fields of `ClusterConfig`: `cluster_name`, `secret`, `tls`, `discovery`, `limits`,
-            `operation_timeout`; `join_timeout` is how long `start` tries to reach a member.
+            `operation_timeout`, and `join_timeout`, which limits how long `start` tries to reach a member.
 
     Raises:
-        ConfigError: a setting is bad, or one of members only; names it.
+        ConfigError: a setting is invalid or applies only to members.
     """
 
     def __init__(
@@ -89,7 +88,7 @@ class ClusterClient:
         self._environment = environment
         self._transport = environment.transport(NOWHERE)
         if isinstance(self._transport, SocketTransport):
-            self._transport.load_tls()  # Now: a bad file is an error of the settings, not of a call.
+            self._transport.load_tls()  # Reports a bad file now instead of in the first call.
         self._scope = Scope("client")
         self._state = "new"
         self._closed = asyncio.Event()
@@ -112,12 +111,11 @@ class ClusterClient:
         await self.close()
 
     async def start(self) -> None:
-        """Find a member, and learn the table.
+        """Find a member and fetch the partition table.
 
         Raises:
-            UnavailableError: no member answered within `join_timeout`.
-            JoinRefusedError: the members that answered refuse this client: another cluster name, secret or
-                version of the protocol; both sides log the reason.
+            UnavailableError: no member responded within `join_timeout`.
+            JoinRefusedError: the cluster name, secret or protocol version differs. Both sides log the reason.
             ConfigError: `discovery` cannot be used.
         """
         if self._state != "new":
@@ -193,7 +191,7 @@ class ClusterClient:
         self._closed.set()
 
     async def abort(self) -> None:
-        """Close: a client has nothing to hand over."""
+        """Close the client. This equals `close`, because a client has no data to migrate."""
         await self.close()
 
     async def wait_closed(self) -> None:
@@ -201,7 +199,7 @@ class ClusterClient:
         await self._closed.wait()
 
     def _forked(self) -> None:
-        """Refuse everything: this process is a child, and the client is its parent's."""
+        """Reject all calls in a forked child, because the client belongs to the parent process."""
         if self._state != "closed":
             self._state = "forked"
             self._home.forked()
@@ -216,13 +214,13 @@ class ClusterClient:
         serializer: Serializer | None = None,
         near_cache: NearCache | None = None,
     ) -> DistributedMap[Any]:
-        """Return the cluster's map of that name; arguments and errors as of `Node.map`."""
+        """Return the cluster's map `name`. See `Node.map` for arguments and errors."""
         # Any: the caller annotates the value type, as with `Node.map`.
         self._require_open()
         return self._maps.open(name, ttl=ttl, serializer=serializer, near_cache=near_cache)
 
     def stats(self) -> ClientStats:
-        """Return a snapshot."""
+        """Return a snapshot of the client's table version and metrics."""
         self._require_open()
         table = self._site.table
         return ClientStats(
@@ -239,7 +237,7 @@ class ClusterClient:
 
 
 def client_config(seeds: Sequence[str], settings: Mapping[str, Any]) -> ClusterConfig:
-    """Return the settings of a client; arguments and errors as of `ClusterClient`. Any: see there."""
+    """Build the configuration of a client. See `ClusterClient` for arguments and errors."""
     for name in settings:
         if name not in SETTINGS:
             known = ", ".join(SETTINGS)

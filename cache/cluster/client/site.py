@@ -1,8 +1,8 @@
-"""A client's view of the cluster: the table, learnt by asking members, and the way to them.
+"""A client's view of the cluster: the partition table, and the connections to members.
 
-No member knows of a client, so it asks: when a call fails, and always for the next table, which a member says
-as soon as it goes by one. Any member will do. Those of the last table are asked, and those that settings and
-discovery name; so the members it began with may all be replaced in time.
+Members do not track clients, so a client long-polls for the next table, and also requests one when a call
+fails. It asks members from its last table, its settings or its discovery. A client therefore survives the
+replacement of all members that it started with.
 """
 
 from __future__ import annotations
@@ -39,30 +39,31 @@ from cache.metrics import Metrics
 logger = logging.getLogger(__name__)
 
 FOLLOWED: Final = 2
-"""Members that each keep a question for the next table: one of them may be the one that died."""
+"""Number of members that are long-polled at once. One is not enough, because it may be the one that dies."""
 
 NEWS_INTERVAL: Final = 0.2
-"""Seconds between two tables at the least: while partitions move, they follow each other quickly."""
+"""Minimum seconds between two polled tables, because tables change rapidly during a migration."""
 
 HOLD: Final = 5.0
-"""Seconds that a member keeps the question; then another member is asked."""
+"""Seconds a member holds a long-polling request. The client then chooses a member again."""
 
 FOLLOW_INTERVAL: Final = 2.0
-"""Seconds before another member is asked when one did not answer, or goes by an older table; more or less,
-because clients are not to ask all at once."""
+"""Approximate seconds to pause after a member did not respond or had an older table. Jitter keeps clients
+from polling all at once.
+"""
 
 ASK_TIMEOUT: Final = 1.0
-"""Seconds a member has to say which table it goes by."""
+"""Seconds a member has to send its table."""
 
 CONFIRM_TIMEOUT: Final = 0.5
-"""Seconds a member has to make sure that its table is the current one; then another is asked."""
+"""Seconds a member has to confirm that its table is current, before the client tries another."""
 
 CONFIRMERS_MAX: Final = 3
 ASKED_MAX: Final = 16
-"""Members asked at the same time."""
+"""Maximum number of members to query concurrently."""
 
 SILENCE: Final = 5.0
-"""Seconds for which a member that did not answer is asked after the others."""
+"""Seconds for which an unresponsive member is tried last."""
 
 RETRY_INTERVAL: Final = 0.2
 """Seconds between two attempts to find a member, at the start."""
@@ -89,7 +90,7 @@ class ClientSite:
         self.serving: list[PartitionReplica | None] = []
         self.recent = RecentReads(0)
         self.validity = Validity(-math.inf)
-        self.stalled = False  # What a member confirms is asked for each time.
+        self.stalled = False  # A client never confirms a table by itself.
         self.copies: dict[int, PartitionReplica] = {}
         self._finder = finder
         self._clock = clock
@@ -105,7 +106,7 @@ class ClientSite:
     # -- the site --------------------------------------------------------------------------------
 
     def usage_of(self, map_name: str) -> MapUsage:
-        """Return that nothing happens to entries here: there are none."""
+        """Return empty statistics, because a client holds no entries."""
         return MapUsage()
 
     def address_of(self, member: MemberId) -> Address | None:
@@ -113,7 +114,7 @@ class ClientSite:
         return self.table.addresses.get(member)
 
     def check_member_quorum(self) -> None:
-        """Raise unless this is the loop and process that the client lives in; members count members."""
+        """Raise unless called in the client's event loop and process. Members check the quorum."""
         self._home.check()
 
     def on_table(self, hook: Callable[[Table, Table], None]) -> None:
@@ -123,11 +124,11 @@ class ClientSite:
     # -- the table -------------------------------------------------------------------------------
 
     async def connect(self, timeout: float) -> ClusterView:
-        """Find a member, and go by its table; return what it said.
+        """Find a member and adopt its table; return its response.
 
         Raises:
-            JoinRefusedError: every member that answered refused this client.
-            UnavailableError: none answered within `timeout` seconds.
+            JoinRefusedError: every member that responded rejected this client.
+            UnavailableError: no member responded within `timeout` seconds.
         """
         deadline = self._clock.monotonic() + timeout
         while True:
@@ -148,18 +149,18 @@ class ClientSite:
             await asyncio.sleep(RETRY_INTERVAL)
 
     def start(self) -> None:
-        """Begin to follow the cluster."""
+        """Start polling for new tables."""
         for _ in range(FOLLOWED):
             self.scope.spawn(self._follow(), name="follow")
 
     async def _follow(self) -> None:
-        """Have one member after the other say when there is another table."""
+        """Long-poll one member after another for new tables."""
         while True:
             mine = self.table
             address = next((a for a in self._known() if a not in self._followed), None)
             table = None if address is None else await self._next_table(mine, address)
             if table is not None and table.descends_from(mine.id):
-                self._go_by(table)
+                self._adopt(table)
                 if table.id != mine.id:
                     await asyncio.sleep(NEWS_INTERVAL)
                 continue
@@ -171,12 +172,12 @@ class ClientSite:
         self._followed[address] = None
         try:
             timeout = HOLD + ASK_TIMEOUT
-            return self._taken(mine, await self._ask(address, timeout=timeout, hold=HOLD))
+            return self._table_in(mine, await self._ask(address, timeout=timeout, hold=HOLD))
         finally:
             del self._followed[address]
 
     async def refresh(self) -> None:
-        """Ask for a newer table, together with everybody else here who wants one now."""
+        """Request a newer table. Concurrent callers share one request."""
         refreshing = self._refreshing
         if refreshing is None or refreshing.done():
             try:
@@ -187,20 +188,20 @@ class ClientSite:
         await asyncio.wait([refreshing])
 
     async def _refresh(self) -> None:
-        """Ask one member; if that does not help, everybody who is known."""
+        """Request the table from one member, and from the other known members if that does not help."""
         mine = self.table
         known = self._known()
-        first = [self._taken(mine, view) for view in await self._ask_all(known[:1])]
+        first = [self._table_in(mine, view) for view in await self._ask_all(known[:1])]
         if first and first[0] is not None and first[0].descends_from(mine.id):
-            self._go_by(first[0])
+            self._adopt(first[0])
             return
         rest = list(dict.fromkeys((*known[1:], *await self._finder.find())))[:ASKED_MAX]
         views = await self._ask_all([address for address in rest if address not in known[:1]])
-        tables = [*first, *(self._taken(mine, view) for view in views)]
-        self._go_by(follow(mine, [table for table in tables if table is not None]))
+        tables = [*first, *(self._table_in(mine, view) for view in views)]
+        self._adopt(follow(mine, [table for table in tables if table is not None]))
 
     async def confirm(self, timeout: float) -> bool:
-        """Have a member make sure that its table is the current one, and follow that."""
+        """Adopt a table that a member confirms as current; return whether that succeeded."""
         deadline = self._clock.monotonic() + timeout
         for address in self._known()[:CONFIRMERS_MAX]:
             left = deadline - self._clock.monotonic()
@@ -208,14 +209,14 @@ class ClientSite:
                 break
             mine = self.table
             view = await self._ask(address, confirm=True, timeout=min(left, CONFIRM_TIMEOUT))
-            table = self._taken(mine, view)
+            table = self._table_in(mine, view)
             if isinstance(view, ClusterView) and view.is_current and table is not None:
-                self._go_by(follow(mine, [table]))
+                self._adopt(follow(mine, [table]))
                 return self.table.id == table.id
         return False
 
     def _known(self) -> list[Address]:
-        """Return the members of the table in random order, those that were silent lately at the end."""
+        """Return the members' addresses in random order, with recently unresponsive members last."""
         now = self._clock.monotonic()
         addresses = sorted(dict.fromkeys(self.table.addresses.values()))
         self._rng.shuffle(addresses)
@@ -230,9 +231,9 @@ class ClientSite:
     ) -> ClusterView | CacheError:
         self._asked.add()
         mine = self.table.id
-        question = FetchView(TableId(mine.version, mine.coordinator), confirm, hold)
+        request = FetchView(TableId(mine.version, mine.coordinator), confirm, hold)
         try:
-            view = await self.rpc.call(address, question, timeout=timeout)
+            view = await self.rpc.call(address, request, timeout=timeout)
         except CacheError as error:
             logger.debug("client.not_answered member=%s error=%s", address, error)
             self._silent_until[address] = self._clock.monotonic() + SILENCE
@@ -241,8 +242,8 @@ class ClientSite:
         assert isinstance(view, ClusterView)
         return view
 
-    def _taken(self, mine: Table, view: ClusterView | CacheError) -> Table | None:
-        """Return the table that a member goes by; `mine` is the one it was asked about."""
+    def _table_in(self, mine: Table, view: ClusterView | CacheError) -> Table | None:
+        """Return the table in a response, or None. `mine` is the table that the request named."""
         if isinstance(view, CacheError):
             return None
         if view.table is None:
@@ -253,7 +254,7 @@ class ClientSite:
             logger.warning("client.table_refused error=%s: make a new client", error)
             return None
 
-    def _go_by(self, table: Table) -> None:
+    def _adopt(self, table: Table) -> None:
         old = self.table
         if table.id == old.id or old.descends_from(table.id):
             return

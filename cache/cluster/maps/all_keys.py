@@ -1,4 +1,4 @@
-"""What a map does as a whole: listing its entries, finding them by their fields, counting, clearing."""
+"""The operations of `DistributedMap` on all keys: scanning, querying, counting and clearing."""
 
 from __future__ import annotations
 
@@ -30,17 +30,17 @@ from cache.keys import Key, check_tags
 V = TypeVar("V")
 
 INDEXES: Final = HIDDEN + "indexes"
-"""Hidden map of the indexes of every map: {name of the index: path} under the name of the map."""
+"""The hidden map that stores {index name: path} under the name of each map."""
 
 BATCH: Final = 1_000
-"""Keys asked of each member at a time."""
+"""Default number of keys per page."""
 
 PATH_MAX: Final = 256
-"""Characters of a path, or of the name of an index."""
+"""Maximum length of an index's path or name, in characters."""
 
 
 class AllKeysOperations(Generic[V]):
-    """The part of `DistributedMap` that is about all of its keys."""
+    """The methods of `DistributedMap` that involve all partitions."""
 
     def __init__(self, access: MapAccess, state: MapState) -> None:
         self._name = access.name
@@ -56,20 +56,19 @@ class AllKeysOperations(Generic[V]):
     async def scan(
         self, prefix: str = "", *, match: str | None = None, batch: int = BATCH
     ) -> AsyncIterator[Key]:
-        """Yield the keys that begin with `prefix`, each once; those of one partition in order.
+        """Yield each key that begins with `prefix` once. Keys are sorted within a partition.
 
-        A key that is present all the while is yielded exactly once, also while partitions move and members
-        die, as long as a copy of it lives; one that comes or goes meanwhile may be.
+        A key that exists throughout the scan is yielded exactly once, even if partitions migrate or members
+        die, as long as a replica survives. A key that is added or removed during the scan may be missed.
 
         Args:
-            prefix: what text and bytes begin with; a whole number begins with nothing.
-            match: pattern as of Redis's `SCAN` (`*`, `?`, `[a-c]`, `[^a]`, and a backslash before a
-                character that stands for itself), looked at by the owners of the keys; a whole number
-                is looked at as its digits.
-            batch: keys asked of each member at a time, 1 to 10,000.
+            prefix: the start of `str` and `bytes` keys. Integer keys match only the empty prefix.
+            match: a pattern like those of Redis's `SCAN` (`*`, `?`, `[a-c]`, `[^a]`, backslash to escape).
+                The owners apply it. Integer keys are matched by their digits.
+            batch: keys to request from each member at a time, 1 to 10,000.
 
         Raises:
-            ConfigError: `match` or `batch` cannot be used.
+            ConfigError: `match` or `batch` is invalid.
             RejectedError: some partitions had no owner within the operation timeout.
         """
         async for keys, _ in self._scan(prefix, match, batch, with_values=False):
@@ -79,7 +78,7 @@ class AllKeysOperations(Generic[V]):
     async def items(
         self, prefix: str = "", *, match: str | None = None, batch: int = BATCH
     ) -> AsyncIterator[tuple[Key, V]]:
-        """Yield keys as `scan` does, each with a value that it had when its page was made."""
+        """Yield the keys of `scan`, each with the value that it had when the owner listed it."""
         async for keys, values in self._scan(prefix, match, batch, with_values=True):
             for key, value in zip(keys, values, strict=True):
                 yield decode_key(key), cast(V, self._access.decode(value))
@@ -97,7 +96,7 @@ class AllKeysOperations(Generic[V]):
             yield page.keys, page.values
 
     async def keys_of(self, partitions: Sequence[int]) -> dict[int, list[bytes]]:
-        """Return the keys of some partitions, encoded, by partition; with the promise of `scan`."""
+        """Return the encoded keys of each of `partitions`, with the guarantees of `scan`."""
         found: dict[int, list[bytes]] = {partition: [] for partition in partitions}
 
         def request(listed: list[int], after: bytes) -> ScanEntries:
@@ -111,18 +110,17 @@ class AllKeysOperations(Generic[V]):
     # -- finding -----------------------------------------------------------------------------
 
     async def add_index(self, path: str, *, name: str | None = None) -> None:
-        """Let `find` look for a field of the maps that are values here.
+        """Index a field of the dictionaries stored in this map, so that `find` can search it.
 
-        `path` is the name of the field, or names of nested maps joined by dots. Every member knows of the
-        index, also those that join later; adding it again changes nothing. An owner makes it when a
-        query first asks, and keeps it up to date for as long as queries come.
+        The index applies to all members, including those that join later. Adding it again changes nothing.
+        An owner builds the index on the first query, and maintains it while queries keep coming.
 
         Args:
-            path: where the field is, as in "address.city".
-            name: what `find` calls it; by default the path with "_" for each dot.
+            path: the field's name, with dots for nested dictionaries, as in "address.city".
+            name: the keyword for `find`; by default the path with "_" for each dot.
 
         Raises:
-            ConfigError: no path, an index of that name on another one, or more than 16 of a map.
+            ConfigError: the path is invalid, the name belongs to another path, or the map has 16 indexes.
         """
         name = path.replace(".", "_") if name is None else name
         for text in (path, name):
@@ -133,7 +131,7 @@ class AllKeysOperations(Generic[V]):
         await self._update_indexes(ADD_INDEX, name, path)
 
     async def remove_index(self, name: str) -> bool:
-        """Let `find` not know an index any more; return whether it did."""
+        """Remove an index; return whether it existed."""
         return bool(await self._update_indexes(REMOVE_INDEX, name))
 
     async def _update_indexes(self, function: str, *arguments: str) -> Any:  # Any: its result
@@ -148,20 +146,20 @@ class AllKeysOperations(Generic[V]):
     async def find(
         self, *, limit: int | None = None, batch: int = BATCH, **conditions: Any
     ) -> AsyncIterator[tuple[Key, V]]:
-        """Yield keys and values of the entries whose fields meet all conditions, by their indexes.
+        """Yield the key and value of each entry whose indexed fields meet all conditions.
 
-        A condition is the name of an index with a value, or with `Between`, `AtLeast`, `MoreThan`, `AtMost`
-        or `LessThan`. Types do not mix: 1 and 1.0 are equal, 1 and True are not, and an interval of numbers
-        has no text in it. A find that begins after a write was acknowledged sees it. An entry that meets
-        the conditions all the while is yielded exactly once, with the promise of `scan`.
+        Types do not mix: 1 equals 1.0 but not True, and a range of numbers contains no text. A query sees
+        every write that was acknowledged before it began. An entry that meets the conditions throughout the
+        query is yielded exactly once, with the guarantees of `scan`.
 
         Args:
-            limit: entries to yield at most.
-            batch: entries asked of each member at a time, 1 to 10,000.
-            **conditions: by the name of the index.
+            limit: the maximum number of entries.
+            batch: entries to request from each member at a time, 1 to 10,000.
+            **conditions: for each index name, a value, or one of `Between`, `AtLeast`, `MoreThan`, `AtMost`
+                and `LessThan`.
 
         Raises:
-            ConfigError: a field without an index, or a value that cannot be compared.
+            ConfigError: a field has no index, or a value cannot be compared.
             RejectedError: some partitions had no owner within the operation timeout.
         """
         # Any: a value or an interval.
@@ -197,7 +195,7 @@ class AllKeysOperations(Generic[V]):
         return count
 
     async def invalidate_tags(self, *tags: str) -> int:
-        """Remove every key that bears one of `tags`, on all members; return how many."""
+        """Remove every key that has one of `tags`, on all members; return how many."""
         gone = list(check_tags(tags))
         self._flights.invalidate(gone)
         count = await self._fan_out.remove(

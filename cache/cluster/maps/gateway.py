@@ -1,4 +1,8 @@
-"""Requests from outside the cluster: the table for clients, calls of one member's maps, inspection, drain."""
+"""Handles requests from outside the cluster.
+
+A `ClusterClient` fetches the partition table. A `MemberClient` inspects or drains this member, or runs map
+methods on it.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +59,7 @@ METHODS: Final = (
 """Map methods that a client may call."""
 
 CONFIRM_TIMEOUT: Final = 0.5
-"""Seconds the coordinator has to say whether a table is the current one, for a client."""
+"""Seconds the coordinator has to confirm that a table is current."""
 
 Inspector = Callable[[str], Any]  # Any: whatever MessagePack carries
 MapOf = Callable[[str], DistributedMap[Any]]  # Any: values of any type
@@ -63,7 +67,7 @@ Drainer = Callable[[], Awaitable[Mapping[str, Any]]]  # Any: MessagePack values
 
 
 class Gateway:
-    """Answers clients."""
+    """Handles the requests of `ClusterClient` and `MemberClient` that are addressed to this member."""
 
     def __init__(
         self,
@@ -84,7 +88,7 @@ class Gateway:
         self._drain = drain
         self._table = partitions.table
         self._record: TableRecord | None = None
-        """Of `_table`, once a client has asked for it."""
+        """The wire form of `_table`, built on the first request."""
         self._next_table: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         partitions.subscribe(self._on_table)
         rpc.register(FetchView, self._on_fetch_view)
@@ -99,7 +103,7 @@ class Gateway:
         return self._next_view(message) if message.hold and view.table is None else view
 
     async def _next_view(self, message: FetchView) -> Reply:
-        """Answer when the client's table is replaced, or when it has waited long enough."""
+        """Respond when the table changes, or after `message.hold` seconds."""
         if self._next_table.done():
             self._next_table = asyncio.get_running_loop().create_future()
         await asyncio.wait([self._next_table], timeout=message.hold)
@@ -110,7 +114,7 @@ class Gateway:
             self._next_table.set_result(None)
 
     async def _confirmed_view(self, message: FetchView) -> Reply:
-        # A coordinator that stood still would confirm its own table.
+        # A stalled coordinator would confirm its own outdated table.
         is_current = not self._site.stalled and await self._partitions.confirm(CONFIRM_TIMEOUT)
         return self._view(message, is_current)
 
@@ -156,9 +160,9 @@ class Gateway:
 async def call_method(
     entries: DistributedMap[Any], method: str, arguments: Mapping[str, Any]
 ) -> Any:  # Any: as the map's method
-    """Call a method of a map by its name; arguments without names stand under "positional".
+    """Call a map method by name. Positional arguments are under the key "positional".
 
-    What a method yields comes as a list.
+    The items of an asynchronous iterator are returned as a list.
     """
     named = {name: value for name, value in arguments.items() if name != "positional"}
     called = getattr(entries, method)(*arguments.get("positional", ()), **named)

@@ -41,7 +41,7 @@ D = TypeVar("D")
 
 
 class KeyOperations(OwnedReads[V]):
-    """Each reads or writes one key; a pipeline records those that ask its owner once."""
+    """The methods of `DistributedMap` that read or write one key. Pipelines run the same methods."""
 
     def __init__(self, access: MapAccess, state: MapState) -> None:
         OwnedReads.__init__(self, access, state.counts)
@@ -100,19 +100,19 @@ class KeyOperations(OwnedReads[V]):
         if_present: bool = False,
         if_version: str | None = None,
     ) -> bool:
-        """Store `value`, replacing what was there, its time to live and its tags included.
+        """Store `value`, replacing the previous value, time to live and tags.
 
         Args:
-            key: where.
-            value: what.
-            ttl: how long it lives.
-            tags: see `invalidate_tags`.
-            expire_at: the instant at which it ends instead, seconds since 1970 or a `datetime` with a zone;
-                one that has passed removes the key.
-            keep_ttl: the key keeps the time to live it has.
-            if_absent: only if the key is absent.
-            if_present: only if it is present.
-            if_version: only if it holds what `get_entry` returned with this `version`.
+            key: the key to write.
+            value: the value to store.
+            ttl: the time to live.
+            tags: labels for `invalidate_tags`.
+            expire_at: the expiry time, instead of `ttl`: a Unix timestamp or a `datetime` with a time zone.
+                A time in the past removes the key.
+            keep_ttl: keep the key's current time to live.
+            if_absent: store only if the key is absent.
+            if_present: store only if the key is present.
+            if_version: store only if the entry still has this `version`, from `get_entry`.
 
         Returns:
             Whether the condition held; always True without one.
@@ -177,7 +177,7 @@ class KeyOperations(OwnedReads[V]):
         tags: Iterable[str] = (),
         keep_ttl: bool = False,
     ) -> V | None:
-        """Store `value` and return what was there before, None if the key was absent."""
+        """Store `value` and return the previous value, or None if the key was absent."""
         raw = self._access.encode(value, check_tags(tags))
         seconds = self._updates.lifetime(ttl, None, keep_ttl=keep_ttl)
         self._flights.outdate(key)
@@ -186,16 +186,15 @@ class KeyOperations(OwnedReads[V]):
         return None if before is None else cast(V, self._access.decode(before))
 
     async def execute(self, key: Key, function: str, *arguments: Any) -> Any:
-        """Run a function on the member that owns `key`, next to the data; return what it returns.
+        """Run an entry processor on the member that owns `key`; return its result.
 
-        The function is registered under its name on every member, see `Node.register_processor`. It is called
-        with a `MutableEntry` and the arguments, and nothing else happens to the key meanwhile. A retry after
-        a failover takes effect once, and returns what the first run returned. An exception of the
-        function changes nothing and reaches the caller as the same exception where its class is known,
-        else as `ProcessorError`.
+        Register `function` on every member with `Node.register_processor`. It receives a `MutableEntry` and
+        the arguments, and runs atomically. A retry after a failover takes effect once, and returns the result
+        of the first run. If the function raises, nothing changes. The caller gets the same exception if its
+        class is known, and `ProcessorError` otherwise.
 
         Raises:
-            UnknownProcessorError: the owner knows no such function.
+            UnknownProcessorError: the function is not registered on the owner.
             CodecError: the arguments or the result cannot be encoded.
         """
         # Any: MessagePack values.
@@ -245,7 +244,7 @@ class KeyOperations(OwnedReads[V]):
         return await self._access.modify(MODIFY_TOUCH, key, b"", ttl) is not None
 
     async def persist(self, key: Key) -> bool:
-        """Let `key` never expire; return whether it is present."""
+        """Remove the time to live of `key`; return whether the key is present."""
         return await self._access.modify(MODIFY_PERSIST, key) is not None
 
     @overload
@@ -259,14 +258,13 @@ class KeyOperations(OwnedReads[V]):
     async def incr(
         self, key: Key, delta: float = 1, *, initial: float = 0, ttl: Ttl = DEFAULT
     ) -> float:
-        """Add `delta` to a number and return the sum; an absent key starts at `initial`.
+        """Add `delta` to a number and return the sum. An absent key starts at `initial`.
 
-        A whole `delta` needs a whole number, and the sum is one; a `float` takes any number, and the sum is a
-        `float`. The time to live is set when the key is made and kept afterwards. A retry after a
-        failover takes effect once.
+        An `int` delta requires an integer and returns an `int`. A `float` delta accepts any number and
+        returns a `float`. `ttl` applies only to a new key. A retry after a failover takes effect once.
 
         Raises:
-            WrongTypeError: the key holds something else, or the sum would leave 64 bits.
+            WrongTypeError: the key holds another type, or the sum would overflow 64 bits.
         """
         if not (isinstance(delta, int) and isinstance(initial, int)):
             self._flights.outdate(key)
@@ -277,7 +275,7 @@ class KeyOperations(OwnedReads[V]):
         raw = await self._access.modify(MODIFY_INCREMENT, key, start, ttl, number=delta)
         assert raw is not None, "an increment always has a result"
         self._counts.sets += 1
-        return cast(int, decode_value(raw))  # The owner stores only whole numbers here.
+        return cast(int, decode_value(raw))  # The owner stores only integers here.
 
     @overload
     async def decr(
@@ -290,7 +288,7 @@ class KeyOperations(OwnedReads[V]):
     async def decr(
         self, key: Key, delta: float = 1, *, initial: float = 0, ttl: Ttl = DEFAULT
     ) -> float:
-        """Subtract `delta`; otherwise as `incr`."""
+        """Subtract `delta` from a number and return the result; see `incr`."""
         return await self.incr(key, -delta, initial=initial, ttl=ttl)
 
     async def get_or_set(
@@ -302,17 +300,16 @@ class KeyOperations(OwnedReads[V]):
         tags: Iterable[str] = (),
         min_ttl: float = 0.0,
     ) -> V:
-        """Return the value of `key`; if it is absent, what `factory` makes, and store that.
+        """Return the value of `key`. If it is absent, call `factory`, then store and return the result.
 
-        Of all callers in the cluster one runs `factory`, by a lease that the key's owner gives. When the
-        loader's member dies, another caller takes over. When the owner changes during a load, `factory` may
-        run again, because only a load under the new owner's lease is stored. When the owner is silent for 2
-        seconds, `factory` runs without a lease, and its value is returned but not stored. An error of the
-        factory reaches callers on other members as the same exception where its class is known, else as
-        `LoaderError`.
+        Only one caller in the cluster runs `factory`, under a lease from the key's owner. If that caller's
+        member dies, another caller takes over. If the owner changes during a load, `factory` may run again,
+        because the new owner stores only loads under its own lease. If the owner does not respond for 2
+        seconds, `factory` runs without a lease, and its value is returned but not stored. If `factory`
+        raises, callers on other members get the same exception if its class is known, else `LoaderError`.
 
         Raises:
-            RejectedError: the operation was refused, for example by `member_quorum`; `factory` did not run.
+            RejectedError: the call was rejected, for example by `member_quorum`; `factory` did not run.
             CodecError: the value cannot be stored.
         """
         made = await self._loader.get_or_set(

@@ -1,7 +1,7 @@
-"""`DistributedMap`: a dictionary shared by all members, every key on `replica_count` of them.
+"""`DistributedMap`: a dictionary shared by all members, with each key stored on `replica_count` of them.
 
-Reads of keys owned by this member are served from memory without a hop; everything else goes to the owner,
-see `router.py`.
+A member reads the keys that it owns from its own memory. Other operations go to the key's owner through
+`cache.cluster.routing.router`.
 """
 
 from __future__ import annotations
@@ -32,31 +32,30 @@ V = TypeVar("V")
 class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
     """A map of the cluster; get one from `Node.map`.
 
-    Keys are `str`, `bytes` or `int`; values any MessagePack type, `bytes` (kept as they are) or None.
+    Keys are `str`, `bytes` or `int`. Values are any MessagePack type, `bytes` (stored unchanged) or None.
 
     Guarantees:
-        Consistency: per key, operations run one after the other on its owner; every member reads its
-            own acknowledged writes and everybody else's. After a split, eventual: last writer wins by
-            hybrid logical clock.
-            A write may be read before it is acknowledged, and is gone if its owner dies before then.
-        An ack means: the write is in memory on every copy the table lists (or on `write_quorum`).
-        Under partition: each side with `member_quorum` members serves what it holds; on heal the later
-            version of each key wins, deletes included. The other side stops serving only once the
-            failure detector has noticed.
-        Under pause: a paused owner that resumes is refused by its backups (epoch).
-        Clocks: none for safety; version order between two sides of a split follows the time
-            that most members' clocks showed before it.
-        With a near cache: reads may be behind the owner by its `staleness_bound` at most, never behind
-            this member's own acknowledged writes, and are not given by backups (docs/near_cache.md).
-        With a policy: times to live, idle ends and bounds are decided by the key's owner, the same
-            whoever writes or reads (docs/policies.md).
-        With a store: the owner loads from it and writes to it, through or behind; each mode has a card
-            of its own (docs/stores.md).
-        Loss is reported by: the counter `partitions.lost`, when every copy of a partition died.
+        Consistency: the operations on a key run one after the other on its owner, and every member reads
+            all acknowledged writes. After a split, eventual: the last writer wins, by hybrid logical clock.
+            A write may be read before it is acknowledged, and is lost if its owner dies before then.
+        An ack means: the write is in memory on every replica in the table (or on `write_quorum` of them).
+        Under partition: each side with `member_quorum` members serves the data it holds. When the split
+            heals, the later version of each key wins, deletes included. A side without the quorum stops
+            serving only once the failure detector has noticed.
+        Under pause: backups reject the old epoch of an owner that was replaced while it was paused.
+        Clocks: not needed for safety. Versions from two sides of a split are ordered by the time that most
+            members' clocks showed before the split.
+        With a near cache: reads lag behind the owner by at most `staleness_bound`, include this member's own
+            acknowledged writes, and never come from backups (docs/near_cache.md).
+        With a policy: the key's owner applies times to live, idle timeouts and size limits, in the same way
+            for all callers (docs/policies.md).
+        With a store: the owner loads from it and writes to it. Write-through and write-behind each have
+            their own guarantees (docs/stores.md).
+        Loss is reported by: the counter `partitions.lost`, when every replica of a partition died.
         Tested by: tests/integration.
 
-    All operations raise `RejectedError` (not applied), `IndeterminateError` (may have been applied) or
-    `CodecError` (key or value not storable).
+    All operations may raise `RejectedError` (not applied), `IndeterminateError` (may have been applied) or
+    `CodecError` (the key or value cannot be stored).
     """
 
     def __init__(self, access: MapAccess, state: MapState) -> None:
@@ -67,7 +66,7 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
 
     @property
     def name(self) -> str:
-        """Name of the map; every member that asks for this name gets the same data."""
+        """The name of the map. All members that open this name share the same data."""
         return self._name
 
     def __repr__(self) -> str:
@@ -78,25 +77,25 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
         return self._access.locate(key)[1]
 
     def owner_of(self, key: Key) -> MemberId | None:
-        """Return the member that owns `key` by this member's table."""
+        """Return the member that owns `key` according to this member's table."""
         return self._access.owner_of(key)
 
     def lock(
         self, key: Key, *, lease: float = 10.0, wait: float = 5.0, renew: bool = True
     ) -> DistributedLock:
-        """Return the lock of `key`, to be held in `async with`, which gives its fencing number.
+        """Return the lock of `key`. `async with` acquires it and gives its fencing token.
 
-        The lock says nothing of the key's entry, which may be absent, and is read and written as ever.
+        The lock is independent of the key's entry, which may be absent and stays readable and writable.
 
         Args:
-            key: what to lock; its owner keeps the lock.
-            lease: seconds after which the lock of a holder that died is free, 0.1 to 86,400.
-            wait: seconds to wait for it; 0 takes it now or not at all.
-            renew: let `async with` renew the lease for as long as its body runs.
+            key: the key to lock. Its owner manages the lock.
+            lease: seconds after which the lock of a dead holder is released, 0.1 to 86,400.
+            wait: seconds to wait for the lock; 0 to fail at once if it is held.
+            renew: renew the lease while the body of `async with` runs.
 
         Raises:
-            ConfigError: `lease` or `wait` cannot be used.
-            CodecError: no key.
+            ConfigError: `lease` or `wait` is invalid.
+            CodecError: the key is invalid.
         """
         return DistributedLock(self._access, key, lease=lease, wait=wait, renew=renew)
 
@@ -119,15 +118,15 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
     async def set_many(
         self, items: Mapping[K, V], *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
     ) -> None:
-        """Store all `items`: one request per member, in parallel.
+        """Store all `items`, with one request per member, in parallel.
 
         Raises:
-            RejectedError: none was stored.
-            BatchError: its `failed` names the keys that were not, or may not have been.
+            RejectedError: no item was stored.
+            BatchError: its `failed` names the keys that were not, or may not have been, stored.
         """
         columns = self._access.columns(items)
-        bears = check_tags(tags)
-        encoded = {key: self._access.encode(value, bears) for key, value in items.items()}
+        checked_tags = check_tags(tags)
+        encoded = {key: self._access.encode(value, checked_tags) for key, value in items.items()}
         for key in columns.keys if self._flights.loading else ():
             self._flights.outdate(key)
         seconds = self._access.seconds(ttl)
@@ -138,8 +137,8 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
         """Remove `keys`; return how many were present.
 
         Raises:
-            RejectedError: none was removed.
-            BatchError: its `failed` names the keys that were not, or may not have been.
+            RejectedError: no key was removed.
+            BatchError: its `failed` names the keys that were not, or may not have been, removed.
         """
         columns = self._access.columns(check_keys(keys))
         for key in columns.keys:
@@ -149,9 +148,9 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
         return count
 
     def pipeline(self) -> Pipeline[V]:
-        """Return a pipeline: operations that leave together, one message per member.
+        """Return a `Pipeline`, which batches operations into one message per member.
 
-        Use as `async with users.pipeline() as batch:` and look at the results afterwards, see `Pipeline`.
+        Use `async with users.pipeline() as batch:`, and read the results after the block.
         """
         return Pipeline(self._access, self._state)
 
@@ -166,17 +165,17 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
         include_value: bool = False,
         after: str | None = None,
     ) -> EntryEvents:
-        """Return what happens to entries, to be entered: `async with users.events() as events`.
+        """Return a stream of changes to entries. Use `async with users.events() as events`.
 
         Args:
             kinds: some of "created", "updated", "removed", "expired", "evicted", "invalidated"; None for all.
-            key: only events of this key.
-            prefix: only those of keys, text or bytes, that begin so.
-            include_value: with the values.
-            after: the `token` of an earlier reader, to go on from; None for what happens from now on.
+            key: report only this key.
+            prefix: report only `str` and `bytes` keys with this prefix.
+            include_value: include the values in the events.
+            after: the `token` of an earlier stream to resume from; None to start now.
 
         Raises:
-            ConfigError: unknown kinds, key and prefix together, or no token.
+            ConfigError: a kind is unknown, both `key` and `prefix` are given, or `after` is not a token.
         """
         return EntryEvents(
             self._access,
@@ -191,9 +190,9 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
         self._flights.outdate_all(prefix)
 
     def stats(self) -> MapStats:
-        """Return what this member did with the map, and what its copies hold now; looks at every key.
+        """Return this member's operation counts and the size of its replicas. Visits every local key.
 
-        `evictions` are those it decided as owner; `expired` are entries of all its copies.
+        `evictions` covers the partitions that this member owns. `expired` covers all its replicas.
         """
         site = self._access.router.site
         now = self._access.router.clock.monotonic()

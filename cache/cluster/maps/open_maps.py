@@ -1,4 +1,4 @@
-"""The maps of one member or client: handles of the same name share flights, counts and near copies."""
+"""The maps of one member or client. Handles with the same name share loads, statistics and near cache."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from cache.serializers import Serializer
 MAP_NAME_MAX: Final = 128
 
 RECENT_MAX: Final = 1024
-"""Maps whose statistics are kept while they have no handle: those that were opened last."""
+"""Number of most recently opened maps whose statistics outlive their handles."""
 
 
 class OpenMaps:
-    """Makes handles of maps."""
+    """Creates map handles."""
 
     def __init__(self, router: Router, near: NearReader) -> None:
         self.router = router
@@ -35,10 +35,10 @@ class OpenMaps:
     def open(
         self, name: str, *, ttl: Ttl, serializer: Serializer | None, near_cache: NearCache | None
     ) -> DistributedMap[Any]:  # Any: the caller says what it stores
-        """Return a handle of the map of that name; see `Node.map`.
+        """Return a handle of the map `name`; see `Node.map`.
 
         Raises:
-            ConfigError: the name is empty or too long, or `near_cache` cannot be had.
+            ConfigError: the name is empty, too long or reserved, or `near_cache` cannot be used.
         """
         if not isinstance(name, str) or not 1 <= len(name) <= MAP_NAME_MAX:
             raise ConfigError(f"map name {name!r}: must be 1 to {MAP_NAME_MAX} characters")
@@ -55,7 +55,7 @@ class OpenMaps:
         return DistributedMap(access, state)
 
     def _state_of(self, name: str) -> MapState:
-        """Return what the handles of a map share; forget maps that are not used any more."""
+        """Return the state that the handles of a map share, and discard that of unused maps."""
         state = self._states.get(name)
         if state is None:
             state = self._states[name] = MapState()
@@ -68,12 +68,12 @@ class OpenMaps:
         return state
 
     def stop(self) -> None:
-        """Refuse every further operation, and give up near copies."""
+        """Reject all further operations, and empty the near cache."""
         self.router.close()
         self.near.close()
 
     async def close(self) -> None:
-        """Stop, and end the loads that run."""
+        """Stop, and cancel the running loads."""
         self.stop()
         for state in list(self._states.values()):
             await state.flights.close()

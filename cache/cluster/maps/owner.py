@@ -1,7 +1,7 @@
-"""Map operations on the member that owns the key: one handler per request, local calls and remote alike.
+"""The owner's side of map operations: one handler per request type, for local and remote callers alike.
 
-A handler answers at once, or returns a future that resolves when enough copies confirmed the write. It never
-awaits between reading and writing.
+A handler responds at once, or returns a future that resolves when enough replicas have confirmed the write.
+It never awaits between reading and writing.
 """
 
 from __future__ import annotations
@@ -85,13 +85,17 @@ from cache.errors import (
 )
 
 PIPELINED: Final = (Get, Set, Modify, Execute, TimeToLive, GetEntry)
-"""What may be part of a pipeline."""
+"""The request types that a pipeline may contain."""
 
 ABSENT: Final = Entry(None, 0, 0, -math.inf)
 
 
 class MapOwner:
-    """Runs map operations on partitions this member owns."""
+    """Runs map operations on partitions this member owns.
+
+    Args:
+        handlers: the handlers of other features (locks, queries and so on), by request type.
+    """
 
     def __init__(
         self,
@@ -106,7 +110,7 @@ class MapOwner:
         stores: Stores,
         through: WriteThrough,
         behind: WriteBehind,
-        handlers: Mapping[type, Callable[[Any, Peer | None], Answer]],
+        handlers: Mapping[type, Handler],
         loading: Loading,
     ) -> None:
         self._replication = replication
@@ -149,12 +153,12 @@ class MapOwner:
         )
 
     def start(self) -> None:
-        """Begin to bring to stores what waits for them."""
+        """Start the background tasks that write to stores."""
         self.behind.start()
         self.through.start()
 
     def serve(self, handlers: Mapping[type, Handler]) -> None:
-        """Answer further requests, made here or elsewhere."""
+        """Register more handlers, for local and remote requests."""
         for message_type, handler in handlers.items():
             self._handlers[message_type] = handler
             self._replication.rpc.register(message_type, handler)
@@ -169,7 +173,7 @@ class MapOwner:
         if self._config.read_quorum > 1 and not message.backup:
             return read_quorum(self._replication, message)
         partition, now = message.partition, self._now()
-        if (  # The common case, as `_read` has it. Calls made here have to show that they are at home.
+        if (  # Inlines the common case of `_read`. Local calls need its check of the event loop.
             peer is not None
             and 0 <= partition < len(self._serving)
             and now <= self._replication.validity.until
@@ -181,7 +185,9 @@ class MapOwner:
     def _read(self, map_name: str, partition: int, key: bytes, backup: bool) -> bytes | None:
         replication = self._replication
         is_backup = backup and partition not in replication.owned and self._complete(partition)
-        if is_backup and self._backups_read:  # Else an acknowledged write may be on others only.
+        if (
+            is_backup and self._backups_read
+        ):  # Otherwise this backup may lack an acknowledged write.
             return replication.copy_of(partition).get(map_name, key, self._clock.monotonic())
         replica = replication.serve(partition).replica
         return replica.get(map_name, key, self._clock.monotonic())
@@ -203,7 +209,7 @@ class MapOwner:
         places = zip(message.partitions, message.keys, strict=True)
         if now > replication.validity.until:
             return Many([self._read(name, *place, message.backup) for place in places])
-        # What is not served `_read` refuses; it also keeps the books of maps that have some of their reads.
+        # `_read` rejects partitions that are not served, and records accesses for maps that track them.
         return Many(
             [
                 (entry.value if now < (entry := entries.get(key, ABSENT)).expires_at else None)
@@ -256,7 +262,7 @@ class MapOwner:
             if (answer := self._repeated(message, ownership)) is not None:
                 return answer
         elif not ownership.holders:
-            operation = 0  # Its caller is here and has the answer at once.
+            operation = 0  # The local caller gets the response at once and never retries.
         if name in self._stores.behind:
             return self._apply(message, ownership, self._decide_set(message, ownership))
         replication, expires_at = self._replication, self._writes.expires_at(name, message.ttl)
@@ -274,7 +280,7 @@ class MapOwner:
     def _apply(
         self, message: Set | Modify | Execute, ownership: Ownership, decision: Decision
     ) -> Answer:
-        """Commit what was decided; answer when the copies have it."""
+        """Commit a decision; respond when the replicas have confirmed it."""
         entry, reply, records = decision
         if entry is None:
             return reply
@@ -308,7 +314,7 @@ class MapOwner:
         *,
         outdates: bool = False,
     ) -> Answer:
-        """Do what is decided to a key, or answer as before if this operation was done already."""
+        """Apply the outcome of `decide` to a key. A retry gets the response of the first attempt."""
         if message.map in self._stores.through:
             decision = partial(self._decide, decide, outdates)
             return self.through.write(message, decision, self._repeated)
@@ -318,9 +324,9 @@ class MapOwner:
         return self._apply(message, ownership, self._decide(decide, outdates, message, ownership))
 
     def _repeated(self, message: Set | Modify | Execute, ownership: Ownership) -> Answer | None:
-        """Answer a request whose operation was done already, None for one that was not.
+        """Return the response to an operation that was already applied, or None for a new one.
 
-        The effect stands, but the copies must have it before it is confirmed.
+        The response waits until the replicas have the effect of the first attempt.
         """
         done = self._replication.find(ownership, message.operation, message.over)
         if done is None:
@@ -344,7 +350,7 @@ class MapOwner:
         if self._leases and outdates:
             self._leases.outdate((message.partition, message.map, message.key))
         if entry is None and outdates and message.map in self._stores.writing:
-            entry = stamper.tombstone()  # It is absent here; the store may have it.
+            entry = stamper.tombstone()  # The key is absent here, but the store may have it.
         reply = Value(result)
         return entry, reply, () if entry is None else _records(message, pack_reply(reply))
 
@@ -400,7 +406,9 @@ class MapOwner:
         answers: list[Answer | CacheError] = []
         for request in [_part_of_pipeline(body) for body in message.requests]:
             place = (request.map, request.key)
-            if place in broken:  # It would overtake the one before, which is sent again.
+            if (
+                place in broken
+            ):  # It would overtake the rejected operation, which the caller retries.
                 answers.append(UnavailableError("an earlier operation on the key was refused"))
                 continue
             answer = self._try(self._uncommitted[type(request)], request)
@@ -420,7 +428,7 @@ class MapOwner:
     def _remember_unchanged(
         self, request: Modify | Execute | TimeToLive, answer: Reply | CacheError
     ) -> None:
-        """Remember an operation that changed nothing: later ones of its pipeline may change the key."""
+        """Record a result without effect for retries, because the pipeline may change the key later."""
         ownership = self._replication.owned.get(request.partition)
         if ownership is not None and ownership.replica.operations.get(request.operation) is None:
             reply = exception_to_failure(answer) if isinstance(answer, CacheError) else answer
@@ -436,7 +444,7 @@ def _part_of_pipeline(body: bytes) -> Get | Set | Modify | Execute | TimeToLive 
 
 
 async def _executed(answer: Awaitable[Reply]) -> Reply:
-    """Return the answer of a function that runs when its key has its turn."""
+    """Await the result of an entry processor that has to wait for earlier writes of its key."""
     try:
         return await answer
     except ExecutionError as error:
@@ -446,7 +454,7 @@ async def _executed(answer: Awaitable[Reply]) -> Reply:
 def _records(
     message: Set | Modify | Execute | TimeToLive, result: bytes | None
 ) -> list[OperationRecord]:
-    """Return what is to be remembered of an operation."""
+    """Return the record by which a retry is recognised; none if the operation has no id."""
     number = message.operation
     return [OperationRecord(number, message.map, message.key, result)] if number else []
 

@@ -1,7 +1,8 @@
-"""Operations of one map that leave together: one message per member, and an outcome for each operation.
+"""Batches operations of one map into one message per member, with a separate outcome for each operation.
 
-An operation is the very coroutine of `DistributedMap`, on an access whose router records what it is asked. It
-runs as far as its request; when the pipeline is left, the requests travel, and it runs on with its reply.
+Each operation is the ordinary coroutine of `DistributedMap`, with a `Recorder` in place of the router. The
+coroutine runs until it makes its request. When the block ends, the pipeline sends all requests and resumes
+each coroutine with its reply.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ D = TypeVar("D")
 
 
 class Pending(Generic[T]):
-    """The result of one operation, once its pipeline was left."""
+    """The result of one pipelined operation, available after the pipeline's block has ended."""
 
     __slots__ = ("_error", "_is_settled", "_value")
 
@@ -54,10 +55,10 @@ class Pending(Generic[T]):
         self._error: Exception | None = None
 
     def result(self) -> T:
-        """Return what the operation returned, or raise what it raised.
+        """Return the result of the operation, or raise its error.
 
         Raises:
-            ClosedError: the pipeline was not left yet, or was left by an exception, and nothing was sent.
+            ClosedError: nothing was sent, because the pipeline's block has not ended or has raised.
         """
         if not self._is_settled:
             raise ClosedError(
@@ -72,7 +73,7 @@ class Pending(Generic[T]):
 
 
 class _Request:
-    """What an operation asks for; awaiting it gives the reply."""
+    """The request of one operation. Awaiting it suspends the operation until the reply is there."""
 
     __slots__ = ("message", "partition")
 
@@ -86,20 +87,20 @@ class _Request:
 
 
 class Recorder:
-    """Stands where operations on single keys expect a router."""
+    """Replaces the router in a pipeline, and records requests instead of sending them."""
 
     def __init__(self, router: Router) -> None:
         self.router = router
         self.clock = router.clock
 
     async def call_owner(self, partition: int, request: Any) -> Reply:  # Any: a map request
-        """Ask for a write."""
+        """Record a request and wait for its reply."""
         return await _Request(partition, request)
 
     async def begin_set(
         self, map_name: str, partition: int, key: bytes, value: bytes, ttl: float
     ) -> None:
-        """Ask for a plain write."""
+        """Record an unconditional write and wait for its reply."""
         operations = self.router.operations
         operation = operations.begin()
         try:
@@ -109,10 +110,10 @@ class Recorder:
             operations.end(operation)
 
     def begin_read(self, map_name: str, partition: int, key: bytes) -> None:
-        """Begin nothing: it is recorded."""
+        """Return None, so that the caller falls back to `read`."""
 
     async def read(self, map_name: str, partition: int, key: bytes, deadline: None) -> bytes | None:
-        """Ask for a value."""
+        """Record a read and wait for the encoded value."""
         reply = await _Request(partition, Get(map_name, partition, key, False))
         assert isinstance(reply, Value)
         return reply.value
@@ -131,9 +132,9 @@ class _Operation:
         self.pending: Pending[Any] = Pending()
         self.is_write = isinstance(self.request.message, Set | Modify | Execute)
         self.may_be_applied = False
-        """Whether the operation was sent, and its owner did not say what came of it."""
+        """Whether the operation was sent and its outcome is unknown."""
         self.error: Exception | None = None
-        """How it failed."""
+        """The error of the operation, if it failed."""
 
     @property
     def place(self) -> bytes:
@@ -143,11 +144,11 @@ class _Operation:
 
     @property
     def is_settled(self) -> bool:
-        """Whether it is known how the operation ended."""
+        """Whether the operation has its result or error."""
         return self.pending._is_settled
 
     def reply(self, reply: Reply) -> None:
-        """Let the operation run on."""
+        """Resume the operation with its reply."""
         try:
             self.coroutine.send(reply)
         except StopIteration as done:
@@ -158,12 +159,12 @@ class _Operation:
             raise AssertionError("an operation on one key asks once")
 
     def fail(self, error: CacheError) -> None:
-        """End the operation."""
+        """End the operation with `error`."""
         self.end()
         self._settle(uncertain(self.key, error) if self.may_be_applied else error)
 
     def end(self) -> None:
-        """Let the coroutine go if it waits for a reply; compiled ones must not be closed after their end."""
+        """Close the coroutine if it still waits. A compiled coroutine must not be closed once finished."""
         if not self.is_settled:
             self.coroutine.close()
 
@@ -173,16 +174,15 @@ class _Operation:
 
 
 class Pipeline(Generic[V]):
-    """Operations of one map that leave together when the `async with` block ends.
+    """Collects operations of one map, and sends them when the `async with` block ends.
 
-    Each member gets one message with all operations on keys it owns, and answers with one; more than
-    `limits.batch_keys_max` operations take several messages, one after the other. Operations on one key take
-    effect in their order; after one that was not answered in time, later ones are not tried. It is no
-    transaction: others may come in between, and some operations may fail while others are applied.
+    Each member gets one message with the operations on its keys. More than `limits.batch_keys_max` operations
+    take several messages, one after the other. Operations on one key take effect in order. If one times out,
+    later ones on that key are not tried. A pipeline is not a transaction: other callers may interleave, and
+    some operations may fail while others are applied.
 
-    Leaving the block raises `BatchError` if an operation failed, `RejectedError` if all were refused and
-    nothing was applied. `Pending.result` has the outcome of each operation. If the block raises, nothing is
-    sent.
+    Leaving the block raises `BatchError` if an operation failed, or `RejectedError` if all were rejected.
+    `Pending.result` gives the outcome of each operation. If the block raises, nothing is sent.
     """
 
     def __init__(self, access: MapAccess, state: MapState) -> None:
@@ -220,63 +220,63 @@ class Pipeline(Generic[V]):
     @overload
     def get(self, key: Key, default: D) -> Pending[V | D]: ...
     def get(self, key: Key, default: object = None) -> Pending[Any]:
-        """As `DistributedMap.get`."""
+        """Queue a read of `key`; see `DistributedMap.get`."""
         return self._add(key, self._map.get(key, default))
 
     def exists(self, key: Key) -> Pending[bool]:
-        """As `DistributedMap.exists`."""
+        """Queue a check whether `key` is present; see `DistributedMap.exists`."""
         return self._add(key, self._map.exists(key))
 
     def ttl(self, key: Key) -> Pending[float | None]:
-        """As `DistributedMap.ttl`."""
+        """Queue a read of the remaining time to live; see `DistributedMap.ttl`."""
         return self._add(key, self._map.ttl(key))
 
     def set(self, key: Key, value: V, **options: Any) -> Pending[bool]:
-        """As `DistributedMap.set`, with its options."""
+        """Queue a write, with the options of `DistributedMap.set`."""
         return self._add(key, self._map.set(key, value, **options))
 
     def add(self, key: Key, value: V, **options: Any) -> Pending[bool]:
-        """As `DistributedMap.add`, with its options."""
+        """Queue a write if `key` is absent, with the options of `DistributedMap.add`."""
         return self._add(key, self._map.add(key, value, **options))
 
     def replace(self, key: Key, value: V, **options: Any) -> Pending[bool]:
-        """As `DistributedMap.replace`, with its options."""
+        """Queue a write if `key` is present, with the options of `DistributedMap.replace`."""
         return self._add(key, self._map.replace(key, value, **options))
 
     def compare_and_set(self, key: Key, expected: V, value: V, **options: Any) -> Pending[bool]:
-        """As `DistributedMap.compare_and_set`, with its options."""
+        """Queue a write if `key` holds `expected`, with the options of `DistributedMap.compare_and_set`."""
         return self._add(key, self._map.compare_and_set(key, expected, value, **options))
 
     def get_and_set(self, key: Key, value: V, **options: Any) -> Pending[V | None]:
-        """As `DistributedMap.get_and_set`, with its options."""
+        """Queue a write that returns the old value, with the options of `DistributedMap.get_and_set`."""
         return self._add(key, self._map.get_and_set(key, value, **options))
 
     def delete(self, key: Key) -> Pending[bool]:
-        """As `DistributedMap.delete`."""
+        """Queue the removal of `key`; see `DistributedMap.delete`."""
         return self._add(key, self._map.delete(key))
 
     def pop(self, key: Key, default: object = None) -> Pending[Any]:
-        """As `DistributedMap.pop`."""
+        """Queue a removal that returns the value; see `DistributedMap.pop`."""
         return self._add(key, self._map.pop(key, default))
 
     def touch(self, key: Key, ttl: Ttl = DEFAULT) -> Pending[bool]:
-        """As `DistributedMap.touch`."""
+        """Queue a change of the time to live; see `DistributedMap.touch`."""
         return self._add(key, self._map.touch(key, ttl))
 
     def persist(self, key: Key) -> Pending[bool]:
-        """As `DistributedMap.persist`."""
+        """Queue the removal of the time to live; see `DistributedMap.persist`."""
         return self._add(key, self._map.persist(key))
 
     def incr(self, key: Key, delta: float = 1, **options: Any) -> Pending[Any]:
-        """As `DistributedMap.incr`, with its options."""
+        """Queue an increment, with the options of `DistributedMap.incr`."""
         return self._add(key, self._map.incr(key, delta, **options))
 
     def decr(self, key: Key, delta: float = 1, **options: Any) -> Pending[Any]:
-        """As `DistributedMap.decr`, with its options."""
+        """Queue a decrement, with the options of `DistributedMap.decr`."""
         return self._add(key, self._map.decr(key, delta, **options))
 
     def execute(self, key: Key, function: str, *arguments: Any) -> Pending[Any]:
-        """As `DistributedMap.execute`."""
+        """Queue a call of an entry processor; see `DistributedMap.execute`."""
         return self._add(key, self._map.execute(key, function, *arguments))
 
     # -- sending -----------------------------------------------------------------------------
@@ -307,11 +307,13 @@ class Pipeline(Generic[V]):
     async def _together(
         self, owner: MemberId | None, operations: Sequence[_Operation], deadline: float
     ) -> None:
-        """Send operations to their owner, each message after the answer to the one before.
+        """Send operations to their owner, one message at a time.
 
-        1. Two messages are under way, with an operation on the same key in each. 2. The owner refuses the
-        first, because it has too much to do, and takes the second. 3. The first operation is repeated, and
-        takes effect last. So what follows an operation that is to be repeated waits for `_again` with it.
+        Once an operation needs a retry, later ones on its key are left to `_again`, too. Otherwise:
+
+        1. Two messages each carry an operation on the same key.
+        2. The overloaded owner rejects the first message and accepts the second.
+        3. The first operation is retried, and takes effect last.
         """
         config = self._router.config
         waiting: dict[bytes, None] = {}
@@ -330,7 +332,7 @@ class Pipeline(Generic[V]):
                 waiting.update((one.place, None) for one in batch if not one.is_settled)
 
     async def _again(self, operations: Sequence[_Operation], deadline: float) -> None:
-        """Do alone what no message did: each key's operations one after the other."""
+        """Retry operations individually, keeping their order for each key."""
         of_key: dict[bytes, list[_Operation]] = {}
         for operation in operations:
             of_key.setdefault(operation.place, []).append(operation)
@@ -338,7 +340,7 @@ class Pipeline(Generic[V]):
         async def one_by_one(key: bytes) -> None:
             before: CacheError | None = None
             for operation in of_key[key]:
-                if before is not None:  # That one may yet arrive, and would take effect after this.
+                if before is not None:  # The earlier operation may still arrive, after this one.
                     operation.fail(UnavailableError(f"not tried after an earlier one: {before}"))
                     continue
                 partition, request = operation.request.partition, operation.request.message
@@ -354,7 +356,7 @@ class Pipeline(Generic[V]):
 
 
 def _number_reads(operations: Sequence[_Operation], first: int, over: int) -> None:
-    """Number each read that a write of the same key follows: a retry returns what the read found."""
+    """Give an id to each read that precedes a write of its key, so that a retry returns the same result."""
     written: dict[bytes, None] = {}
     for number, operation in reversed(list(enumerate(operations, first))):
         message = operation.request.message
@@ -368,7 +370,7 @@ def _number_reads(operations: Sequence[_Operation], first: int, over: int) -> No
 
 
 def _settle(batch: Sequence[_Operation], reply: Reply | CacheError) -> None:
-    """Give each operation of a message what came of it, unless it is to be repeated."""
+    """Settle the operations of one message, except those that need a retry."""
     if isinstance(reply, CacheError):
         for operation in batch:
             operation.may_be_applied = isinstance(reply, IndeterminateError)
@@ -387,7 +389,7 @@ def _settle(batch: Sequence[_Operation], reply: Reply | CacheError) -> None:
 
 
 def _errors(operations: Sequence[_Operation]) -> dict[Key, Exception]:
-    """Return an error for each key with an operation that failed, as `BatchError.failed` has it."""
+    """Return one error for each key with a failed operation, for `BatchError.failed`."""
     errors: dict[Key, Exception] = {}
     for operation in operations:
         if (error := operation.error) is not None:

@@ -1,9 +1,9 @@
-"""Removing many keys at once on their owner: all of a map, or those that bear a tag.
+"""The owner's side of `clear` and `invalidate_tags`.
 
-It is one operation for each partition, and a version stamp is its place in the order: what is written later
-stays. A repeated one answers the number of keys that the first attempt found, and goes on with what is left.
-Number and stamp go to the copies with the first keys, so that no copy has the effect without them. Nothing is
-awaited between listing the keys and taking the stamp, because a repeated attempt removes all that is earlier.
+A removal is one operation per partition. Its timestamp orders it among the writes, so later writes stay.
+A retry reports the number of keys that the first attempt found, and removes those that remain. Count and
+timestamp are replicated with the first keys, so that no replica has the effect without them. Nothing is
+awaited between listing the keys and taking the timestamp, because a retry removes every earlier entry.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ from cache.cluster.wire.messages import (
 from cache.errors import NotOwnerError, RejectedError
 
 BATCH: Final = 256
-"""Changes of one write. It is even, because a delete and its place in the queue of a store stay together."""
+"""Changes per write. The number is even, so that a delete stays with its write-behind queue entry."""
 
 SLICE_KEYS: Final = 2_000
-"""Keys looked at for their tags before others get their turn."""
+"""Keys to check for tags before yielding to the event loop."""
 
 Confirmations = list[asyncio.Future[None]]
 
@@ -48,11 +48,11 @@ class _Removal(NamedTuple):
 
     done: OperationRecord
     key_count: int
-    """How many keys it removes in all."""
+    """The number of keys that all attempts remove together."""
     left: list[bytes]
-    """Those that are still there."""
+    """The keys that remain to be removed."""
     removed: list[Change]
-    """Entries that an earlier attempt removed: some copies may lack that."""
+    """The deletes of an earlier attempt, which some replicas may lack."""
 
 
 class Removals:
@@ -88,7 +88,7 @@ class Removals:
                 except RejectedError:
                     if not count:
                         raise
-                    # Keys of earlier partitions are gone: the caller has to hear of those as well.
+                    # The caller must still receive the count of the earlier partitions.
                     refused.append(ownership.partition)
             else:
                 keys = ownership.replica.keys(message.map, self._clock.monotonic())
@@ -97,7 +97,7 @@ class Removals:
         return Counted(count=count, refused=refused)
 
     async def invalidate(self, message: InvalidateTags, peer: Peer | None) -> Reply:
-        """Delete the entries of a map that bear a tag."""
+        """Delete the entries of a map that have one of the tags."""
         count, looked, refused = 0, 0, list[int]()
         tags = frozenset(message.tags)
         confirmations: Confirmations = []
@@ -114,10 +114,10 @@ class Removals:
         return Counted(count=count, refused=refused)
 
     def _admitted(self, partitions: Sequence[int], refused: list[int]) -> Iterator[Ownership]:
-        """Yield those of `partitions` that take writes here; the others are added to `refused`.
+        """Yield the `partitions` that accept writes here, and add the others to `refused`.
 
         Raises:
-            RejectedError: none takes any; no key was removed.
+            RejectedError: this member rejects writes; no key was removed.
         """
         is_any = False
         for partition in partitions:
@@ -138,7 +138,7 @@ class Removals:
         keys: Sequence[bytes],
         stamp: int,
     ) -> _Removal:
-        """Return what is to be done about `keys`, which were present when `stamp` was given."""
+        """Plan the removal of `keys`, which were present at the timestamp `stamp`."""
         number, name, replica = (
             message.operation + ownership.partition,
             message.map,
@@ -184,9 +184,9 @@ class Removals:
         done, count, left, removed = removal
         stamper = self._writes.stamper(message.map)
         gone: list[Change] = [(message.map, key, stamper.tombstone()) for key in left]
-        if isinstance(message, ClearEntries):  # The store keeps what is only invalid.
+        if isinstance(message, ClearEntries):  # Invalidation does not delete from the store.
             gone = [change for one in gone for change in self._stores.changes(*one)]
-        operations = [done]  # With the first keys; holders hear of writes in their order.
+        operations = [done]  # Sent with the first keys; replicas receive writes in order.
         for changes, is_repeated in ((removed, True), (gone, False)):
             for start in range(0, len(changes), BATCH):
                 batch = changes[start : start + BATCH]
@@ -202,10 +202,10 @@ class Removals:
         message: ClearEntries,
         confirmations: Confirmations,
     ) -> int:
-        """Delete a map's keys of one partition in the store and here; other writes of them wait.
+        """Delete a map's keys of one partition from the store and from memory, blocking their writes.
 
-        A write under way was decided before this one, so its key is waited for, too. What is written while
-        this one waits comes later, and stays.
+        The removal waits for writes in progress, because they are ordered before it. Writes that start during
+        this wait are ordered after it, and stay.
         """
         name, partition, stamp = message.map, ownership.partition, self._replication.stamp()
         keys = self._through.keys(ownership, name)

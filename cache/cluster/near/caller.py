@@ -1,7 +1,6 @@
-"""The reader's side of near copies: brings them here, and follows the journals of their owners.
+"""The caller's side of the near cache: fetches entries, and polls the journals of their owners.
 
-One poll is on its way to each owner that has copies here, and none to others. What makes a copy readable
-is in `copies.py`.
+One poll is pending for each owner with entries here. `copies.py` decides whether an entry is fresh enough.
 """
 
 from __future__ import annotations
@@ -23,17 +22,17 @@ from cache.keys import K
 from cache.metrics import Metrics
 
 POLLS_PER_BOUND: Final = 3
-"""A copy stays readable while answers are late by less than two thirds of the bound, ways included."""
+"""Entries stay readable while responses are delayed by less than two thirds of the staleness bound."""
 
 ANSWER_TIMEOUT: Final = 1.0
-"""Seconds that a poll's answer may take besides the time it is kept; then it is asked again."""
+"""Seconds a poll may take beyond its holding time, before it is retried."""
 
 RETRY_INTERVAL: Final = 0.2
-"""Seconds before an owner that did not answer is polled again, at most."""
+"""Maximum seconds before an unresponsive owner is polled again."""
 
 
 class NearReader:
-    """The near copies of one member."""
+    """Manages the near caches of one member or client."""
 
     def __init__(self, router: Router, scope: Scope, metrics: Metrics) -> None:
         self.copies = router.near
@@ -48,10 +47,10 @@ class NearReader:
             metrics.gauge(f"near.{name}", partial(self._total, name))
 
     def open(self, map_name: str, settings: NearCache) -> NearMap:
-        """Return what a handle of a map reads near with.
+        """Return the near cache for a handle of a map.
 
         Raises:
-            ConfigError: the map is read near with other settings, or reads need a quorum.
+            ConfigError: the map has a near cache with other settings, or `read_quorum` is above 1.
         """
         if self._router.config.read_quorum > 1:
             raise ConfigError("near_cache needs read_quorum=1: a copy is that of the owner alone")
@@ -67,7 +66,7 @@ class NearReader:
         return self.copies.totals()[name]
 
     def close(self) -> None:
-        """Give up all copies, and keep no more."""
+        """Remove all entries and stop caching."""
         self._closed = True
         self.copies.clear()
 
@@ -79,7 +78,7 @@ class NearReader:
         key: bytes,
         deadline: float | None = None,
     ) -> bytes | None:
-        """Read a key on its owner and keep what it says."""
+        """Read a key from its owner and cache the value."""
         fill = copies.begin(key)
         try:
             request = GetNear(map_name, partition, key)
@@ -104,7 +103,7 @@ class NearReader:
         return reply.value
 
     async def _watch(self, source: Source) -> None:
-        """Follow an owner's journal for as long as there are copies of its entries here."""
+        """Poll an owner's journal while the near cache has entries from that owner."""
         while source.copy_count and self.copies.sources.get(source.owner) is source:
             wait = self.copies.bound / POLLS_PER_BOUND
             address = self._site.address_of(source.owner)
@@ -128,7 +127,7 @@ class NearReader:
 
 
 class NearMap:
-    """One map, as a handle with a near cache reads what others own."""
+    """Reads the remote keys of one map through its near cache."""
 
     __slots__ = ("_batches", "_copies", "_map", "_reader", "get", "peek")
 
@@ -140,20 +139,20 @@ class NearMap:
         self._map = map_name
         self._copies = copies
         self.get = copies.get
-        """The copy of a key, if it is fresh enough: see `MapCopies.get`."""
+        """Returns a cached value if it is fresh enough; see `MapCopies.get`."""
         self.peek = copies.peek
-        """The same for any thread: see `MapCopies.peek`."""
+        """The thread-safe variant of `get`; see `MapCopies.peek`."""
 
     async def fetch(
         self, partition: int, key: bytes, deadline: float | None = None
     ) -> bytes | None:
-        """Read a key on its owner, and keep a copy."""
+        """Read a key from its owner and cache the value."""
         return await self._reader.fetch(self._map, self._copies, partition, key, deadline)
 
     async def get_many(self, columns: Columns[K]) -> dict[K, bytes | None]:
-        """Return copies where they are fresh enough, and what the owners say of the other keys.
+        """Return cached values that are fresh enough, and read the other keys from their owners.
 
-        The latter is not kept. Copies of those keys are given up, so that later reads do not go back.
+        Fetched values are not cached. Their old entries are removed, so that no later read goes back in time.
         """
         now, serving = self._reader.clock.monotonic(), self._reader.serving
         found: dict[K, bytes | None] = {}
@@ -167,7 +166,7 @@ class NearMap:
         return found
 
     def readings(self) -> dict[str, int]:
-        """Return the counts of `MapStats`."""
+        """Return the near cache fields of `MapStats`."""
         copies = self._copies
         copies.count_peeked(self._reader.clock.monotonic())
         return {

@@ -1,23 +1,24 @@
-"""Near copies: entries of other members kept here, and what shows that they are fresh enough. Pure.
+"""Near cache entries, and the evidence that they are fresh enough to read. Pure.
 
-For each owner with copies here there is a `Source`: how far its journal was followed, and until when that is
-known to be everything. Times are those of this member's clock:
+Each owner with entries here has a `Source`, which records how far its journal has been applied and when that
+was last verified. All times are on this member's clock:
 
-    a copy was current at some instant not before  max(copy.sent_at, source.verified_at)
+    an entry was current at some instant not before  max(entry.sent_at, source.verified_at)
 
-* `sent_at`: the request that brought the copy was sent then, so its owner read the value later.
-* `verified_at`: a poll sent at t and kept for d seconds by the owner was answered at t + d or later, and
-  the answer names every change up to then. A copy that it does not name was still current.
+* `sent_at`: the request that fetched the entry was sent then, so the owner read the value later.
+* `verified_at`: a poll sent at t and held by the owner for d seconds was answered at t + d or later. The
+  response lists every change until then, so all other entries were still current.
 
-A change gives up a copy if its number is higher than the copy's own. Invariants:
+A change invalidates an entry if it has a higher sequence number. Invariants:
 
-* Every copy's source is the present owner of its partition by this member's table; `leave` sees to it.
-* A source lives for one journal of one owner. `sources[owner].copy_count` = copies that belong to it.
-* A fill is not installed when its source was followed beyond the fill's number (a change in between may
-  be that of its key), nor when the key was written through this member meanwhile:
-
-    1. a read is sent to the owner, who answers with the old value;  2. this member writes the key, and gets
-    its confirmation;  3. the old value arrives. Without the table of fills it would be read from now on.
+* Every entry's source owns its partition according to this member's table; `leave` ensures this.
+* A source stands for one journal of one owner. `sources[owner].copy_count` = its number of entries.
+* A fill is discarded if its source has advanced beyond the fill's sequence number, because a change in
+  between may concern its key.
+* A fill is discarded if this member wrote the key during the read. Otherwise:
+    1. The owner answers a read with the old value.
+    2. This member writes the key and receives the confirmation.
+    3. The old value arrives, and later reads return it.
 """
 
 from __future__ import annotations
@@ -53,16 +54,17 @@ from cache.local.eviction import POLICIES, Entries, Policy
 from cache.local.store import Store
 
 DRIFT_MAX: Final = 0.001
-"""Part by which two clocks may differ in speed: durations told by another member, and those that are
-promised, are shortened by it. Clocks that are disciplined by NTP stay within half of it."""
+"""Fraction by which two clocks may differ in speed. Staleness bounds and durations from other members are
+shortened by it. Clocks that NTP disciplines stay within half of it.
+"""
 
 
 PEEKED_MAX: Final = 4096
-"""Uses by other threads that are remembered until the next copy is made; the latest ones."""
+"""Maximum number of reads by other threads that wait to be counted. The oldest are dropped."""
 
 
 class Source:
-    """One journal of one owner, as far as it was followed."""
+    """This member's position in one journal of one owner."""
 
     __slots__ = ("copy_count", "journal", "owner", "sequence", "verified_at")
 
@@ -75,7 +77,7 @@ class Source:
 
 
 class NearEntry(NamedTuple):
-    """An encoded value, and where it comes from."""
+    """An encoded value in the near cache, with its origin."""
 
     value: bytes
     source: Source
@@ -86,7 +88,7 @@ class NearEntry(NamedTuple):
 
 
 class Fill:
-    """Reads of one key that are on their way to its owner."""
+    """The reads of one key that await the owner's response."""
 
     __slots__ = ("is_outdated", "reader_count")
 
@@ -96,7 +98,7 @@ class Fill:
 
 
 class _Watched:
-    """A policy that says which key goes, before it has gone."""
+    """Wraps an eviction policy, and reports each key just before it is removed."""
 
     __slots__ = ("_gone", "_inner")
 
@@ -128,7 +130,7 @@ class _Watched:
 
 
 class MapCopies:
-    """The copies of one map."""
+    """The near cache entries of one map."""
 
     def __init__(self, name: str, settings: NearCache, places: Places) -> None:
         self.settings = settings
@@ -139,28 +141,28 @@ class MapCopies:
         self._places = places
         self._fills: dict[bytes, Fill] = {}
         self._peeked: deque[bytes] = deque(maxlen=PEEKED_MAX)
-        """Keys used by other threads, of which the policy is not told yet."""
+        """Keys that other threads read and the eviction policy has not yet recorded."""
         self._store: Store[NearEntry] = Store(
             _Watched(POLICIES[settings.policy](), self._gone),
-            rng=Random(0),  # Never drawn from: there is no jitter.
+            rng=Random(0),  # Unused, because there is no jitter.
             max_entries=settings.max_entries,
             max_bytes=settings.max_bytes,
         )
 
     @property
     def count(self) -> int:
-        """Copies kept, unreadable ones included."""
+        """The number of entries, including those too stale to read."""
         return len(self._store.entries)
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of the keys and values kept."""
+        """The total size of the keys and values."""
         return self._store.size_bytes
 
     # -- reading -----------------------------------------------------------------------------
 
     def get(self, key: bytes, now: float, max_staleness: float | None = None) -> bytes | None:
-        """Return the copy of a key if it is known to be fresh enough; at most `max_staleness` seconds old."""
+        """Return the encoded value of a key if it is within the staleness bound and `max_staleness`."""
         entry = self._store.get(key, now)
         if entry is None:
             self.misses += 1
@@ -178,11 +180,13 @@ class MapCopies:
         return None
 
     def peek(self, key: bytes, now: float) -> bytes | None:
-        """Return what `get` would, or None, which says nothing; for any thread.
+        """Return the encoded value of a key if it is fresh, from any thread. None is inconclusive.
 
-        1. This thread finds a copy. 2. The loop's thread hears that it is old, gives it up, and then notes
-        until when the rest is verified. 3. This thread reads that note. So the copy has to be there still,
-        after the note was read.
+        The entry is looked up again after reading `verified_at`, because of this race:
+
+        1. This thread finds an entry.
+        2. The event loop invalidates the entry, then advances `verified_at`.
+        3. This thread reads the new `verified_at`.
         """
         entries = self._store.entries
         entry = entries.get(key)
@@ -197,7 +201,7 @@ class MapCopies:
         return copy.value
 
     def begin(self, key: bytes) -> Fill:
-        """A read of this key goes to its owner. Every `begin` needs an `end`."""
+        """Register a read of `key` that is being sent to its owner. Every `begin` needs an `end`."""
         fill = self._fills.get(key)
         if fill is None:
             fill = self._fills[key] = Fill()
@@ -205,7 +209,7 @@ class MapCopies:
         return fill
 
     def end(self, key: bytes, fill: Fill) -> None:
-        """The read has ended, however."""
+        """Unregister a read, whether it succeeded or not."""
         fill.reader_count -= 1
         if not fill.reader_count and self._fills.get(key) is fill:
             del self._fills[key]
@@ -213,20 +217,20 @@ class MapCopies:
     # -- writes through this member ----------------------------------------------------------
 
     def outdate(self, key: bytes) -> None:
-        """A write of this key begins or ends: what is here, or on its way here, may be from before it."""
+        """Invalidate the entry and the pending reads of `key`, because a write of it begins or ends."""
         fill = self._fills.pop(key, None)
         if fill is not None:
             fill.is_outdated = True
         self.drop(key)
 
     def outdate_all(self) -> None:
-        """All keys are being removed."""
+        """Invalidate all entries and pending reads."""
         self._outdate_fills()
         for key in tuple(self._store.entries):
             self._store.delete(key, -math.inf)
 
     def outdate_tags(self, tags: Iterable[str]) -> None:
-        """All keys with these tags are being removed. What bears them is not known of those on their way."""
+        """Invalidate the entries with one of `tags`, and all pending reads, whose tags are unknown."""
         self._outdate_fills()
         for tag in tags:
             for key in self._store.tagged(tag):
@@ -240,23 +244,23 @@ class MapCopies:
     # -- keeping -----------------------------------------------------------------------------
 
     def copy_of(self, key: bytes) -> NearEntry | None:
-        """Return what is kept of a key, readable or not."""
+        """Return the entry of a key, however stale."""
         entry = self._store.entries.get(key)
         return None if entry is None else entry[0]
 
     def drop(self, key: bytes) -> None:
-        """Give a copy up, if there is one."""
+        """Remove the entry of a key, if there is one."""
         if key in self._store.entries:
-            self._store.delete(key, -math.inf)  # At no time has it expired: it was held.
+            self._store.delete(key, -math.inf)  # With this time, it does not count as expired.
 
     def keep(self, key: bytes, copy: NearEntry, expires_at: float, now: float) -> bool:
-        """Keep a copy instead of the one that was there; return whether it is kept."""
+        """Replace the entry of a key; return whether the new entry was stored."""
         self.count_peeked(now)
         self.drop(key)
         self._store.sweep(now)
         try:
             tags = tuple(tags_of(copy.value))
-        except CodecError:  # No value of ours: whoever reads it is told.
+        except CodecError:  # The reader gets this error when it decodes the value.
             return False
         if expires_at <= now or len(key) + len(copy.value) > self._max_bytes:
             return False
@@ -266,13 +270,13 @@ class MapCopies:
         return True
 
     def count_peeked(self, now: float) -> None:
-        """Count what other threads read, as hits and, before something has to make room, as uses."""
+        """Count the reads of other threads as hits, and report them to the eviction policy."""
         while self._peeked:
             self.hits += 1
             self._store.get(self._peeked.popleft(), now)
 
     def digest(self, key: bytes) -> int:
-        """Return what stands for a key in journals."""
+        """Return the hash that identifies a key in journals."""
         return digest_of(key, self._seed)
 
     def _gone(self, key: Key) -> None:
@@ -280,13 +284,13 @@ class MapCopies:
 
 
 class Places:
-    """Which copy is where: by partition and digest, over all maps. One copy per digest."""
+    """Finds the near cache entries of all maps by partition and digest. Holds one entry per digest."""
 
     def __init__(self) -> None:
         self._places: dict[int, dict[int, tuple[MapCopies, bytes]]] = {}
 
     def add(self, copies: MapCopies, key: bytes, copy: NearEntry) -> None:
-        """Remember a copy; one of another key with the same digest goes."""
+        """Add an entry, evicting any other with the same digest."""
         place = self._places.setdefault(copy.partition, {})
         other = place.get(copy.digest)
         if other is not None:
@@ -296,7 +300,7 @@ class Places:
         copy.source.copy_count += 1
 
     def remove(self, copy: NearEntry) -> None:
-        """Forget a copy."""
+        """Remove an entry."""
         copy.source.copy_count -= 1
         place = self._places[copy.partition]
         del place[copy.digest]
@@ -304,7 +308,7 @@ class Places:
             del self._places[copy.partition]
 
     def named(self, partition: int, digest: int) -> list[tuple[MapCopies, bytes]]:
-        """Return the copies that a change names."""
+        """Return the entries that a change in a journal refers to."""
         place = self._places.get(partition)
         if place is None:
             return []
@@ -314,12 +318,12 @@ class Places:
         return [] if found is None else [found]
 
     def all(self) -> list[tuple[MapCopies, bytes]]:
-        """Return every copy."""
+        """Return all entries."""
         return [found for place in self._places.values() for found in place.values()]
 
 
 class NearCopies:
-    """All near copies of one member."""
+    """The near cache entries of all maps on one member."""
 
     def __init__(self) -> None:
         self.maps: dict[str, MapCopies] = {}
@@ -328,11 +332,11 @@ class NearCopies:
         self._forgotten = dict.fromkeys(
             ("hits", "misses", "unverified", "invalidations", "overtaken"), 0
         )
-        """Counts of maps that were forgotten."""
+        """The statistics of discarded maps."""
         self._places = Places()
 
     def open(self, name: str, settings: NearCache) -> MapCopies:
-        """Return the copies of a map, made on first use."""
+        """Return the near cache of a map, creating it on first use."""
         copies = self.maps.get(name)
         if copies is None:
             copies = self.maps[name] = MapCopies(name, settings, self._places)
@@ -347,10 +351,10 @@ class NearCopies:
                 copies.outdate_all()
 
     def outdate(self, request: object) -> None:
-        """A request of this member begins or ends; if it is a write, give up the copies that it is about.
+        """Invalidate the entries that a request of this member writes, if any.
 
-        Called twice for each, whatever comes of it: a copy or a fill may come in between, and the
-        request may have taken effect although nobody said so.
+        Call this before and after the request, because a read may complete in between. Call it after a
+        failure, too, because the request may have taken effect.
         """
         match request:
             case Set() | Modify() | Execute() | EndLoad():
@@ -371,7 +375,7 @@ class NearCopies:
 
     @property
     def bound(self) -> float:
-        """The smallest staleness bound of all maps, seconds."""
+        """The smallest staleness bound of all maps, in seconds."""
         return min(copies.settings.staleness_bound for copies in self.maps.values())
 
     def install(
@@ -386,16 +390,16 @@ class NearCopies:
         sent_at: float,
         now: float,
     ) -> Source | None:
-        """Keep what `owner`, by the table of this moment, answered to a read sent at `sent_at`.
+        """Store the response to a read sent at `sent_at`. `owner` must still own the partition.
 
         Returns:
-            The source when it is new: its journal is to be followed from now on.
+            The source if it is new. The caller must then start polling its journal.
         """
         if fill.is_outdated:
             copies.overtaken += 1
             return None
         if found.value is None:
-            copies.drop(key)  # Absent keys are not kept; they are asked for again.
+            copies.drop(key)  # Absence is not cached.
             return None
         source = self.sources.get(owner)
         is_new = source is None or source.journal != found.journal
@@ -420,9 +424,9 @@ class NearCopies:
         return source if is_new else None
 
     def follow(self, source: Source, news: NearChanges, *, sent_at: float, now: float) -> None:
-        """Take in the answer to a poll about `source.sequence` that was sent at `sent_at`."""
+        """Apply the response to a poll for changes after `source.sequence`, sent at `sent_at`."""
         if self.sources.get(source.owner) is not source:
-            return  # It was replaced while the poll was on its way.
+            return  # The source was replaced during the poll.
         is_sound = news.sequence - source.sequence == len(news.digests)
         if news.journal != source.journal or (news.is_complete and not is_sound):
             self.gaps += 1
@@ -453,19 +457,19 @@ class NearCopies:
                 copies.drop(key)
 
     def leave(self, partitions: Iterable[int]) -> None:
-        """These partitions have another owner now: give up their copies."""
+        """Remove the entries of partitions whose owner has changed."""
         for partition in partitions:
             for copies, key in self._places.named(partition, NEAR_ALL):
                 copies.drop(key)
 
     def forget(self, owner: MemberId) -> None:
-        """Give up every copy of an owner, and what was known of its journal."""
+        """Remove an owner's source and all its entries."""
         source = self.sources.pop(owner, None)
         if source is not None and source.copy_count:
             self._drop_older(source, sequence=math.inf)
 
     def clear(self) -> None:
-        """Give everything up, also what is on its way."""
+        """Remove all entries and sources, and invalidate pending reads."""
         for copies in self.maps.values():
             copies.outdate_all()
         self.sources.clear()

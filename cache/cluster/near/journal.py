@@ -1,14 +1,14 @@
-"""What changed lately on one member, for those who keep near copies of its entries. Pure.
+"""The recent changes on one member, which other members poll to invalidate their near caches. Pure.
 
-A journal numbers the changes of the partitions that its member serves, from 1 on, and remembers the last few
-thousand. Whoever knows everything up to a number asks for what came after it. There is no list of who
-keeps which copy: readers come and go without a trace, and what the journal has forgotten is a *gap*, after
-which a reader gives up its older copies.
+A journal numbers the changes in the partitions that its member serves, starting at 1, and keeps the last few
+thousand. A reader requests the changes after the last number it knows. The journal does not track readers.
+If it has already discarded a requested change, the reader has a *gap* and removes its older entries.
 
 Rules:
-* A change is noted in the same turn of the event loop in which it can first be read.
-* `NEAR_ALL` of a partition is noted when the member stops serving it, before another may accept a write.
-* Only maps that somebody reads near are noted (`follow` comes before the first copy is given away).
+
+* A change is recorded in the iteration of the event loop in which it becomes readable.
+* `NEAR_ALL` is recorded when the member stops serving a partition, before another may accept a write.
+* Only maps with a near cache are recorded. The owner calls `follow` before it sends the first value.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ from cache.cluster.partitions.table import map_seed
 from cache.cluster.wire.messages import NEAR_ALL, NEAR_CHANGES_MAX
 
 LENGTH: Final = 4096
-"""Changes remembered: about 0.25 MB, and a tenth of a second of the writes that one member can take."""
+"""Changes to keep: approximately 0.25 MB, or a tenth of a second at one member's highest write rate."""
 
 MAPS_MAX: Final = 1024
-"""Maps told apart; beyond that the changes of all maps are noted."""
+"""Maximum number of maps to follow individually. Beyond it, the journal records all maps."""
 
 Change = tuple[int, int]
 """(partition, digest of map and key or `NEAR_ALL`)."""
 
 
 def digest_of(key: bytes, seed: int) -> int:
-    """Return what stands for a key in the journal; `seed` is the `map_seed` of its map."""
+    """Return the hash that identifies a key in the journal. `seed` is the `map_seed` of its map."""
     return xxh3_64_intdigest(key, seed)
 
 
@@ -41,8 +41,8 @@ class Journal:
     """The latest changes of one member.
 
     Args:
-        number: tells this journal from others of the same member.
-        length: changes to remember.
+        number: distinguishes this journal from others of the same member.
+        length: the number of changes to keep.
     """
 
     def __init__(self, number: int, length: int = LENGTH) -> None:
@@ -55,7 +55,7 @@ class Journal:
         self._notes_every_map = False
 
     def follow(self, map_name: str) -> None:
-        """Note the changes of this map from now on."""
+        """Record the changes of a map from now on."""
         if map_name not in self._seeds:
             if len(self._seeds) < MAPS_MAX:
                 self._seeds[map_name] = map_seed(map_name)
@@ -63,7 +63,7 @@ class Journal:
                 self._notes_every_map = True
 
     def note(self, partition: int, map_name: str, key: bytes) -> bool:
-        """Remember that a key was written, deleted or evicted; return whether somebody may want to know."""
+        """Record a write, delete or eviction if its map is followed; return whether it was recorded."""
         seed = self._seeds.get(map_name)
         if seed is None:
             if not self._notes_every_map:
@@ -73,7 +73,7 @@ class Journal:
         return True
 
     def note_all(self, partition: int) -> None:
-        """Remember that nothing is known of a partition any more: it is not served here."""
+        """Record that all keys of a partition are invalid, because this member no longer serves it."""
         self._add((partition, NEAR_ALL))
 
     def _add(self, change: Change) -> None:
@@ -81,7 +81,7 @@ class Journal:
         self.sequence += 1
 
     def since(self, number: int, sequence: int) -> list[Change] | None:
-        """Return every change after `sequence`, oldest first; None when they are not all known here."""
+        """Return the changes after `sequence`, oldest first; None if this journal lacks any of them."""
         count = self.sequence - sequence
         if number != self.number or not 0 <= count <= len(self._changes):
             return None

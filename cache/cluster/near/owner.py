@@ -1,6 +1,6 @@
-"""The owner's side of near copies: reads that may be kept elsewhere, and what changed since.
+"""The owner's side of the near cache: serves cacheable reads, and reports later changes.
 
-Nothing is noted until another member reads near, and nothing any more when nobody has for `IDLE_SECONDS`.
+The journal starts with the first such read, and stops after `IDLE_SECONDS` without readers.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ from cache.errors import NotOwnerError
 from cache.metrics import Metrics
 
 WAKE_DELAY: Final = 0.01
-"""Seconds between a change and the answers that name it: a hundred answers a second are enough."""
+"""Seconds between a change and its report, which limits a reader to a hundred responses a second."""
 
 WAIT_MAX: Final = 20.0
-"""Seconds a poll is kept, at most: a third of the largest staleness bound."""
+"""Maximum seconds to hold a poll: a third of the largest staleness bound."""
 
 IDLE_SECONDS: Final = 60.0
-"""Three times the longest wait of a reader."""
+"""Seconds without readers after which the journal stops: three times `WAIT_MAX`."""
 
 IDLE_CHECK: Final = 1024
-"""Changes between two looks at whether somebody still reads."""
+"""Number of changes between two checks for remaining readers."""
 
 
 class NearOwner:
-    """Keeps this member's journal and tells it to readers, one poll of each at a time."""
+    """Keeps this member's journal, and holds at most one poll for each reader."""
 
     def __init__(
         self, replication: ReplicationService, changes: ChangeFeed, metrics: Metrics, rng: Random
@@ -68,7 +68,7 @@ class NearOwner:
             raise NotOwnerError(f"partition {message.partition} is about to be served")
         now = self._clock.monotonic()
         remaining = replica.remaining(message.map, message.key, now)
-        # A copy that is read elsewhere has to be fetched again now and then, which is a use.
+        # Near cache hits do not reset the idle timeout, so the reader has to fetch the entry again in time.
         ends_in = min(
             math.inf if remaining is None else remaining, replica.readable_for(message.map)
         )
@@ -138,14 +138,14 @@ class NearOwner:
         return self._journal
 
     def _close(self) -> None:
-        """Stop noting; whoever comes later finds another journal."""
+        """Stop recording changes. A later reader gets a new journal."""
         self._journal = None
         self._changes.leave(self)
 
     def on_serving(
         self, partition: int, before: PartitionReplica | None, now: PartitionReplica | None
     ) -> None:
-        """See `Follower`."""
+        """Invalidate all keys of a partition whose replica is no longer served; see `Follower`."""
         if before is not None:
             assert self._journal is not None, "changes are only listened to for the journal"
             self._journal.note_all(partition)
@@ -161,7 +161,7 @@ class NearOwner:
         after: Entry | None,
         cause: int,
     ) -> None:
-        """See `Follower`. What expires is known from its time to live."""
+        """Record a change; see `Follower`. Expiry is skipped, because readers know the time to live."""
         if cause == EXPIRED:
             return
         assert self._journal is not None, "changes are only listened to for the journal"

@@ -1,4 +1,4 @@
-"""`NearCache`: what a member keeps of entries that others own, and how old that may be; and its counts."""
+"""The settings and statistics of a near cache."""
 
 from __future__ import annotations
 
@@ -16,22 +16,25 @@ BOUND_MAX: Final = 60.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NearCache:
-    """Local copies of entries owned by other members: `node.map("users", near_cache=NearCache())`."""
+    """Caches entries that other members own: `node.map("users", near_cache=NearCache())`."""
 
     max_bytes: int = 64 * 1024 * 1024
-    """Bytes of keys and encoded values kept, at least 1. 64 MiB by default: enough for most hot sets, little
-    beside an application. What the bookkeeping takes (about 450 bytes an entry) comes on top."""
+    """Maximum size of the keys and encoded values, at least 1. The default of 64 MiB fits most hot sets and
+    is small beside an application. Bookkeeping adds approximately 450 bytes per entry.
+    """
 
     max_entries: int | None = None
-    """Entries kept, at least 1; None by default: the bytes are what runs out."""
+    """Maximum number of entries, at least 1. By default only `max_bytes` limits the cache."""
 
     staleness_bound: float = 0.5
-    """Seconds by which a read may be behind the owner, 0.05 to 60. A half by default: people do not notice
-    it, and each owner is asked only six times a second (three times per bound) when nothing changes."""
+    """Seconds by which a read may lag behind the owner, 0.05 to 60. People do not notice the default of 0.5,
+    and an idle owner is then polled only six times a second (three times per bound).
+    """
 
     policy: PolicyName = "s3fifo"
-    """Which copy makes room: "s3fifo" (the default: scans do not wash out what is read often), "lru" or
-    "wtinylfu"."""
+    """The eviction policy: "s3fifo" (the default, because scans do not displace hot entries), "lru" or
+    "wtinylfu".
+    """
 
     def __post_init__(self) -> None:
         _require_count("max_bytes", self.max_bytes)
@@ -54,21 +57,21 @@ def _require_count(name: str, value: object) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MapStats(CacheStats):
-    """`CacheStats` of a map, with what its near cache did on this member; all 0 without one."""
+    """`CacheStats` of a map, plus this member's near cache statistics, which are 0 without a near cache."""
 
     near_hits: int = 0
-    """Reads answered by a copy; part of `hits`."""
+    """Reads that the near cache answered; included in `hits`."""
     near_misses: int = 0
-    """Reads of keys of others without a copy here."""
+    """Reads of remote keys that were not in the near cache."""
     near_unverified: int = 0
-    """Reads that found a copy, but nothing that showed it to be fresh enough: the owner was asked."""
+    """Reads that went to the owner because the entry was not known to be fresh enough."""
     near_invalidations: int = 0
-    """Copies given up because their owner noted a change."""
+    """Entries removed because their owner reported a change."""
     near_overtaken: int = 0
-    """Values read and not kept: a change or a write through this member came first."""
+    """Values fetched but not cached, because a change or a write by this member overtook them."""
     near_entries: int = 0
-    """Copies held, unreadable ones included."""
+    """Entries in the near cache, including those too stale to read."""
     near_bytes: int = 0
-    """Bytes of their keys and values."""
+    """Total size of the keys and values in the near cache."""
     near_gaps: int = 0
-    """Times an owner had forgotten what changed, and its copies were given up; of the whole member."""
+    """How often this member missed changes of an owner and discarded its entries, over all maps."""

@@ -1,4 +1,4 @@
-"""What `DistributedMap.find` compares a field with: a value, or one of these. Pure."""
+"""The range conditions of `DistributedMap.find`, and their wire form. Pure."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from cache.errors import ConfigError
 
 @dataclass(frozen=True, slots=True)
 class Between:
-    """From `low` to `high`, both included."""
+    """Matches values from `low` to `high`, both included."""
 
     low: Any  # Any: a value of an indexed type, here and below
     high: Any
@@ -22,28 +22,28 @@ class Between:
 
 @dataclass(frozen=True, slots=True)
 class AtLeast:
-    """`low` or more."""
+    """Matches values greater than or equal to `low`."""
 
     low: Any
 
 
 @dataclass(frozen=True, slots=True)
 class MoreThan:
-    """More than `low`."""
+    """Matches values greater than `low`."""
 
     low: Any
 
 
 @dataclass(frozen=True, slots=True)
 class AtMost:
-    """`high` or less."""
+    """Matches values less than or equal to `high`."""
 
     high: Any
 
 
 @dataclass(frozen=True, slots=True)
 class LessThan:
-    """Less than `high`."""
+    """Matches values less than `high`."""
 
     high: Any
 
@@ -51,15 +51,15 @@ class LessThan:
 def conditions_of(
     wanted: Mapping[str, Any], indexes: Mapping[str, str], map_name: str
 ) -> list[ConditionRecord]:
-    """Return the conditions of a query on fields that have an index.
+    """Convert the conditions of a query to their wire form.
 
     Args:
-        wanted: by the name of the index, a value or an interval.
-        indexes: the path of each index there is, by name.
-        map_name: for errors.
+        wanted: a value or a range for each index name.
+        indexes: the path of each existing index, by name.
+        map_name: the name of the map, for error messages.
 
     Raises:
-        ConfigError: none is given, there is no such index, or a value is of a type that is not indexed.
+        ConfigError: there is no condition, an index is missing, or a value's type cannot be indexed.
     """
     # Any: values and intervals.
     if not wanted:
@@ -76,7 +76,7 @@ def conditions_of(
     return records
 
 
-def _record(name: str, path: str, value: Any) -> ConditionRecord:  # Any: as above
+def _record(name: str, path: str, value: Any) -> ConditionRecord:  # Any: a value or a range
     match value:
         case Between(low, high):
             kinds = {kind_of(name, low): None, kind_of(name, high): None}
@@ -98,11 +98,11 @@ def _record(name: str, path: str, value: Any) -> ConditionRecord:  # Any: as abo
             return ConditionRecord(path, encode_value(value), encode_value(value), (False, False))
 
 
-def kind_of(name: str, value: Any) -> int:  # Any: as above
+def kind_of(name: str, value: Any) -> int:  # Any: checked here
     """Return the number of a value's type.
 
     Raises:
-        ConfigError: it is not indexed.
+        ConfigError: the type cannot be indexed.
     """
     rank = rank_of(value)
     if rank is None:

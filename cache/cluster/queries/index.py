@@ -1,13 +1,11 @@
-"""Which keys of one partition have which values in the indexed fields of their MessagePack maps. Pure.
+"""Indexes on fields of the dictionaries that one map stores in one partition. Pure.
 
-A field is a path of names, joined by dots. What it holds is indexed if it is None, a bool, a number other
-than NaN, text or bytes; these types are never mixed: 1 and True differ, 1 and 1.0 do not, and an interval
-has only values of the type of its ends. A value that is no map, a field that is missing, or one that holds
-anything else, is not indexed.
+A field is a path of names, joined by dots. It is indexed if it holds None, a bool, a number other than NaN,
+text or bytes. These types never mix: 1 equals 1.0 but not True, and a range contains only values of the type
+of its bounds. Missing fields, and values that are not dictionaries, are not indexed.
 
-An index is made when a partition is first asked about the field, a slice at a time, and then follows each
-change in the same turn. The field of what was there before is read from the old entry, so that no second
-table of keys is needed.
+The first query on a field builds its index, a slice at a time. After that, each change updates the index
+atomically. An update reads the field's previous value from the old entry, which saves a reverse table.
 """
 
 from __future__ import annotations
@@ -24,23 +22,25 @@ from cache.codec import decode_value
 from cache.errors import CodecError, RemoteProtocolError
 
 IDLE_SECONDS: Final = 600.0
-"""After so long without a query the indexes of a partition are given up; the next one makes them again."""
+"""Seconds without a query after which a partition's indexes are discarded. The next query rebuilds them."""
 
 SLICE: Final = 250
-"""Values decoded in one turn of the event loop: two milliseconds of work, about."""
+"""Values to decode in one iteration of the event loop, which takes approximately two milliseconds."""
 
 POSTING_BYTES: Final = 140
-"""Memory of one key in one index, about: a tuple, the field's value, its place in the list.
-Measured by `benchmarks/bench_query.py`."""
+"""Approximate memory per key and index: a tuple, the field's value and a list slot.
+
+Measured by `benchmarks/bench_query.py`.
+"""
 
 Rank = tuple[int, Any]
-"""(number of the type, value); those of one type compare. Any: a value of that type."""
+"""The sort key of a value: (number of its type, value)."""
 
 MISSING: Final = object()
 
 
 def rank_of(value: object) -> Rank | None:
-    """Return the place of a field's value among all, None if it is not indexed."""
+    """Return the sort key of a field's value, or None if it cannot be indexed."""
     if value is None:
         return (0, 0)
     if isinstance(value, bool):
@@ -53,7 +53,7 @@ def rank_of(value: object) -> Rank | None:
 
 
 def field_of(value: object, names: Sequence[str]) -> object:
-    """Return what a path leads to, or `MISSING`."""
+    """Return the nested field at the path `names`, or `MISSING`."""
     for name in names:
         if not isinstance(value, dict) or name not in value:
             return MISSING
@@ -62,13 +62,13 @@ def field_of(value: object, names: Sequence[str]) -> object:
 
 
 def decoded(entry: Entry | None) -> object:
-    """Return the value of an entry, None for none: whatever is no map has no fields."""
+    """Return the decoded value of an entry, or None if it is absent or cannot be decoded."""
     if entry is None or entry.value is None:
         return None
     try:
         return decode_value(entry.value)
     except CodecError:
-        return None  # Of a serializer, or damaged.
+        return None  # A custom serializer wrote the value, or it is damaged.
 
 
 def _rank_in(value: object, names: Sequence[str]) -> Rank | None:
@@ -78,12 +78,12 @@ def _rank_in(value: object, names: Sequence[str]) -> Rank | None:
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """An interval that a field has to be in; an end that is None is open to all of the type."""
+    """A range that a field must lie in. A bound of None is unlimited within the type."""
 
     path: str
     names: tuple[str, ...]
     kind: int
-    """Number of the type."""
+    """The number of the bounds' type; see `rank_of`."""
     low: Any
     high: Any
     # Any: values of that type.
@@ -92,10 +92,10 @@ class Condition:
 
     @classmethod
     def of(cls, record: ConditionRecord) -> Condition:
-        """Return the condition of its wire form.
+        """Decode a condition from its wire form.
 
         Raises:
-            RemoteProtocolError: the ends cannot be compared, or there are none.
+            RemoteProtocolError: the bounds cannot be compared, or both are missing.
         """
         ends = [_end(record.low), _end(record.high)]
         kinds = {end[0]: None for end in ends if end is not None}
@@ -106,7 +106,7 @@ class Condition:
         return cls(record.path, names, next(iter(kinds)), low, high, *record.is_open)
 
     def holds(self, value: object) -> bool:
-        """Return whether a map's field is in the interval."""
+        """Return whether the field of `value` lies in the range."""
         rank = _rank_in(value, self.names)
         if rank is None or rank[0] != self.kind:
             return False
@@ -131,7 +131,7 @@ def _end(encoded: bytes) -> Rank | None:
 
 
 class MapIndex:
-    """The indexes of one map in one partition: a `View`."""
+    """A `View` with the indexes of one map in one partition."""
 
     __slots__ = ("_count", "_entries", "_fields", "idle_at")
 
@@ -143,13 +143,13 @@ class MapIndex:
 
     @property
     def size_bytes(self) -> int:
-        """Memory it takes, about."""
+        """The approximate memory use."""
         return POSTING_BYTES * self._count
 
     # -- making ------------------------------------------------------------------------------
 
     def grow(self, paths: Iterable[str]) -> bool:
-        """Look at one more slice of entries for indexes on these paths; return whether all are complete."""
+        """Index one more slice of entries for `paths`; return whether all these indexes are complete."""
         for path in paths:
             field = self._fields.get(path)
             if field is None:
@@ -164,14 +164,14 @@ class MapIndex:
         postings = []
         for key in keys:
             rank = _rank_in(decoded(self._entries.get(key)), field.names)
-            # A key that was written meanwhile is there already.
+            # A key that was written during the build is already indexed.
             if rank is not None and (*rank, key) not in field:
                 postings.append((*rank, key))
         field.update(postings)
         self._count += len(postings)
 
     def changed(self, key: bytes, old: Entry | None, new: Entry | None) -> None:
-        """Follow a change of an entry."""
+        """Update the indexes for a changed entry."""
         before, after = decoded(old), decoded(new)
         for field in self._fields.values():
             gone, come = _rank_in(before, field.names), _rank_in(after, field.names)
@@ -187,9 +187,9 @@ class MapIndex:
     # -- asking ------------------------------------------------------------------------------
 
     def find(self, conditions: Sequence[Condition], after: bytes) -> Iterator[bytes]:
-        """Return the keys after one that meet the most selective condition, in order.
+        """Return the sorted keys after `after` that meet the most selective condition.
 
-        The others are to be looked at in the entries, and so is whether these live.
+        The caller must check the other conditions, and whether the entries have expired.
         """
         spans = [(*self._span(condition), condition) for condition in conditions]
         start, end, condition = min(spans, key=lambda span: span[1] - span[0])
@@ -219,4 +219,4 @@ class MapIndex:
 
 
 AFTER_ALL: Final = b"\xff"
-"""After every key: keys begin with a letter."""
+"""Sorts after every encoded key, because those begin with a letter."""

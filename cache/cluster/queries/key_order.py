@@ -1,7 +1,7 @@
-"""The keys that one map has in one partition, sorted. Pure.
+"""The sorted keys of one map in one partition. Pure.
 
-Made when a partition is first scanned that does not fit into one page, a slice at a time, and kept up to date
-while scans go on; a map that is not scanned costs nothing.
+The first scan of a large partition builds the order, a slice at a time. Writes keep it up to date while scans
+continue. A map that is not scanned costs nothing.
 """
 
 from __future__ import annotations
@@ -14,18 +14,17 @@ from sortedcontainers import SortedList
 from cache.cluster.replication.entries import Entry
 
 IDLE_SECONDS: Final = 30.0
-"""After so long without a scan the order is given up."""
+"""Seconds without a scan after which the order is discarded."""
 
 SLICE: Final = 1_000
-"""Keys put in order in one turn of the event loop, and keys looked at: a millisecond or two of work."""
+"""Keys to sort or examine in one iteration of the event loop, which takes one or two milliseconds."""
 
 KEY_BYTES: Final = 10
-"""Memory of a key here, about, besides the key itself, which the entry has anyway.
-Measured by `benchmarks/bench_query.py`."""
+"""Approximate memory per key, without the key's own bytes. Measured by `benchmarks/bench_query.py`."""
 
 
 class KeyOrder:
-    """Keys, tombstones included, in order: a `View`."""
+    """A `View` that keeps keys sorted, tombstones included."""
 
     def __init__(self, entries: Mapping[bytes, Entry], now: float) -> None:
         self._keys: SortedList[bytes] = SortedList()
@@ -33,20 +32,20 @@ class KeyOrder:
         self._entries = entries
         self.idle_at = now + IDLE_SECONDS
         self.sorted_count = 0
-        """Keys put in order so far, and not by writes: the work that making this took."""
+        """The number of keys that `grow` has processed."""
 
     @property
     def size_bytes(self) -> int:
-        """Memory it takes, about."""
+        """The approximate memory use."""
         return KEY_BYTES * len(self._keys)
 
     @property
     def is_complete(self) -> bool:
-        """Whether every key is in order."""
+        """Whether all keys are sorted."""
         return not self._pending
 
     def grow(self) -> None:
-        """Put another slice of keys in order."""
+        """Sort another slice of keys."""
         taken = self._pending[-SLICE:]
         del self._pending[-SLICE:]
         present = [key for key in taken if key in self._entries]
@@ -56,14 +55,14 @@ class KeyOrder:
         self.sorted_count += len(taken)
 
     def changed(self, key: bytes, old: Entry | None, new: Entry | None) -> None:
-        """Follow a key that comes or goes."""
+        """Add a new key, or discard a removed one."""
         if new is None:
             self._keys.discard(key)
         elif old is None and key not in self._keys:
             self._keys.add(key)
 
     def after(self, after: bytes, prefix: bytes) -> Iterator[bytes]:
-        """Yield the keys after one, in order: all of them, or text and bytes that begin with a prefix."""
+        """Yield the keys after `after` in order. A `prefix` selects text and bytes that begin with it."""
         if not prefix:
             yield from self._keys.irange(minimum=after, inclusive=(False, True))
             return

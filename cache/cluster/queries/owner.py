@@ -1,8 +1,8 @@
-"""The owner's side of scans and queries: pages of keys and values, in the order of the keys.
+"""The owner's side of scans and queries: builds pages of keys and values, sorted by key.
 
-A page is made in turns of a millisecond or two. Between them the partition may be lost, written or emptied,
-so each turn asks anew whether it is served here, and looks at the entries as they are. A page goes on after
-the last key that was looked at, on whichever owner: that is why each key present throughout is given once.
+A page is built in steps of one or two milliseconds. The partition may migrate or change between steps, so
+each step checks ownership again and reads the current entries. The next page resumes after the last examined
+key, even on another owner. Each key that exists throughout is therefore listed exactly once.
 """
 
 from __future__ import annotations
@@ -35,26 +35,26 @@ from cache.globs import check_pattern, key_matcher
 from cache.metrics import Metrics
 
 PAGE_MAX: Final = 10_000
-"""Entries of one page, whatever was asked for."""
+"""Maximum number of entries in a page, whatever the request says."""
 
 PAGE_BYTES: Final = 1024 * 1024
 """Bytes of keys and values after which a page ends."""
 
 LOOKED_MAX: Final = 50_000
-"""Keys looked at for one page, so that a search for little is answered before its caller gives up."""
+"""Maximum keys to examine for one page, so that a search with few matches responds before its timeout."""
 
 SMALL: Final = 2_000
-"""Keys that are sorted for each page; of more, an order is kept."""
+"""A partition with up to this many keys is sorted for each page. A larger one gets a `KeyOrder`."""
 
 PARTITION_WORK: Final = 10
-"""Keys that could be looked at in the time that it takes to come to a partition."""
+"""The fixed cost of visiting a partition, in examined keys."""
 
 Lister = Callable[[int, bytes], Awaitable[bool]]
-"""Adds what a partition has after a key to the page; returns whether it came to its end."""
+"""Adds a partition's entries after a key to the page; returns whether it reached the end."""
 
 
 class _Page:
-    """A page as it grows."""
+    """A page under construction."""
 
     def __init__(self, limit: int, *, with_values: bool, looked_max: float = LOOKED_MAX) -> None:
         self.limit = min(max(1, limit), PAGE_MAX)
@@ -64,7 +64,7 @@ class _Page:
         self.refused: list[int] = []
         self.halfway = -1
         self.after = b""
-        """Last key that was looked at."""
+        """The last examined key."""
         self._with_values = with_values
         self._looked, self._looked_max = 0, looked_max
         self._size = 0
@@ -89,7 +89,7 @@ class _Page:
         now: float,
         wanted: Callable[[bytes, Entry], bool],
     ) -> bool:
-        """Look at one slice of keys; return whether there are no more."""
+        """Add the matches in one slice of `keys`; return whether the keys are exhausted."""
         for key in islice(keys, SLICE):
             self._looked += 1
             self.after = key
@@ -192,7 +192,7 @@ class QueryService:
         async def scan(partition: int, after: bytes) -> bool:
             count = len(self._replication.serve(partition).replica.entries(name))
             if page.keys and page.limit - len(page.keys) < count <= min(SMALL, page.limit):
-                return False  # It fits into the next page as a whole.
+                return False  # The whole partition fits into the next page.
             return await walk(partition, after)
 
         return scan
@@ -204,7 +204,7 @@ class QueryService:
         keys_after: Callable[[PartitionReplica, bytes], Iterator[bytes] | None],
         wanted: Callable[[bytes, Entry], bool],
     ) -> Lister:
-        """Return what goes through the keys of a partition, which are None until they are in order."""
+        """Return a `Lister` over `keys_after`, which returns None while it is still sorting or indexing."""
 
         async def walk(partition: int, after: bytes) -> bool:
             while True:
@@ -227,7 +227,7 @@ class QueryService:
     def _in_order(
         self, replica: PartitionReplica, name: str, after: bytes, prefix: bytes
     ) -> Iterator[bytes] | None:
-        """Return the keys after one; None when the order is not made yet."""
+        """Return the sorted keys after `after`, or sort another slice and return None."""
         entries, now = replica.entries(name), self._clock.monotonic()
         order = replica.view(name, KeyOrder)
         if order is None:
@@ -264,7 +264,7 @@ class QueryService:
     def _index(
         self, replica: PartitionReplica, name: str, conditions: list[Condition]
     ) -> MapIndex | None:
-        """Return the indexes of a map, once those on the fields asked about are complete."""
+        """Return a map's indexes if they cover `conditions`, or index another slice and return None."""
         now = self._clock.monotonic()
         index = replica.view(name, MapIndex)
         if index is None:

@@ -1,7 +1,7 @@
-"""The values that one indexed field has in one partition, in order, each with its key. Pure.
+"""The sorted values of one indexed field in one partition, each with its key. Pure.
 
-With the default of 1024 partitions most hold few keys, and what counts for the garbage collector is how many
-objects it looks at, not their size: those of a `SortedList` are made only where there are many keys.
+Small indexes use a plain list. Most of the default 1024 partitions hold few keys, and a `SortedList` for each
+would give the garbage collector many more objects to visit.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from typing import Any, Final
 from sortedcontainers import SortedList
 
 Posting = tuple[int, Any, bytes]
-"""(number of the value's type, value, key). Any: a value of that type."""
+"""(number of the value's type, value, key)."""
 
 FEW: Final = 1_000
-"""Postings up to which a plain list is as fast: moving so many pointers takes less than a microsecond."""
+"""A plain list is fast enough up to this length, because an insertion takes less than a microsecond."""
 
 
 class Postings:
@@ -28,13 +28,13 @@ class Postings:
         self.names = names
         """The path to the field."""
         self.pending: list[bytes] | None = list(keys)
-        """Keys to look at before the index is complete; None when it is."""
+        """Keys that remain to be indexed; None when the index is complete."""
         self._few: list[Posting] = []
         self._many: SortedList[Posting] | None = None
-        """All of them, once they are many; `_few` is empty then."""
+        """Replaces `_few` once there are more than `FEW` postings."""
 
     def take(self, count: int) -> Sequence[bytes]:
-        """Take some keys out of those to look at; none when the index is complete."""
+        """Remove and return up to `count` keys that remain to be indexed."""
         if self.pending is None:
             return ()
         taken = self.pending[-count:]
@@ -50,7 +50,7 @@ class Postings:
         return at < len(self._few) and self._few[at] == posting
 
     def add(self, posting: Posting) -> None:
-        """Add one that is not there."""
+        """Add a posting, which must be new."""
         if self._many is None:
             insort(self._few, posting)
             self._divide()
@@ -58,7 +58,7 @@ class Postings:
             self._many.add(posting)
 
     def update(self, postings: Iterable[Posting]) -> None:
-        """Add some that are not there."""
+        """Add postings, which must be new."""
         if self._many is None:
             self._few.extend(postings)
             self._few.sort()
@@ -71,24 +71,24 @@ class Postings:
             self._many, self._few = SortedList(self._few), []
 
     def remove(self, posting: Posting) -> None:
-        """Remove one that is there."""
+        """Remove a posting, which must be present."""
         if self._many is None:
             del self._few[bisect_left(self._few, posting)]
         else:
             self._many.remove(posting)
 
     def before(self, least: tuple[Any, ...]) -> int:
-        """Return how many are less than this beginning of a posting. Any: as in `Posting`."""
+        """Return how many postings are less than `least`, a posting or a prefix of one."""
         if self._many is None:
             return bisect_left(self._few, least)
         return self._many.bisect_left(least)
 
     def up_to(self, last: Posting) -> int:
-        """Return how many are this one or less."""
+        """Return how many postings are less than or equal to `last`."""
         return (
             bisect_right(self._few, last) if self._many is None else self._many.bisect_right(last)
         )
 
     def between(self, start: int, end: int) -> Iterable[Posting]:
-        """Return those from one place to before another."""
+        """Return the slice `start:end` of the postings."""
         return self._few[start:end] if self._many is None else self._many.islice(start, end)

@@ -1,4 +1,4 @@
-"""One map as a member reaches it, below the values: where a key is, its bytes in and out."""
+"""Access to one map in terms of bytes: encoding, partitioning, and the choice of where to read."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from cache.serializers import Serializer
 
 
 class MapAccess:
-    """What a handle of a map does its operations with."""
+    """Encodes keys and values of one map, finds their partition, reads and writes through the router."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class MapAccess:
         self.near = near
         self.partition_count = router.config.partition_count
         self.decode: Callable[[bytes], object] = decode_value
-        """Returns the value of its bytes."""
+        """Decodes a stored value."""
         self._encode_value: Callable[[object], bytes] = encode_value
         if serializer is not None:
             self._encode_value = partial(serializer.encode, context=name)
@@ -68,39 +68,39 @@ class MapAccess:
         self._serving = router.site.serving
         store = router.config.stores.get(name)
         self._is_loaded = store is not None and store.read
-        """Whether an absent key has to be asked of the owner's store; kept out of the path of other maps."""
+        """Whether the owner loads absent keys from a store."""
         self._reads_here = router.config.read_quorum == 1 and not self._is_loaded
         watches_reads = router.policies.of(name).watches_reads
         keeps_some = router.config.limits.recent_bytes_max > OVERHEAD_BYTES
-        # Only what every handle of the map decodes alike.
+        # All handles of the map share the decoded values, so a handle with a serializer cannot use them.
         remembers = self._reads_here and serializer is None and not watches_reads and keeps_some
         self.recent: dict[str, Any] = router.site.recent.of(name) if remembers else {}
-        """Values of keys that are served here, see `RecentReads`; to be read while `validity` lasts."""
-        # Any: values of the map, or pairs of one and the instant at which it ends.
+        """Decoded values of keys that are served here (see `RecentReads`), readable until `validity`."""
+        # Any: a value of the map, or a pair of a value and its expiry time.
         self.recent_bytes_max = VALUE_BYTES_MAX if remembers else -1
-        """Bytes of the largest value that is remembered."""
+        """Size of the largest value that `recent` accepts."""
         self._key_limit = router.config.limits.key_bytes_max
         self._value_limit = router.config.limits.value_bytes_max
 
     def locate(self, key: Key) -> tuple[bytes, int]:
-        """Return the bytes of a key, and its partition.
+        """Return the encoded key and its partition.
 
         Raises:
-            CodecError: no key, or over the limit.
+            CodecError: the key is invalid or too long.
         """
-        try:  # Texts, and `partition_of`, without a call: the hot path.
+        try:  # Inlines `encode_key` for text, and `partition_of`, because this is the hot path.
             encoded = b"s" + key.encode() if type(key) is str else encode_key(key)
         except UnicodeEncodeError:
-            encoded = encode_key(key)  # Which says what is wrong.
+            encoded = encode_key(key)  # Raises a descriptive error.
         if len(encoded) > self._key_limit:
             check_key(encoded, self._key_limit)
         return encoded, xxh3_64_intdigest(encoded, self._seed) % self.partition_count
 
     def columns(self, keys: Iterable[K]) -> Columns[K]:
-        """Return many keys with their bytes and partitions.
+        """Return `keys` with their encodings and partitions.
 
         Raises:
-            CodecError: one is no key, or over the limit.
+            CodecError: a key is invalid or too long.
         """
         columns = Columns.of(keys, self._seed, self.partition_count)
         limit = self._key_limit
@@ -110,7 +110,7 @@ class MapAccess:
         return columns
 
     def decode_items(self, encoded: Mapping[K, bytes | None]) -> dict[K, object]:
-        """Return the values of many keys, without those that have none."""
+        """Decode the values of many keys, leaving out absent keys."""
         if self.decode is decode_value:
             return decode_items(encoded.items())
         return {key: self.decode(raw) for key, raw in encoded.items() if raw is not None}
@@ -120,14 +120,14 @@ class MapAccess:
         return partition_of(encoded, self._seed, self.partition_count)
 
     def owner_of(self, key: Key) -> MemberId | None:
-        """Return who owns a key, by this member's table."""
+        """Return the owner of a key according to this member's table."""
         return self.router.owner(self.locate(key)[1])
 
     def encode(self, value: object, tags: Sequence[str] = ()) -> bytes:
-        """Return the bytes of a value with its tags.
+        """Encode a value together with its tags.
 
         Raises:
-            CodecError: it cannot be stored, or is over the limit.
+            CodecError: the value cannot be encoded or is too large.
         """
         encoded = self._encode_value(value)
         if tags:
@@ -137,7 +137,7 @@ class MapAccess:
         return encoded
 
     def seconds(self, ttl: Ttl) -> float:
-        """Return a time to live as the wire has it."""
+        """Convert a time to live to its wire form, applying the handle's default."""
         return self._ttl if ttl is DEFAULT else wire_ttl(ttl, self._ttl)
 
     # -- one key -----------------------------------------------------------------------------
@@ -157,15 +157,19 @@ class MapAccess:
         *,
         is_attempt: bool = False,
     ) -> Entry | Reading | Awaitable[bytes | None] | None:
-        """Return the live entry of a key that is served here, None if it is absent.
+        """Read a key from local memory, or start reading it elsewhere.
 
-        Of a key that is not served here, what to await for its encoded value: if `is_attempt`, it may be a
-        `Reading`. What that resolves with is for `value_of`, and when it fails, `read_again`.
+        This is not a coroutine, because creating one would slow down every local read.
+
+        Returns:
+            For a local read, the live entry, or None if the key is absent. Otherwise an awaitable of the
+            encoded value. With `is_attempt`, that may be a `Reading`, which does not retry: pass its result
+            to `value_of`, or its error to `read_again`.
         """
-        try:  # As `locate`, without a call: the hot path.
+        try:  # Inlines `locate`, because this is the hot path.
             encoded = b"s" + key.encode() if type(key) is str else encode_key(key)
         except UnicodeEncodeError:
-            encoded = encode_key(key)  # Which says what is wrong.
+            encoded = encode_key(key)  # Raises a descriptive error.
         if len(encoded) > self._key_limit:
             check_key(encoded, self._key_limit)
         partition = xxh3_64_intdigest(encoded, self._seed) % self.partition_count
@@ -189,10 +193,10 @@ class MapAccess:
         return self._read_elsewhere(encoded, partition, max_staleness, deadline)
 
     async def read_again(self, key: Key, began_at: float, error: CacheError) -> bytes | None:
-        """Return what a read found whose first attempt, begun at `began_at`, failed with `error`.
+        """Retry a read whose first attempt started at `began_at` and failed with `error`.
 
         Raises:
-            CacheError: `error`, if it is none that another attempt can mend.
+            CacheError: `error` itself, if a retry cannot help.
         """
         if not isinstance(error, RETRIED):
             raise error
@@ -201,12 +205,12 @@ class MapAccess:
         return await self.router.read_again(self.name, partition, encoded, deadline)
 
     def _used(self, replica: PartitionReplica, encoded: bytes, now: float) -> Entry | None:
-        """Return the live entry of a key, None if it is absent; it counts as a use of the entry."""
+        """Return the live entry of a key, or None, and record the access."""
         entry = replica.use(self.name, encoded, now)
         return None if entry is None or entry.value is None or now >= entry.expires_at else entry
 
     def remember(self, key: str, entry: Entry, value: object) -> None:
-        """Keep the value of an entry that was read here in this turn of the loop, if it is its turn."""
+        """Offer `recent` the value of an entry that was read in this iteration of the event loop."""
         if self.site.recent.has_turn():
             encoded, partition = self.locate(key)
             replica = self._serving[partition]
@@ -231,7 +235,7 @@ class MapAccess:
         return reply.value
 
     def _read_loaded(self, encoded: bytes, partition: int) -> bytes | None:
-        """Return what is here of a map that is loaded, None to ask its owner."""
+        """Read a key of a read-through map locally. None means that the caller must ask the owner."""
         replica, now = self._serving[partition], self.now()
         is_current = now <= self.validity.until
         is_enough = self.router.config.read_quorum == 1 and is_current
@@ -240,10 +244,10 @@ class MapAccess:
         return replica.get(self.name, encoded, now)
 
     async def read_each(self, keys: Collection[K], deadline: float) -> dict[K, bytes | None]:
-        """Return the encoded values of keys that no batch answered: patiently.
+        """Read keys one by one, with retries; return their encoded values.
 
         Raises:
-            RejectedError: some could not be read.
+            RejectedError: some keys could not be read.
         """
         found = await each(keys, lambda key: self.read(key, deadline))
         for outcome in found.values():
@@ -252,29 +256,28 @@ class MapAccess:
         return {key: raw for key, raw in found.items() if not isinstance(raw, CacheError)}
 
     def recording(self, recorder: object) -> MapAccess:
-        """Return an access that asks `recorder` instead: what operations on one key need of a router."""
+        """Return a copy of this object that uses `recorder` as its router, for a pipeline."""
         other = copy(self)
         other.router = cast(Router, recorder)
         other.near = None
-        other._reads_here = other._is_loaded = False  # It may follow a write of the same pipeline.
+        other._reads_here = other._is_loaded = False  # A read may follow a write in the pipeline.
         other.recent, other.recent_bytes_max = {}, -1
         return other
 
     def read_here(self, key: Key) -> Entry | bytes | None:
-        """Return the live entry of a key that this member owns, or the bytes of a near copy; for any thread.
+        """Return the live entry of an owned key, or the encoded value from the near cache. Thread-safe.
 
-        While the loop's thread changes the copy, this one looks into it without a lock, and may:
+        Another thread may read without a lock while the event loop changes the replica:
 
-        1. A look is a few reads of lists and dicts with keys of `bytes`, each of which is atomic. What is
-           found is an entry, which nobody changes.
-        2. An overwrite may take a key out and put it in again. So None says nothing, and the caller asks
-           the loop.
-        3. The partition may be handed over between the look at the table and the look at the copy. Then
-           what is found was current when the call began: a copy gets newer values, or has one taken back
-           that was never acknowledged.
+        1. A lookup is a few atomic reads of lists and of dicts with `bytes` keys. Entries are immutable.
+        2. An overwrite may remove a key and insert it again. None therefore does not prove absence, and the
+           caller has to ask the event loop.
+        3. The partition may migrate between the lookups in the table and in the replica. The entry was then
+           still current when the call began, because a replica only receives newer values or rolls back
+           unacknowledged ones.
 
-        Near copies: see `MapCopies.peek`. What is remembered (`recent`) is forgotten before it is replaced:
-        who finds it there began before the replacement ended, as in 3.
+        A value leaves `recent` before it is replaced, so a reader that finds it there began before the
+        replacement ended. For the near cache, see `MapCopies.peek`.
         """
         near = self.near
         if near is None and not self._reads_here:
@@ -292,7 +295,7 @@ class MapAccess:
     async def modify(
         self, name: int, key: Key, value: bytes = b"", ttl: Ttl = DEFAULT, *, number: int = 0
     ) -> bytes | None:
-        """Have one of the `MODIFY_…` operations done to a key by its owner; return its result."""
+        """Run one of the `MODIFY_…` operations on the key's owner; return its result."""
         encoded, partition = self.locate(key)
         seconds = self.seconds(ttl)
         operation = self.operations.begin()

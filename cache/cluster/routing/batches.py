@@ -1,4 +1,4 @@
-"""Many keys of one map at a time: one request per member, all at once; what is left over goes key by key."""
+"""Operations on many keys: concurrent requests to their owners, then retries of single keys."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Batches:
         self._router = router
 
     async def get(self, columns: Columns[K]) -> dict[K, bytes | None]:
-        """Return the encoded values, None for absent keys; what was not answered is left out."""
+        """Return the encoded values, None for absent keys. Keys whose request failed are left out."""
         batches = self._by_owner(columns)
         replies = await self._router.to_members(
             [
@@ -56,7 +56,7 @@ class Batches:
 
         Raises:
             RejectedError: no key was stored.
-            BatchError: says which keys were not, or may not have been.
+            BatchError: names the keys that were not, or may not have been, stored.
         """
 
         def together(batch: Columns[K], first: int, over: int) -> SetMany:
@@ -74,7 +74,7 @@ class Batches:
 
         Raises:
             RejectedError: no key was removed.
-            BatchError: says which keys were not, or may not have been.
+            BatchError: names the keys that were not, or may not have been, removed.
         """
 
         def together(batch: Columns[K], first: int, over: int) -> DeleteMany:
@@ -91,7 +91,7 @@ class Batches:
         together: Callable[[Columns[K], int, int], SetMany | DeleteMany],
         alone: Callable[[K, bytes, int, int], Set | Modify],
     ) -> int:
-        """Write the keys together, then each alone that the batch did not; return how many changed."""
+        """Write the keys in batches, then retry each failed key; return how many keys changed."""
         operations, deadline = self._router.operations, self._router.deadline()
         first = operations.begin(max(1, len(columns.keys)))
         try:
@@ -106,7 +106,7 @@ class Batches:
         request: Callable[[Columns[K], int, int], SetMany | DeleteMany],
         first: int,
     ) -> dict[K, tuple[int, int]]:
-        """Send the batches, numbered from `first`; return the code and the number of each key."""
+        """Send the batches with ids from `first` on; return the outcome code and id of each key."""
         over = self._router.operations.lowest()
         batches, requests = self._by_owner(columns), []
         for member, batch in batches:
@@ -133,7 +133,7 @@ class Batches:
         request: Callable[[K, bytes, int, int], Set | Modify],
         deadline: float,
     ) -> int:
-        """Do alone what the batch did not, by one deadline; return how many keys there was an effect on."""
+        """Retry each failed key until `deadline`; return how many keys changed in total."""
         effects = sum(code for code, _ in outcomes.values() if code > 0)
         left = {key: outcome for key, outcome in outcomes.items() if outcome[0] < 0}
         if not left:

@@ -1,4 +1,4 @@
-"""Keys of one map side by side: what is done to many of them is done column by column, not key by key."""
+"""Keys of one map in parallel lists, so that batch operations work on whole lists at a time."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from cache.keys import K
 
 @dataclass(frozen=True, slots=True)
 class Columns(Generic[K]):
-    """Keys, each once, with their bytes and their partitions in the same order."""
+    """Distinct keys, with their encodings and partitions in the same order."""
 
     keys: list[K]
     encoded: list[bytes]
@@ -22,10 +22,10 @@ class Columns(Generic[K]):
 
     @staticmethod
     def of(keys: Iterable[K], seed: int, partition_count: int) -> Columns[K]:
-        """Return the columns of `keys`; `seed` is that of their map.
+        """Return the columns of `keys`. `seed` is the hash seed of their map.
 
         Raises:
-            CodecError: one is no key.
+            CodecError: a key is invalid.
         """
         given = list(keys)
         encoded = encode_keys(given)
@@ -37,7 +37,7 @@ class Columns(Generic[K]):
     def by_owner(
         self, owners: Sequence[MemberId | None], limit: int
     ) -> list[tuple[MemberId | None, Columns[K]]]:
-        """Return the columns of each owner, at most `limit` keys together."""
+        """Split the columns by owner, into batches of at most `limit` keys."""
         places: dict[MemberId | None, list[int]] = {}
         members = dict.fromkeys(map(owners.__getitem__, self.partitions))
         if len(members) > 1:
@@ -52,7 +52,7 @@ class Columns(Generic[K]):
         return batches
 
     def at(self, places: Sequence[int]) -> Columns[K]:
-        """Return the columns of the keys at those places."""
+        """Return the columns of the keys at the indexes `places`."""
         return Columns(
             [self.keys[place] for place in places],
             [self.encoded[place] for place in places],
@@ -60,7 +60,7 @@ class Columns(Generic[K]):
         )
 
     def between(self, start: int, end: int) -> Columns[K]:
-        """Return the columns of the keys from `start` to before `end`."""
+        """Return the slice `start:end` of the columns."""
         if start == 0 and end >= len(self.keys):
             return self
         return Columns(self.keys[start:end], self.encoded[start:end], self.partitions[start:end])

@@ -1,4 +1,4 @@
-"""All of a map: operations on every partition, wherever it is and also while it moves."""
+"""Runs an operation on every partition of a map, also while partitions migrate."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from cache.errors import CacheError, IndeterminateError, RejectedError, RemotePr
 
 
 class _Progress:
-    """How far a request to all owners has come."""
+    """The progress of a request to all owners."""
 
     def __init__(self) -> None:
         self.total = 0
         self.is_unknown = False
-        """Whether some request was sent, and it is not known what came of it."""
+        """Whether the outcome of some request is unknown."""
 
     @property
     def is_any(self) -> bool:
-        """Whether something was done, or may have been."""
+        """Whether the operation had, or may have had, any effect."""
         return self.total > 0 or self.is_unknown
 
 
 class FanOut:
-    """Operations on all partitions of one map."""
+    """Sends requests to the owners of all partitions, and retries the partitions that fail."""
 
     def __init__(self, name: str, router: Router) -> None:
         self._name = name
@@ -36,7 +36,7 @@ class FanOut:
         self._partition_count = router.config.partition_count
 
     async def count(self, request: Callable[[list[int]], Any], what: str) -> int:
-        """Send a request to every owner, for its partitions; return the sum of what they counted.
+        """Send each owner a request for its partitions; return the sum of their counts.
 
         Raises:
             RejectedError: some partitions had no owner within the operation timeout.
@@ -45,16 +45,15 @@ class FanOut:
         return await self._count(request, what, _Progress())
 
     async def remove(self, request: Callable[[list[int], int, int], Any], what: str) -> int:
-        """Have keys removed by every owner; return how many. Each does it once, however often it is asked.
+        """Remove keys on every owner; return how many. Retries take effect once.
 
         Args:
-            request: makes the request about these partitions, of the number of the operation and of that
-                below which all are over.
-            what: the operation, for errors.
+            request: builds the request from the partitions, the operation id and `OperationIds.lowest`.
+            what: the name of the operation, for error messages.
 
         Raises:
             RejectedError: no key was removed.
-            IndeterminateError: some keys were, or may have been.
+            IndeterminateError: some keys were removed, or may have been.
         """
         # Any: a map request about these partitions.
         operations, progress = self._router.operations, _Progress()
@@ -110,15 +109,15 @@ class FanOut:
         what: str,
         partitions: Iterable[int] | None = None,
     ) -> AsyncIterator[EntriesPage]:
-        """Yield what each owner lists, a page at a time; each partition goes on after its last key.
+        """Yield pages of entries from all owners. Each partition resumes after its last key.
 
         Args:
-            request: makes the request about these partitions, of which the first goes on after a key.
-            what: the operation, for errors.
-            partitions: only these; None for all.
+            request: builds the request from the partitions and the cursor of the first of them.
+            what: the name of the operation, for error messages.
+            partitions: the partitions to list; None for all.
 
         Raises:
-            RejectedError: no partition that is left had an owner within the operation timeout.
+            RejectedError: no remaining partition had an owner within the operation timeout.
         """
         # Any: a map request.
         every = range(self._partition_count)
@@ -130,14 +129,14 @@ class FanOut:
                 backoff = await self._router.pause(backoff, deadline, what)
             for page in pages:
                 yield page
-            await asyncio.sleep(0)  # Pages that were all made here have waited for nothing.
+            await asyncio.sleep(0)  # Local pages may never have yielded to the event loop.
 
     async def _round(
         self, cursors: dict[int, bytes], request: Callable[[list[int], bytes], Any]
     ) -> list[EntriesPage]:
-        """Ask every owner for a page, and move the cursors; a partition that was listed loses its own."""
-        # Any: a map request. A partition that is half listed goes first: only the first one of a request
-        # has a cursor.
+        """Request a page from every owner. Advance the cursors, and remove those of finished partitions."""
+        # Any: a map request.
+        # A partly listed partition goes first, because a request has a cursor only for its first partition.
         order = sorted(cursors, key=lambda partition: (not cursors[partition], partition))
         requests = []
         for member, partitions in self._by_owner(order):
@@ -148,7 +147,7 @@ class FanOut:
         for reply in await self._router.to_members(requests):
             if isinstance(reply, CacheError):
                 if isinstance(reply, RemoteProtocolError):
-                    raise reply  # It would say so for ever.
+                    raise reply  # A retry would fail in the same way.
                 continue
             assert isinstance(reply, EntriesPage)
             for partition in reply.finished:

@@ -1,7 +1,7 @@
-"""Requests to members that this process cannot reach: another member forwards them.
+"""Forwards requests through a third member when this process cannot reach their destination.
 
-A firewall or a bad cable separates two that everybody else reaches. Gossip finds a way round it, so nobody is
-declared dead, the table stays, and the requests of maps have to find one, too.
+A firewall or a bad cable can separate two members that all others reach. Gossip routes around the fault, so
+neither is declared dead and the table does not change. Map requests therefore need a detour, too.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ CONNECT_INTERVAL: Final = 2.0
 
 
 class Detours:
-    """Knows which members cannot be reached from here, and who is to forward requests to them.
+    """Tracks the members that this process cannot reach, and chooses forwarders for them.
 
     Args:
-        on_change: called when requests to some member have to take another way.
+        on_change: called when a member becomes unreachable, or reachable again.
     """
 
     def __init__(self, rpc: RpcEndpoint, clock: Clock, on_change: Callable[[], None]) -> None:
@@ -33,12 +33,12 @@ class Detours:
         self._on_change = on_change
         self._members: Mapping[MemberId, Address] = {}
         self._unreachable: dict[Address, float] = {}
-        """Members that the last connection did not reach, and when to connect again."""
+        """The instant of the next connection attempt for each unreachable member."""
         self._turn = 0
         rpc.on_unreachable = self._add
 
     def follow(self, members: Mapping[MemberId, Address]) -> None:
-        """Go by the members of another table."""
+        """Use the members of a new table."""
         self._members = members
         listed = dict.fromkeys(members.values())
         self._unreachable = {a: at for a, at in self._unreachable.items() if a in listed}
@@ -48,9 +48,9 @@ class Detours:
         return address in self._unreachable
 
     def forwarder(self, address: Address, me: MemberId) -> Address | None:
-        """Return who forwards the next request to a member; None to send it directly.
+        """Return the forwarder of the next request to a member; None to send it directly.
 
-        Each call names another forwarder, because that one may not reach the member either.
+        The forwarders take turns, because some of them may not reach the member either.
         """
         if address not in self._unreachable:
             return None
@@ -86,11 +86,14 @@ def serve_forwarding(
     kinds: Container[type],
     check_current: Callable[[], None],
 ) -> None:
-    """Forward requests of these types to members of the table.
+    """Forward requests of the types in `kinds` to members of the table.
 
-    `check_current` raises if this member was stalled. Otherwise a write could take effect twice: 1. A request
-    waits here while this member stands still. 2. Its caller repeats it elsewhere, and has the answer.
-    3. Others write. 4. This member goes on.
+    `check_current` raises if this member was stalled. Otherwise a write could take effect twice:
+
+    1. A request waits here while this member is paused.
+    2. Its caller retries elsewhere and gets a response.
+    3. Other callers write the key.
+    4. This member resumes and forwards the old request.
     """
 
     def forward(message: ForwardRequest, peer: Peer) -> Awaitable[Reply]:

@@ -1,4 +1,4 @@
-"""What came of a call: of one that was given up, of one about several keys, each done alone if need be."""
+"""Runs operations key by key, and builds the errors of calls that timed out or partly failed."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ T = TypeVar("T")
 H = TypeVar("H")
 
 ALONE_MAX: Final = 64
-"""Keys that are done alone at the same time."""
+"""Maximum number of keys that `each` handles concurrently."""
 
 BATCH_SHARE: Final = 0.5
-"""Part of the operation timeout for a batch; the rest is for what has to be done alone."""
+"""Share of the operation timeout for a batch. The rest is for retrying single keys."""
 
 NAMED_MAX: Final = 3
-"""Keys that the text of an error names."""
+"""Maximum number of keys in an error message."""
 
 
 async def each(keys: Collection[H], do: Callable[[H], Awaitable[T]]) -> dict[H, T | CacheError]:
-    """Do something for each key; return what came of it."""
+    """Await `do` for each key, concurrently; return each result or error."""
     outcomes: dict[H, T | CacheError] = {}
     waiting = iter(keys)
 
@@ -48,7 +48,7 @@ async def each(keys: Collection[H], do: Callable[[H], Awaitable[T]]) -> dict[H, 
 
 
 def gave_up(unknown: IndeterminateError | None, last: CacheError, seconds: float) -> CacheError:
-    """Return the error of a call tried for so many seconds; `unknown`: of an attempt that was sent."""
+    """Return the error of a call that timed out. `unknown` is from an attempt that may have been applied."""
     if unknown is not None:
         return OperationTimeoutError(
             f"no confirmation within operation_timeout={seconds} s: {unknown}"
@@ -59,18 +59,17 @@ def gave_up(unknown: IndeterminateError | None, last: CacheError, seconds: float
 
 
 def uncertain(key: Key, error: CacheError) -> CacheError:
-    """Return the error of a key whose batch was sent and not answered, if it was refused afterwards."""
+    """Turn a rejection into `IndeterminateError`, for a key whose batch got no response earlier."""
     if not isinstance(error, RejectedError):
         return error
-    # This attempt was refused, but that of the batch may have been applied.
     return IndeterminateError(f"{key!r} of a batch, not confirmed; then: {error}")
 
 
 def raise_failed(failed: Mapping[K, Exception], failures: int, count: int, what: str) -> None:
-    """Raise what says how a call about `count` keys or operations failed, if some of them did.
+    """Raise the error of a call with `count` keys or operations, if any of them failed.
 
     Raises:
-        RejectedError: all of them were refused for the same kind of reason; nothing was applied.
+        RejectedError: all of them were rejected; nothing was applied.
         BatchError: some were, or may have been, applied.
     """
     if not failed:

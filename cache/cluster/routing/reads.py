@@ -82,10 +82,10 @@ class Reads:
         return reading
 
     def value_of(self, answer: bytes | Reply | None) -> bytes | None:
-        """Return the encoded value that a reading resolved with.
+        """Return the encoded value from the result of a `Reading`.
 
         Raises:
-            RemoteProtocolError: the member answered with something else.
+            RemoteProtocolError: the response has the wrong type.
         """
         if answer is None or type(answer) is bytes:
             return answer
@@ -95,7 +95,7 @@ class Reads:
         return answer.value
 
     def forget_lone(self) -> None:
-        """Give up what a lone read that has ended resolved with, or raised."""
+        """Release the result or error of a finished lone read."""
         if self._lone is not None and self._lone.done():
             self._lone = None
 
@@ -144,5 +144,5 @@ class Reads:
         elif self._large_maps:
             self._large_maps.pop(map_name, None)
         for reading, value in zip(readings, values, strict=True):
-            if not reading.done():  # Else its caller has left.
+            if not reading.done():  # Otherwise its caller was cancelled.
                 reading.set_result(value)

@@ -1,7 +1,7 @@
-"""Getting a request to the member that owns the key, and again until it is answered or its time is up.
+"""Sends a request to the owner of its key, and retries until it gets a response or the deadline passes.
 
-Outcomes, in the caller's terms: a reply; `RejectedError` (applied nowhere); `IndeterminateError` (an attempt
-was sent and its fate is not known). Every attempt of one operation carries the same operation id.
+A call ends with a reply, with `RejectedError` (applied nowhere), or with `IndeterminateError` (an attempt was
+sent and its outcome is unknown). Every attempt of one operation carries the same operation id.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from cache.cluster.routing.reads import Reading, Reads
 from cache.cluster.routing.routes import Route, routes_of
 from cache.cluster.routing.sets import Sets
 from cache.cluster.routing.site import Site, TableSource
-from cache.cluster.routing.state import SAYING_INTERVAL, OperationIds
+from cache.cluster.routing.state import LOWEST_INTERVAL, OperationIds
 from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.messages import Done, ForwardRequest, Get, GetNear, Reply, Set, Value
 from cache.errors import (
@@ -43,24 +43,25 @@ from cache.metrics import Metrics
 
 BACKOFF_FIRST: Final = 0.002
 BACKOFF_MAX: Final = 0.1
-"""Seconds between attempts: doubled from the first to the largest."""
+"""Seconds between attempts. The pause doubles from `BACKOFF_FIRST` up to this limit."""
 
 RETRIED: Final = (IndeterminateError, NotOwnerError, OverloadedError, UnavailableError)
-"""What an attempt may end with that another attempt may mend."""
+"""Errors after which another attempt may succeed."""
 
 READ_PATIENCE: Final = 1.0
-"""Seconds an owner has to answer a read before a backup is asked. Each further attempt has twice as long: a
-large value, or a slow link, may need more."""
+"""Seconds an owner has to answer a read before the router tries a backup. The timeout doubles with each
+attempt, because a large value or a slow link may need longer.
+"""
 
 
 class Router:
     """Sends requests to owners.
 
     Args:
-        tables: who knows the owners.
-        site: where calls come from.
-        dispatch: carries out a request whose owner is this member.
-        operations: numbers what is asked for here.
+        tables: provides the partition table.
+        site: the calling process.
+        dispatch: runs a request whose owner is this member.
+        operations: issues the operation ids of this process.
     """
 
     def __init__(
@@ -89,26 +90,29 @@ class Router:
         self.value_of = self._reads.value_of
         self._sets = Sets(site.rpc, operations, timeout=config.operation_timeout)
         self.near = NearCopies()
-        """Copies kept here, whose keys may be written from here; see `near_reader.py`."""
+        """Called with each request that may write, before it is sent and after it ends.
+
+        The near cache sets this hook to invalidate the keys that this process writes.
+        """
         self._detours = Detours(site.rpc, clock, self._forget_routes)
         self._detours.follow(tables.table.addresses)
         self._next_table: asyncio.Future[None] | None = None
         site.on_table(self._on_table)
         self._closed = False
         self._routes: Sequence[Route | None] | None = None
-        """The way to the keys of each partition, by the table of the moment; None once that changes."""
+        """The route of each partition; None until the first use after a change."""
 
     @property
     def is_closed(self) -> bool:
-        """Whether every further operation is refused."""
+        """Whether the router rejects all operations."""
         return self._closed
 
     def close(self) -> None:
-        """Refuse every further operation."""
+        """Reject all further operations."""
         self._closed = True
 
     def check(self) -> None:
-        """Raise `ClosedError` or `NoQuorumError` while every operation would be refused."""
+        """Raise `ClosedError` or `NoQuorumError` if every operation would be rejected now."""
         if self._closed:
             raise ClosedError("the node is closed")
         self.site.check_member_quorum()
@@ -118,21 +122,21 @@ class Router:
         return self.clock.monotonic() + self.config.operation_timeout
 
     def owner(self, partition: int) -> MemberId | None:
-        """Return who owns a partition by this member's table."""
+        """Return the owner of a partition according to this member's table."""
         return self._tables.table.owners[partition]
 
     @property
     def owners(self) -> Sequence[MemberId | None]:
-        """The owner of each partition by this member's table."""
+        """The owner of each partition according to this member's table."""
         return self._tables.table.owners
 
     @property
     def addresses(self) -> Mapping[MemberId, Address]:
-        """Members of the table that calls go by, and where they are reached."""
+        """The address of each member in the current table."""
         return self._tables.table.addresses
 
     def next_table(self) -> asyncio.Future[None]:
-        """Return a future that resolves when calls go by another table."""
+        """Return a future that resolves when the table changes."""
         if self._next_table is None or self._next_table.done():
             self._next_table = asyncio.get_running_loop().create_future()
         return self._next_table
@@ -146,7 +150,7 @@ class Router:
     async def call_owner(
         self, partition: int, request: Any, deadline: float | None = None
     ) -> Reply:
-        """Carry out a write on its owner, within the operation timeout or by `deadline`."""
+        """Run a request on the partition's owner, retrying until the operation timeout or `deadline`."""
         # Any: a map request.
         if deadline is None:
             deadline = self.deadline()
@@ -189,7 +193,7 @@ class Router:
             return self._set_alone(Set(map_name, partition, key, value, ttl, 0))
         operations = self.operations
         operations.last = operation = operations.last + 1
-        over = 0 if operation % SAYING_INTERVAL else operations.lowest()
+        over = 0 if operation % LOWEST_INTERVAL else operations.lowest()
         request = Set(map_name, partition, key, value, ttl, operation, over)
         answer = self._dispatch(request)
         if type(answer) is Done:
@@ -260,7 +264,7 @@ class Router:
     async def read(
         self, map_name: str, partition: int, key: bytes, deadline: float | None = None
     ) -> bytes | None:
-        """Return a key's encoded value, from its owner or, if that is silent, another complete copy."""
+        """Return a key's encoded value from its owner, or from a backup if the owner does not respond."""
         if deadline is None:
             deadline = self._now() + self.config.operation_timeout
         reading = self.begin_read(map_name, partition, key)
@@ -273,7 +277,7 @@ class Router:
             return await self.read_again(map_name, partition, key, deadline)
 
     def begin_read(self, map_name: str, partition: int, key: bytes) -> Reading | None:
-        """Ask a key's owner once; None if no other member is known to own it, or the node is closed."""
+        """Send one read to a key's owner; None if there is no direct route or the node is closed."""
         route = (self._routes or self._find_routes())[partition]
         if route is None or self._closed:
             return None
@@ -283,7 +287,7 @@ class Router:
     async def read_again(
         self, map_name: str, partition: int, key: bytes, deadline: float
     ) -> bytes | None:
-        """Go on with a read whose first attempt failed."""
+        """Retry a read whose first attempt failed."""
         self._reads.forget_lone()
         self._retries.add()
         request = Get(map_name, partition, key, False)
@@ -302,7 +306,7 @@ class Router:
         return None if address is None or self._detours.needed(address) else address
 
     async def _read_patiently(self, request: Get, deadline: float, *, attempt: int) -> bytes | None:
-        """Ask the owner and the other copies in turn, beginning after `attempt` attempts."""
+        """Alternate between the owner and its backups. `attempt` counts the attempts already made."""
         partition = request.partition
         backup = msgspec.structs.replace(request, backup=True)
 
@@ -310,8 +314,8 @@ class Router:
             nonlocal attempt
             attempt += 1
             member, message = self.owner(partition), request
-            # By an old table, a member is a backup that is none any more: what it holds may be old. One that
-            # stood still may be the coordinator of nobody, and would confirm its own table.
+            # The table must be confirmed, because an old one may name a former backup with stale data.
+            # A stalled member may wrongly consider itself the coordinator and confirm its own table.
             if (
                 attempt % 2 == 0
                 and self.config.read_quorum == 1
@@ -332,10 +336,10 @@ class Router:
     async def read_on_owner(
         self, partition: int, request: Get | GetNear, deadline: float | None = None
     ) -> tuple[Reply, MemberId, float]:
-        """Carry out a read on its owner and nowhere else.
+        """Run a read on the partition's owner, never on a backup.
 
         Returns:
-            (reply, who gave it, instant at which that one was asked).
+            (reply, member that replied, instant at which the successful attempt was sent).
         """
         patience = READ_PATIENCE / 2
 
@@ -354,12 +358,12 @@ class Router:
     async def ask_owner(
         self, partition: int, request: Callable[[], Any], patience: float, deadline: float
     ) -> tuple[Reply, float]:
-        """Ask a partition's owner, which has `patience` seconds, until it answers or the deadline passes.
+        """Send idempotent requests to a partition's owner until it responds or the deadline passes.
 
-        `request` makes the request of each attempt, each of which may be repeated without harm.
+        `request` builds the message of each attempt. An attempt times out after `patience` seconds.
 
         Returns:
-            (reply, instant at which it was asked for).
+            (reply, instant at which the successful attempt was sent).
         """
         # Any: a map request.
         reply, _, sent_at = await self._on_owner(
@@ -368,7 +372,7 @@ class Router:
         return reply, sent_at
 
     async def poll(self, partition: int, request: Any, wait: float) -> Reply:  # Any: a request
-        """Carry out a read on its owner, which may keep the question for `wait` seconds."""
+        """Send a long-polling request, which the partition's owner may hold for `wait` seconds."""
         patience = wait + READ_PATIENCE
         reply, _ = await self.ask_owner(
             partition, lambda: request, patience, self.deadline() + patience
@@ -382,10 +386,10 @@ class Router:
         patience: Callable[[float], float],
         deadline: float,
     ) -> tuple[Reply, MemberId, float]:
-        """Ask the owner of the moment, at each attempt; `patience` is of the seconds that remain.
+        """Retry an idempotent request. `patience` maps the remaining seconds to an attempt's timeout.
 
         Returns:
-            (reply, who gave it, instant at which that one was asked).
+            (reply, member that replied, instant at which the successful attempt was sent).
         """
         # Any: a map request.
         asked: MemberId | None = None
@@ -410,7 +414,7 @@ class Router:
         future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         if isinstance(answer, CacheError):
             future.set_exception(answer)
-            future.exception()  # Retrieved: the caller may lose interest.
+            future.exception()  # Marks it as retrieved, because the caller may never await it.
         else:
             assert not isinstance(answer, Awaitable), (
                 "requests are answered at once, or by a future"
@@ -421,9 +425,9 @@ class Router:
     async def to_members(
         self, requests: Sequence[tuple[MemberId | None, Any]], *, share: float = 1.0
     ) -> list[Reply | CacheError]:
-        """Send each request to its member, once and all at the same time; return what came of each.
+        """Send each request to its member, once and concurrently; return the replies and errors.
 
-        They have that share of the operation timeout; the rest is for what the caller does about failures.
+        The requests get `share` of the operation timeout, which leaves the rest for the caller's retries.
         """
         # Any: a map request.
         timeout = share * self.config.operation_timeout
@@ -444,13 +448,13 @@ class Router:
             for answer in answers:
                 if isinstance(answer, asyncio.Future):
                     if not answer.done():
-                        answer.cancel()  # The caller was cancelled: nobody waits for the rest.
+                        answer.cancel()  # The caller was cancelled.
                     _forget(answer)
                 elif asyncio.iscoroutine(answer):
-                    answer.close()  # Over, or, for the same reason, never begun.
+                    answer.close()  # Finished, or never started because the caller was cancelled.
 
     def tell_owner(self, partition: int, request: Any) -> None:  # Any: a map request
-        """Send a request to a partition's owner, once, and wait for nothing."""
+        """Send a request to a partition's owner once, and ignore the response."""
         answer = self._start(self.owner(partition), request, self.config.operation_timeout)
         if isinstance(answer, asyncio.Future):
             answer.add_done_callback(_forget)
@@ -483,7 +487,7 @@ class Router:
         # Any: a map request.
         forwarder = self._detours.forwarder(address, self.site.member)
         if forwarder is not None:
-            with suppress(CodecError):  # Which the call itself raises, too.
+            with suppress(CodecError):  # The call below reports this error.
                 request = ForwardRequest(member, timeout, encode_message(request))
                 address = forwarder
                 self._forwarded.add()
@@ -497,7 +501,7 @@ class Router:
         idempotent: bool = False,
         failed: CacheError | None = None,
     ) -> Reply:
-        """Ask until there is an answer; `failed`: what came of a first attempt, made elsewhere."""
+        """Retry `ask` until it returns. `failed` is the error of an attempt that the caller already made."""
         unknown: IndeterminateError | None = None
         backoff = BACKOFF_FIRST
         last = failed
@@ -511,7 +515,7 @@ class Router:
                 except RejectedError as error:
                     if unknown is None:
                         raise
-                    # This attempt was refused, but an earlier one may have been applied.
+                    # This attempt was rejected, but an earlier one may have been applied.
                     raise IndeterminateError(f"{unknown}; then: {error}") from error
             if isinstance(last, IndeterminateError) and not idempotent:
                 unknown = last
@@ -520,7 +524,7 @@ class Router:
                 raise gave_up(unknown, last, self.config.operation_timeout) from last
             await self._wait_for_table(backoff)
             backoff = min(2 * backoff, BACKOFF_MAX)
-            # A member is told of deaths; a client hears of them by asking only.
+            # A member is notified when an owner dies, but a client has to ask.
             if isinstance(last, NotOwnerError) or not self.site.member:
                 await self._refresh(deadline)
             last = None
@@ -537,17 +541,17 @@ class Router:
         return max(0.001, deadline - self.clock.monotonic())
 
     async def _refresh(self, deadline: float) -> None:
-        """Fetch the table, from a coordinator that may be silent for longer than the operation may take."""
+        """Fetch the table, but stop waiting for the coordinator at `deadline`."""
         with suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, deadline - self.clock.monotonic())):
                 await self._tables.refresh()
 
     async def _wait_for_table(self, seconds: float) -> None:
-        """Wait so long, or until calls go by another table: what is missing most often."""
+        """Wait up to `seconds` for a new table, because an outdated table causes most retries."""
         await asyncio.wait([self.next_table()], timeout=seconds)
 
     async def pause(self, backoff: float, deadline: float, what: str) -> float:
-        """Wait before the next round of a whole-map operation; return the pause after that.
+        """Wait before the next round of an operation on all partitions; return the next backoff.
 
         Raises:
             UnavailableError: the deadline would pass.
@@ -564,4 +568,4 @@ class Router:
 
 def _forget(answer: asyncio.Future[Reply]) -> None:
     if not answer.cancelled():
-        answer.exception()  # Retrieved: nobody waits for it.
+        answer.exception()  # Marks it as retrieved, so that asyncio does not log it.

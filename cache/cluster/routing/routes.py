@@ -1,4 +1,4 @@
-"""Where the owner of each partition is asked, and with whom it holds the keys. Pure."""
+"""The address of each partition's owner, and the members that receive its writes. Pure."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from cache.cluster.partitions.table import Table
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Route:
-    """The way to keys that the same members hold. Equal to itself only: fast to look up."""
+    """The route to all keys that the same members hold. Compared by identity, for fast lookups."""
 
     address: Address
-    """Where the owner listens."""
+    """The address of the owner."""
     holders: tuple[MemberId, ...]
-    """All who receive writes of the keys, the owner first."""
+    """The members that receive writes of the keys, the owner first."""
 
 
 def routes_of(
     table: Table, me: MemberId, address_of: Callable[[MemberId], Address | None]
 ) -> list[Route | None]:
-    """Return the route of each partition, one for all with the same holders.
+    """Return the route of each partition. Partitions with the same holders share one route.
 
-    None to what this member owns itself, and where there is no owner, or none that can be reached.
+    The route is None if the owner is this member, unknown or unreachable.
     """
     routes: dict[tuple[MemberId, ...], Route] = {}
     of_partition: list[Route | None] = []

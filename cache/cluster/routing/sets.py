@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 from cache.cluster.ids import Address
 from cache.cluster.routing.gathered import BATCH_MAX, fail, is_failed
 from cache.cluster.routing.routes import Route
-from cache.cluster.routing.state import SAYING_INTERVAL, OperationIds
+from cache.cluster.routing.state import LOWEST_INTERVAL, OperationIds
 from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.messages import Failure, Outcomes, Reply, Set, SetMany
@@ -93,7 +93,7 @@ class Sets:
         is_lone = self._was_alone and not self._under_way and not self._gathering
         if is_lone or len(value) >= BATCH_BYTES_MAX:
             operation = self._operations.begin()
-            over = 0 if operation % SAYING_INTERVAL else self._operations.lowest()
+            over = 0 if operation % LOWEST_INTERVAL else self._operations.lowest()
             request = Set(map_name, partition, key, value, ttl, operation, over)
             return self._send(route.address, request, ())
         if self._loop is None:
@@ -153,7 +153,7 @@ class Sets:
     def _answered(
         self, first: int, writings: Sequence[Writing], answer: asyncio.Future[Reply]
     ) -> None:
-        """Tell those who wait; `writings` is empty when they wait for the answer itself."""
+        """Settle the writes of a request. `writings` is empty if the caller awaits `answer` itself."""
         self._under_way -= 1
         if _settle(writings, answer):
             self._operations.end(first)
@@ -161,16 +161,16 @@ class Sets:
         self._numbers.update(
             (writing, number) for number, writing in enumerate(writings or (answer,), first)
         )
-        # Those that failed may be asked for again until then.
+        # Callers may retry the failed writes until the timeout.
         asyncio.get_running_loop().call_later(self._timeout, self._operations.end, first)
 
     def number_of(self, writing: object) -> int | None:
-        """Return the number of a write that failed, None if it was not sent."""
+        """Return the operation id of a failed write, or None if it was not sent."""
         return self._numbers.get(writing)
 
 
 def _settle(writings: Sequence[Writing], answer: asyncio.Future[Reply]) -> bool:
-    """Say to each what came of it; return whether all were done."""
+    """Pass each write its outcome; return whether all succeeded."""
     if not writings:
         return not answer.cancelled() and answer.exception() is None
     if is_failed(writings, answer):
@@ -182,7 +182,7 @@ def _settle(writings: Sequence[Writing], answer: asyncio.Future[Reply]) -> bool:
         return False
     for writing, code in zip(writings, codes, strict=True):
         if writing.done():
-            continue  # Its caller has left.
+            continue  # Its caller was cancelled.
         if code >= 0:
             writing.set_result(None)
         else:
@@ -194,4 +194,4 @@ def _error(code: int) -> CacheError:
     error = failure_to_exception(Failure(code, "its owner did not do this one of several writes"))
     if isinstance(error, (IndeterminateError, NotOwnerError)):
         return error
-    return UnavailableError(str(error))  # Alone, it is told why.
+    return UnavailableError(str(error))  # The retry of the single key gets the full error.

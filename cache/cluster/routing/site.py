@@ -1,7 +1,7 @@
-"""The seam between maps and the cluster: what a call on a map needs where it is made.
+"""The interfaces through which map operations use the process that they run in.
 
-A member and a client differ in nothing else. On a member the partition service is the `TableSource` and the
-replication service the `Site`; a client has one object for both (`cache.cluster.client.site`).
+A member and a client differ only here. A member implements `TableSource` in its partition service and `Site`
+in its replication. A client has one object for both (`cache.cluster.client.site`).
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from cache.cluster.transport.rpc import RpcEndpoint
 
 
 class TableSource(Protocol):
-    """Knows which member holds which partition."""
+    """Provides the partition table."""
 
     @property
     def table(self) -> Table:
-        """The table that calls made here go by."""
+        """The partition table that this process uses."""
         ...
 
     async def refresh(self) -> None:
-        """Ask for a newer table, together with everybody else here who wants one now."""
+        """Request a newer table. Concurrent callers share one request."""
         ...
 
     async def confirm(self, timeout: float) -> bool:
@@ -37,35 +37,35 @@ class TableSource(Protocol):
 
 
 class Site(Protocol):
-    """Where calls are made: who this process is, what it serves by itself, and how it reaches members."""
+    """The calling process: its identity, the partitions it serves, and its connections to members."""
 
     member: MemberId
-    """This member; "" for a client, which no table lists."""
+    """The id of this member; "" for a client, which no table lists."""
     rpc: RpcEndpoint
     scope: Scope
-    """What owns tasks that outlast a call, such as the renewal of a lock."""
+    """Owns tasks that outlast a call, such as the renewal of a lock."""
     validity: Validity
-    """Until when what is in `serving` and in `recent` may be read."""
+    """The deadline for reading from `serving` and `recent`."""
     recent: RecentReads
-    """Values of what is served here, as callers get them."""
+    """Decoded values of recently read keys that this member serves."""
 
     @property
     def serving(self) -> Sequence[PartitionReplica | None]:
-        """Per partition: the copy to read when it is served here, else None; always the same list."""
+        """The replica of each partition that is served here, else None. The list is updated in place."""
         ...
 
     @property
     def copies(self) -> Mapping[int, PartitionReplica]:
-        """The copies held here, by partition."""
+        """The replicas held here, by partition."""
         ...
 
     def usage_of(self, map_name: str) -> MapUsage:
-        """Return what happened to the entries of a map here."""
+        """Return this member's statistics of a map, such as evictions and expirations."""
         ...
 
     @property
     def stalled(self) -> bool:
-        """Whether this process stood still and has not asked yet what it missed."""
+        """Whether this process was paused and has not yet checked that its table is still current."""
         ...
 
     def address_of(self, member: MemberId) -> Address | None:
@@ -73,7 +73,7 @@ class Site(Protocol):
         ...
 
     def check_member_quorum(self) -> None:
-        """Raise unless operations may be begun here and now."""
+        """Raise unless operations may start now, on this event loop."""
         ...
 
     def on_table(self, hook: Callable[[Table, Table], None]) -> None:

@@ -1,4 +1,4 @@
-"""What handles of a map share, and what is left of a handle that was closed."""
+"""State that map handles share: running loads, statistics and operation ids."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cache.flights import SingleFlight
 
 
 class MapState:
-    """What all handles of one map on one member share."""
+    """The running loads and statistics that all handles of one map share on one member."""
 
     __slots__ = ("__weakref__", "counts", "flights")
 
@@ -21,7 +21,7 @@ class MapState:
 
 
 class _Closed:
-    """Stands in for what a closed handle had."""
+    """Replaces the collaborators of a closed handle, and raises `ClosedError` on every use."""
 
     def __getattr__(self, name: str) -> NoReturn:
         raise ClosedError("this handle of the map was closed; get another from Node.map")
@@ -33,43 +33,42 @@ class _Closed:
 CLOSED: Final = _Closed()
 
 
-SAYING_INTERVAL: Final = 64
-"""Of so many plain writes sent alone, one says which operations are over: they have no results."""
+LOWEST_INTERVAL: Final = 64
+"""Only one in this many unbatched sets carries `OperationIds.lowest`, because sets leave no results."""
 
 
 class OperationIds:
-    """Numbers the operations of one process, and knows which of them somebody waits for.
+    """Issues the operation ids of one process, and tracks the operations in progress.
 
-    All attempts of an operation have its number, by which owners recognise a repeated one. Requests also say
-    below which number all are over (`lowest`), so that owners keep only results that can still be asked for.
-    See `cache/cluster/replication/operations.py`.
+    All attempts of an operation share its id, so that owners recognise a retry. Requests also carry `lowest`,
+    so that owners can discard the results of finished operations. See `cache.cluster.replication.operations`.
     """
 
     __slots__ = ("_lowest", "_token", "last", "under_way")
 
     def __init__(self, rng: Random) -> None:
         self.last = rng.getrandbits(62) + 1
-        """The number given last."""
+        """The most recently issued id."""
         self._lowest = self.last
         self._token = rng.getrandbits(62) + 1
         self.under_way: dict[int, None] = {}
-        """The first number of what is waited for, in order."""
+        """The first id of each operation or batch in progress, in order."""
 
     def begin(self, count: int = 1) -> int:
-        """Return the first of `count` numbers in a row that were never given; wait for them until `end`."""
+        """Issue `count` consecutive ids and return the first. They are in progress until `end`."""
         first = self.last + 1
         self.last += count
         self.under_way[first] = None
         return first
 
     def end(self, first: int) -> None:
-        """What began with this number is not asked for again."""
+        """Mark the ids starting at `first` as finished. They must not be retried afterwards."""
         del self.under_way[first]
 
     def lowest(self) -> int:
-        """Return a number below which no operation will be asked for again.
+        """Return an id below which no operation will be retried.
 
-        It may lag behind by as many operations as are under way: to look for it has a cost.
+        The result may lag in proportion to the operations in progress, because updating it has a cost.
         """
         under_way = self.under_way
         if self.last - self._lowest >= 2 * len(under_way):
@@ -77,6 +76,6 @@ class OperationIds:
         return self._lowest
 
     def token(self) -> bytes:
-        """Return a name for what lasts longer than an operation, never given before: a lease, a held lock."""
+        """Return a unique token for a lease or a held lock, which outlasts one operation."""
         self._token += 1
         return self._token.to_bytes(8, "big")

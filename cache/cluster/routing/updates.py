@@ -1,4 +1,4 @@
-"""Writes whose effect depends on what is there: decided on the key's owner, in one turn."""
+"""Writes that depend on the current entry. The key's owner runs them atomically."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from cache.errors import ConfigError, ProcessorError
 from cache.keys import Key, Ttl
 
 Condition = tuple[str, Any]
-"""(one of the `IF_…` constants, what it compares with)."""
+"""(one of the `IF_…` constants, its operand)."""
 # Any: a version or encoded value
 
 UNCONDITIONAL: Final[Condition] = (ALWAYS, None)
@@ -69,7 +69,7 @@ class Updates:
     async def exchange(
         self, key: Key, raw: bytes, seconds: float, *, keep_ttl: bool
     ) -> bytes | None:
-        """Store an encoded value; return the one before."""
+        """Store an encoded value; return the previous one."""
         return cast("bytes | None", await self.execute(key, EXCHANGE, (raw, keep_ttl), seconds))
 
     async def add_float(self, key: Key, delta: float, initial: float, seconds: float) -> float:
@@ -77,10 +77,10 @@ class Updates:
         return cast(float, await self.execute(key, ADD_FLOAT, (delta, initial), seconds))
 
     def lifetime(self, ttl: Ttl, expire_at: float | datetime | None, *, keep_ttl: bool) -> float:
-        """Return the seconds to live that these options of a write mean.
+        """Return the time to live, in seconds, that the options of a write specify.
 
         Raises:
-            ConfigError: more than one of them is given, or `expire_at` is no instant.
+            ConfigError: more than one option is given, or `expire_at` has no time zone.
         """
         _at_most_one(
             ttl=not isinstance(ttl, Default), expire_at=expire_at is not None, keep_ttl=keep_ttl
@@ -95,10 +95,10 @@ class Updates:
 
 
 def condition_of(*, if_absent: bool, if_present: bool, if_version: str | None) -> Condition:
-    """Return the condition that these options of a write mean.
+    """Return the condition that the options of a write specify.
 
     Raises:
-        ConfigError: more than one of them is given, or `if_version` is no version.
+        ConfigError: more than one option is given, or `if_version` is malformed.
     """
     _at_most_one(if_absent=if_absent, if_present=if_present, if_version=if_version is not None)
     if if_version is not None:
@@ -121,15 +121,15 @@ def if_equal(expected: bytes) -> Condition:
 
 
 def format_version(hlc: int, origin: int) -> str:
-    """Return a version as `CacheEntry.version` has it."""
+    """Format a version for `CacheEntry.version`."""
     return f"{hlc:x}-{origin:x}"
 
 
 def parse_version(text: str) -> tuple[int, int]:
-    """Return the version of its text.
+    """Parse a `CacheEntry.version` into (hlc, origin).
 
     Raises:
-        ConfigError: it is none.
+        ConfigError: the text is malformed.
     """
     try:
         hlc, origin = text.split("-")
