@@ -12,7 +12,7 @@ CONNECTION: Final = "cluster/transport/connection.py"
 IN_PLACE: Final = "cluster/transport/in_place.py"
 LINK: Final = "cluster/transport/link.py"
 INBOUND: Final = "cluster/transport/inbound.py"
-READS: Final = "cluster/routing/reads.py"
+READS: Final = "cluster/routing/gather.py"
 
 FRAME_TESTS: Final = "tests/unit/cluster/wire/test_frames.py"
 DETACHED_TESTS: Final = "tests/unit/cluster/wire/test_detached.py"
@@ -142,8 +142,8 @@ LARGE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "large: reads are gathered however large",
         READS,
-        "            is_alone = len(batch.keys) == 1 or map_name in self._large_maps\n",
-        "            is_alone = len(batch.keys) == 1\n",
+        "        is_alone = len(batch.keys) == 1 or map_name in self._large_maps\n",
+        "        is_alone = len(batch.keys) == 1\n",
         READS_TESTS,
     ),
 )

@@ -17,8 +17,8 @@ from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.recent import OVERHEAD_BYTES, VALUE_BYTES_MAX
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.routing.columns import Columns
+from cache.cluster.routing.gather import Reading
 from cache.cluster.routing.outcomes import each
-from cache.cluster.routing.reads import Reading
 from cache.cluster.routing.router import RETRIED, Router
 from cache.cluster.wire.messages import NEVER, Get, Modify, Value
 from cache.codec import (

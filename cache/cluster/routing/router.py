@@ -21,10 +21,9 @@ from cache.cluster.near.copies import NearCopies
 from cache.cluster.owner.answers import Answer, confirmed, outcome
 from cache.cluster.partitions.table import Table
 from cache.cluster.routing.forwarding import Detours
+from cache.cluster.routing.gather import Reading, Reads, Sets
 from cache.cluster.routing.outcomes import gave_up
-from cache.cluster.routing.reads import Reading, Reads
 from cache.cluster.routing.routes import Route, routes_of
-from cache.cluster.routing.sets import Sets
 from cache.cluster.routing.site import Site, TableSource
 from cache.cluster.routing.state import LOWEST_INTERVAL, OperationIds
 from cache.cluster.wire.encoding import encode_message

@@ -11,8 +11,7 @@ from typing import Any, cast
 import pytest
 
 from cache.cluster.ids import Address
-from cache.cluster.routing.gathered import BATCH_MAX
-from cache.cluster.routing.reads import ALONE_BYTES, Reads
+from cache.cluster.routing.gather import ALONE_BYTES, BATCH_MAX, Reads
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.messages import Done, Get, GetMany, Many, Reply, Value
 from cache.errors import NotOwnerError, RemoteProtocolError, WrongLoopError
@@ -42,7 +41,7 @@ def peers() -> Peers:
 
 
 @pytest.fixture
-def reads(peers: Peers) -> Reads:
+async def reads(peers: Peers) -> Reads:
     return Reads(cast(RpcEndpoint, peers), timeout=1.0)
 
 

@@ -1,0 +1,333 @@
+"""Batches the remote reads and unconditional writes that start in one iteration of the event loop.
+
+A lone request is not delayed: it is sent at once if no other is pending and the last batch had a single key.
+Large values are sent one by one, because batching them saves nothing and makes each wait for all.
+
+Nothing is retried here. When a batch fails, the router retries each of its keys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final, Generic, TypeVar
+from weakref import WeakKeyDictionary
+
+from cache.cluster.ids import Address
+from cache.cluster.replication.usage import MAPS_MAX
+from cache.cluster.routing.routes import Route
+from cache.cluster.routing.state import LOWEST_INTERVAL, OperationIds
+from cache.cluster.transport.failures import failure_to_exception
+from cache.cluster.transport.rpc import RpcEndpoint
+from cache.cluster.wire.messages import (
+    Failure,
+    Get,
+    GetMany,
+    Many,
+    Outcomes,
+    Reply,
+    Set,
+    SetMany,
+    Value,
+)
+from cache.errors import (
+    CacheError,
+    ClosedError,
+    IndeterminateError,
+    NotOwnerError,
+    RemoteProtocolError,
+    UnavailableError,
+)
+
+BATCH_MAX: Final = 256
+"""Maximum number of keys in one request. More would delay other requests and save nothing."""
+
+BATCH_BYTES_MAX: Final = 64 * 1024
+"""Size of the values at which a batch of writes is full. A larger value is not batched."""
+
+ALONE_BYTES: Final = 256 * 1024
+"""Size of a value that stops the batching of its map's reads. A full batch of smaller values fits into a
+frame of the default limit."""
+
+Waiter = asyncio.Future[Any]  # Any: an encoded value or None; the reply itself for a lone request
+"""The outcome of one key's read or write."""
+
+Reading = asyncio.Future[bytes | None] | asyncio.Future[Reply]
+"""One attempt to read a key. `Reads.value_of` converts its result to the encoded value."""
+
+P = TypeVar("P")
+
+
+class _Batch:
+    """The keys of one request, in parallel lists. Only writes have values."""
+
+    __slots__ = ("keys", "partitions", "size", "values", "waiters")
+
+    def __init__(self) -> None:
+        self.partitions: list[int] = []
+        self.keys: list[bytes] = []
+        self.values: list[bytes] = []
+        self.waiters: list[Waiter] = []
+        self.size = 0
+
+
+class _Gatherer(ABC, Generic[P]):
+    """Keeps one batch for each destination `P`, and sends them in the next iteration of the event loop.
+
+    Args:
+        timeout: seconds that a member has to respond.
+    """
+
+    def __init__(self, rpc: RpcEndpoint, *, timeout: float) -> None:
+        self._rpc = rpc
+        self._timeout = timeout
+        self._loop = asyncio.get_running_loop()  # A lookup is a system call before Python 3.12.
+        self._gathering: dict[P, _Batch] = {}
+        self._was_alone = True
+        """Whether the last flush had a single key."""
+
+    def _open(self, place: P) -> _Batch:
+        if not self._gathering:
+            self._loop.call_soon(self._flush)
+        batch = self._gathering[place] = _Batch()
+        return batch
+
+    def _flush(self) -> None:
+        gathered, self._gathering = self._gathering, {}
+        self._was_alone = len(gathered) == 1 and all(len(b.keys) == 1 for b in gathered.values())
+        for place, batch in gathered.items():
+            self._send_batch(place, batch)
+
+    @abstractmethod
+    def _send_batch(self, place: P, batch: _Batch) -> None: ...
+
+
+class Reads(_Gatherer[tuple[Address, str]]):
+    """Batches reads by member and map."""
+
+    def __init__(self, rpc: RpcEndpoint, *, timeout: float) -> None:
+        super().__init__(rpc, timeout=timeout)
+        self._lone: asyncio.Future[Reply] | None = None
+        """The latest lone read. Later reads are batched while it is pending."""
+        self._large_maps: dict[str, None] = {}
+        """Maps that recently returned large values."""
+
+    def begin(self, address: Address, map_name: str, partition: int, key: bytes) -> Reading:
+        """Start reading a key from its owner at `address`."""
+        lone = self._lone
+        if self._was_alone and (lone is None or lone.done()):
+            request = Get(map_name, partition, key, False)
+            lone = self._lone = self._rpc.call(address, request, timeout=self._timeout)
+            return lone
+        place = (address, map_name)
+        batch = self._gathering.get(place) or self._open(place)
+        reading: Waiter = self._loop.create_future()
+        batch.partitions.append(partition)
+        batch.keys.append(key)
+        batch.waiters.append(reading)
+        return reading
+
+    def value_of(self, answer: bytes | Reply | None) -> bytes | None:
+        """Return the encoded value from the result of a `Reading`.
+
+        Raises:
+            RemoteProtocolError: the response has the wrong type.
+        """
+        if answer is None or type(answer) is bytes:
+            return answer
+        self.forget_lone()
+        if type(answer) is not Value:
+            raise RemoteProtocolError("a read got an unexpected response")
+        return answer.value
+
+    def forget_lone(self) -> None:
+        """Release the result or error of a finished lone read."""
+        if self._lone is not None and self._lone.done():
+            self._lone = None
+
+    def _send_batch(self, place: tuple[Address, str], batch: _Batch) -> None:
+        address, map_name = place
+        is_alone = len(batch.keys) == 1 or map_name in self._large_maps
+        count = 1 if is_alone else BATCH_MAX
+        for start in range(0, len(batch.keys), count):
+            end = start + count
+            request: Get | GetMany
+            partitions, keys = batch.partitions[start:end], batch.keys[start:end]
+            if is_alone:
+                request = Get(map_name, partitions[0], keys[0], False)
+            else:
+                request = GetMany(map_name, partitions, keys, False)
+            settle = partial(self._settle, map_name, batch.waiters[start:end])
+            try:
+                answer = self._rpc.call(address, request, timeout=self._timeout)
+            except CacheError as error:
+                _fail(batch.waiters[start:end], error)
+            else:
+                answer.add_done_callback(settle)
+
+    def _settle(
+        self, map_name: str, readings: Sequence[Waiter], answer: asyncio.Future[Reply]
+    ) -> None:
+        if _pass_error(readings, answer):
+            return
+        reply = answer.result()
+        if isinstance(reply, Value):
+            values: Sequence[bytes | None] = (reply.value,)
+        else:
+            values = reply.values if isinstance(reply, Many) else ()
+        if len(values) != len(readings):
+            _fail(readings, RemoteProtocolError("a read got an unexpected response"))
+            return
+        if values[0] is not None and len(values[0]) >= ALONE_BYTES:
+            if len(self._large_maps) >= MAPS_MAX:
+                self._large_maps.clear()
+            self._large_maps[map_name] = None
+        elif self._large_maps:
+            self._large_maps.pop(map_name, None)
+        for reading, value in zip(readings, values, strict=True):
+            if not reading.done():  # Otherwise its caller was cancelled.
+                reading.set_result(value)
+
+
+class Sets(_Gatherer[tuple[Route, str, float]]):
+    """Batches unconditional writes by route, map and time to live.
+
+    The owner responds when all keys of a batch are settled. Only keys with the same replicas share a batch,
+    so that an unresponsive replica delays only its own keys.
+    """
+
+    def __init__(self, rpc: RpcEndpoint, operations: OperationIds, *, timeout: float) -> None:
+        super().__init__(rpc, timeout=timeout)
+        self._operations = operations
+        self._under_way = 0
+        """The number of requests that await a response."""
+        self._numbers: WeakKeyDictionary[object, int] = WeakKeyDictionary()
+        """The operation id of each failed write that a caller still refers to."""
+
+    def set(
+        self,
+        route: Route,
+        map_name: str,
+        partition: int,
+        key: bytes,
+        value: bytes,
+        ttl: float,
+    ) -> Waiter:
+        """Start writing a key on its owner.
+
+        The future fails with `IndeterminateError` if the key may have been written, with `NotOwnerError` or
+        `UnavailableError` if it was not, or with another error of `RpcEndpoint.call`.
+        """
+        is_lone = self._was_alone and not self._under_way and not self._gathering
+        if is_lone or len(value) >= BATCH_BYTES_MAX:
+            operation = self._operations.begin()
+            over = 0 if operation % LOWEST_INTERVAL else self._operations.lowest()
+            request = Set(map_name, partition, key, value, ttl, operation, over)
+            return self._send(route.address, request, ())
+        place = (route, map_name, ttl)
+        batch = self._gathering.get(place)
+        if batch is None:
+            batch = self._open(place)
+        elif len(batch.keys) >= BATCH_MAX or batch.size >= BATCH_BYTES_MAX:
+            self._was_alone = False
+            self._send_batch(place, batch)
+            batch = self._open(place)
+        writing: Waiter = self._loop.create_future()
+        batch.partitions.append(partition)
+        batch.keys.append(key)
+        batch.values.append(value)
+        batch.waiters.append(writing)
+        batch.size += len(value)
+        return writing
+
+    def _send_batch(self, place: tuple[Route, str, float], batch: _Batch) -> None:
+        route, map_name, ttl = place
+        request: Set | SetMany
+        operation = self._operations.begin(len(batch.keys))
+        over = self._operations.lowest()
+        if len(batch.keys) == 1:
+            (partition,), (key,), (value,) = batch.partitions, batch.keys, batch.values
+            request = Set(map_name, partition, key, value, ttl, operation, over)
+        else:
+            columns = (batch.partitions, batch.keys, batch.values)
+            request = SetMany(map_name, *columns, ttl, operation, over)
+        try:
+            self._send(route.address, request, batch.waiters)
+        except CacheError as error:
+            _fail(batch.waiters, error)
+
+    def _send(
+        self, address: Address, request: Set | SetMany, writings: Sequence[Waiter]
+    ) -> asyncio.Future[Reply]:
+        try:
+            answer = self._rpc.call(address, request, timeout=self._timeout)
+        except BaseException:
+            self._operations.end(request.operation)
+            raise
+        self._under_way += 1
+        answer.add_done_callback(partial(self._answered, request.operation, writings))
+        return answer
+
+    def _answered(
+        self, first: int, writings: Sequence[Waiter], answer: asyncio.Future[Reply]
+    ) -> None:
+        """Settle the writes of a request. `writings` is empty if the caller awaits `answer` itself."""
+        self._under_way -= 1
+        if _settle_writes(writings, answer):
+            self._operations.end(first)
+            return
+        self._numbers.update(
+            (writing, number) for number, writing in enumerate(writings or (answer,), first)
+        )
+        # Callers may retry the failed writes until the timeout.
+        self._loop.call_later(self._timeout, self._operations.end, first)
+
+    def number_of(self, writing: object) -> int | None:
+        """Return the operation id of a failed write, or None if it was not sent."""
+        return self._numbers.get(writing)
+
+
+def _settle_writes(writings: Sequence[Waiter], answer: asyncio.Future[Reply]) -> bool:
+    """Pass each write its outcome; return whether all succeeded."""
+    if not writings:
+        return not answer.cancelled() and answer.exception() is None
+    if _pass_error(writings, answer):
+        return False
+    reply = answer.result()
+    codes = reply.codes if isinstance(reply, Outcomes) else [1]
+    if len(codes) != len(writings):
+        _fail(writings, RemoteProtocolError("a write got an unexpected response"))
+        return False
+    for writing, code in zip(writings, codes, strict=True):
+        if writing.done():
+            continue  # Its caller was cancelled.
+        if code >= 0:
+            writing.set_result(None)
+        else:
+            writing.set_exception(_error(-code))
+    return min(codes) >= 0
+
+
+def _error(code: int) -> CacheError:
+    error = failure_to_exception(Failure(code, "this write of a batch failed on its owner"))
+    if isinstance(error, (IndeterminateError, NotOwnerError)):
+        return error
+    return UnavailableError(str(error))  # The retry of the single key gets the full error.
+
+
+def _fail(waiting: Sequence[Waiter], error: BaseException) -> None:
+    """Pass `error` to the waiters that were not cancelled."""
+    for one in waiting:
+        if not one.done():
+            one.set_exception(error)
+
+
+def _pass_error(waiting: Sequence[Waiter], answer: asyncio.Future[Reply]) -> bool:
+    """Pass the error of a failed request to its waiters; return whether it failed."""
+    error = ClosedError("the request was cancelled") if answer.cancelled() else answer.exception()
+    if error is None:
+        return False
+    _fail(waiting, error)
+    return True
