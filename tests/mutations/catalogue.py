@@ -765,15 +765,15 @@ MUTATIONS: Final = (
     Mutation(
         "forget what came near during a write",
         ROUTER,
-        "writing, error)\n        finally:\n            self.near.outdate(request)\n",
-        "writing, error)\n        finally:\n            pass\n",
+        "answer))\n        finally:\n            if self.on_write is not None:\n",
+        "answer))\n        finally:\n            if False:\n",
         NEAR,
     ),
     Mutation(
         "forget what came near during a write that goes alone",
         ROUTER,
         "            return await self._until_answered(ask, deadline)\n        finally:\n"
-        "            if self.near.maps:\n",
+        "            if self.on_write is not None:\n",
         "            return await self._until_answered(ask, deadline)\n        finally:\n"
         "            if False:\n",
         NEAR,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Iterable
 from datetime import datetime
@@ -12,7 +11,6 @@ from cache.cluster.hlc import made_at
 from cache.cluster.loads.caller import Loader
 from cache.cluster.replication.owned import OwnedReads
 from cache.cluster.routing.access import MapAccess
-from cache.cluster.routing.router import RETRIED
 from cache.cluster.routing.state import MapState
 from cache.cluster.routing.updates import Updates, condition_of, format_version, if_equal
 from cache.cluster.wire.messages import (
@@ -27,7 +25,6 @@ from cache.cluster.wire.messages import (
     Found,
     GetEntry,
     Remaining,
-    Set,
     TimeToLive,
 )
 from cache.codec import decode_value
@@ -128,21 +125,12 @@ class KeyOperations(OwnedReads[V]):
             stored = await self._updates.set(key, raw, condition, seconds, keep_ttl=keep_ttl)
             self._counts.sets += stored
             return stored
-        access, writing = self._access, None
+        access = self._access
         encoded, partition = access.locate(key)
-        seconds = access.seconds(ttl)
+        seconds = access.default_ttl if ttl is DEFAULT else access.seconds(ttl)
         if expire_at is not None:
             seconds = self._updates.lifetime(ttl, expire_at, keep_ttl=False)
-        began_at = access.now()
-        try:
-            writing = access.router.begin_set(access.name, partition, encoded, raw, seconds)
-            if writing is not None:
-                await writing
-        except RETRIED as error:
-            if asyncio.iscoroutine(writing):  # It has tried again.
-                raise
-            request = Set(access.name, partition, encoded, raw, seconds, 0)
-            await access.router.set_again(request, began_at, writing, error)
+        await access.router.set(access.name, partition, encoded, raw, seconds)
         self._counts.sets += 1
         return True
 

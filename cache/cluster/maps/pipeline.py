@@ -97,7 +97,7 @@ class Recorder:
         """Record a request and wait for its reply."""
         return await _Request(partition, request)
 
-    async def begin_set(
+    async def set(
         self, map_name: str, partition: int, key: bytes, value: bytes, ttl: float
     ) -> None:
         """Record an unconditional write and wait for its reply."""
@@ -283,11 +283,10 @@ class Pipeline(Generic[V]):
 
     async def _send(self, operations: Sequence[_Operation]) -> None:
         self._router.check()
-        near, deadline = self._router.near, self._router.deadline()
+        deadline = self._router.deadline()
         first = self._router.operations.begin(len(operations) + 1)
         _number_reads(operations, first, self._router.operations.lowest())
-        for operation in operations:
-            near.outdate(operation.request.message)
+        self._report_writes(operations)
         try:
             of_owner: dict[MemberId | None, list[_Operation]] = {}
             owners = self._router.owners
@@ -296,13 +295,18 @@ class Pipeline(Generic[V]):
             await each(of_owner, lambda owner: self._together(owner, of_owner[owner], deadline))
             await self._again([one for one in operations if not one.is_settled], deadline)
         finally:
+            self._report_writes(operations)
             for operation in operations:
-                near.outdate(operation.request.message)
                 operation.end()
             self._router.operations.end(first)
         failures = sum(operation.error is not None for operation in operations)
         if failures:
             raise_failed(_errors(operations), failures, len(operations), "operations")
+
+    def _report_writes(self, operations: Sequence[_Operation]) -> None:
+        if self._router.on_write is not None:
+            for operation in operations:
+                self._router.on_write(operation.request.message)
 
     async def _together(
         self, owner: MemberId | None, operations: Sequence[_Operation], deadline: float

@@ -6,12 +6,14 @@ One poll is pending for each owner with entries here. `copies.py` decides whethe
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-from cache.cluster.near.copies import MapCopies, Source
+from cache.cluster.near.copies import MapCopies, NearCopies, Source
 from cache.cluster.near.settings import NearCache
 from cache.cluster.partitions.table import Table
+from cache.cluster.routing.access import NearReads
 from cache.cluster.routing.batches import Batches
 from cache.cluster.routing.columns import Columns
 from cache.cluster.routing.router import Router
@@ -35,11 +37,10 @@ class NearReader:
     """Manages the near caches of one member or client."""
 
     def __init__(self, router: Router, scope: Scope, metrics: Metrics) -> None:
-        self.copies = router.near
+        self.copies = NearCopies()
         self._router = router
         self._site = router.site
-        self.clock = router.clock
-        self.serving = router.site.serving
+        self._clock = router.clock
         self._scope = scope
         self._closed = False
         self._site.on_table(self._on_table)
@@ -60,7 +61,8 @@ class NearReader:
                 f"near_cache={settings}: map {map_name!r} has {copies.settings} on this node; "
                 "handles of one map share their copies and need equal settings"
             )
-        return NearMap(self, map_name, copies, Batches(map_name, self._router))
+        self._router.on_write = self.copies.outdate
+        return NearMap(map_name, self._router, self.copies, partial(self.fetch, map_name, copies))
 
     def _total(self, name: str) -> float:
         return self.copies.totals()[name]
@@ -96,7 +98,7 @@ class NearReader:
                 partition=partition,
                 owner=owner,
                 sent_at=sent_at,
-                now=self.clock.monotonic(),
+                now=self._clock.monotonic(),
             )
             if source is not None:
                 self._scope.spawn(self._watch(source), name="near.watch")
@@ -110,14 +112,14 @@ class NearReader:
             if address is None:
                 break  # It left the table, and its partitions have other owners.
             poll = NearPoll(source.journal, source.sequence, wait)
-            sent_at = self.clock.monotonic()
+            sent_at = self._clock.monotonic()
             try:
                 news = await self._site.rpc.call(address, poll, timeout=wait + ANSWER_TIMEOUT)
             except CacheError:
                 await asyncio.sleep(min(wait, RETRY_INTERVAL))
                 continue
             assert isinstance(news, NearChanges)
-            self.copies.follow(source, news, sent_at=sent_at, now=self.clock.monotonic())
+            self.copies.follow(source, news, sent_at=sent_at, now=self._clock.monotonic())
         if self.copies.sources.get(source.owner) is source:
             self.copies.forget(source.owner)
 
@@ -126,38 +128,33 @@ class NearReader:
         self.copies.leave([partition for partition, (before, now) in pairs if before != now])
 
 
-class NearMap:
+class NearMap(NearReads):
     """Reads the remote keys of one map through its near cache."""
 
-    __slots__ = ("_batches", "_copies", "_map", "_reader", "get", "peek")
-
     def __init__(
-        self, reader: NearReader, map_name: str, copies: MapCopies, batches: Batches
+        self,
+        name: str,
+        router: Router,
+        all_copies: NearCopies,
+        fetch: Callable[[int, bytes, float | None], Awaitable[bytes | None]],
     ) -> None:
-        self._reader = reader
-        self._batches = batches
-        self._map = map_name
-        self._copies = copies
-        self.get = copies.get
-        """Returns a cached value if it is fresh enough; see `MapCopies.get`."""
-        self.peek = copies.peek
-        """The thread-safe variant of `get`; see `MapCopies.peek`."""
-
-    async def fetch(
-        self, partition: int, key: bytes, deadline: float | None = None
-    ) -> bytes | None:
-        """Read a key from its owner and cache the value."""
-        return await self._reader.fetch(self._map, self._copies, partition, key, deadline)
+        self._router = router
+        self._batches = Batches(name, router)
+        self._all_copies = all_copies
+        self._copies = all_copies.maps[name]
+        self.get = self._copies.get
+        self.peek = self._copies.peek
+        self.fetch = fetch
 
     async def get_many(self, columns: Columns[K]) -> dict[K, bytes | None]:
         """Return cached values that are fresh enough, and read the other keys from their owners.
 
         Fetched values are not cached. Their old entries are removed, so that no later read goes back in time.
         """
-        now, serving = self._reader.clock.monotonic(), self._reader.serving
+        now, serving = self._router.clock.monotonic(), self._router.site.serving
         found: dict[K, bytes | None] = {}
         for key, (encoded, partition) in columns.places().items():
-            if serving[partition] is None and (copy := self.get(encoded, now)) is not None:
+            if serving[partition] is None and (copy := self._copies.get(encoded, now)) is not None:
                 found[key] = copy
         asked = columns.at([place for place, key in enumerate(columns.keys) if key not in found])
         found.update(await self._batches.get(asked))
@@ -168,7 +165,7 @@ class NearMap:
     def readings(self) -> dict[str, int]:
         """Return the near cache fields of `MapStats`."""
         copies = self._copies
-        copies.count_peeked(self._reader.clock.monotonic())
+        copies.count_peeked(self._router.clock.monotonic())
         return {
             "near_hits": copies.hits,
             "near_misses": copies.misses,
@@ -177,5 +174,5 @@ class NearMap:
             "near_overtaken": copies.overtaken,
             "near_entries": copies.count,
             "near_bytes": copies.size_bytes,
-            "near_gaps": self._reader.copies.gaps,
+            "near_gaps": self._all_copies.gaps,
         }

@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from copy import copy
 from functools import partial
-from typing import Any, cast
+from typing import Any, Protocol, cast
 
 from xxhash import xxh3_64_intdigest
 
 from cache.cluster.ids import MemberId
-from cache.cluster.near.caller import NearMap
 from cache.cluster.owner.operations import wire_ttl
 from cache.cluster.partitions.table import map_seed, partition_of
 from cache.cluster.replication.entries import Entry
@@ -36,6 +35,25 @@ from cache.keys import K, Key, Ttl
 from cache.serializers import Serializer
 
 
+class NearReads(Protocol):
+    """The near cache of one map, which `cache.cluster.near` implements."""
+
+    get: Callable[[bytes, float, float | None], bytes | None]
+    """Takes (key, now, max_staleness), and returns the cached value if it is fresh enough."""
+    peek: Callable[[bytes, float], bytes | None]
+    """The thread-safe variant of `get`; takes (key, now)."""
+    fetch: Callable[[int, bytes, float | None], Awaitable[bytes | None]]
+    """Takes (partition, key, deadline), reads the key from its owner and caches the value."""
+
+    async def get_many(self, columns: Columns[K]) -> dict[K, bytes | None]:
+        """Return cached values that are fresh enough, and read the other keys from their owners."""
+        ...
+
+    def readings(self) -> dict[str, int]:
+        """Return the near cache fields of `MapStats`."""
+        ...
+
+
 class MapAccess:
     """Encodes keys and values of one map, finds their partition, reads and writes through the router."""
 
@@ -46,7 +64,7 @@ class MapAccess:
         *,
         ttl: Ttl,
         serializer: Serializer | None = None,
-        near: NearMap | None = None,
+        near: NearReads | None = None,
     ) -> None:
         self.name = name
         self.router = router
@@ -60,7 +78,7 @@ class MapAccess:
             self._encode_value = partial(serializer.encode, context=name)
             self.decode = partial(serializer.decode, context=name)
         self._seed = map_seed(name)
-        self._ttl = NEVER if ttl is DEFAULT else wire_ttl(ttl, NEVER)
+        self.default_ttl = NEVER if ttl is DEFAULT else wire_ttl(ttl, NEVER)
         self.now = router.clock.monotonic
         self.value_of = router.value_of
         self.site = router.site
@@ -138,7 +156,7 @@ class MapAccess:
 
     def seconds(self, ttl: Ttl) -> float:
         """Convert a time to live to its wire form, applying the handle's default."""
-        return self._ttl if ttl is DEFAULT else wire_ttl(ttl, self._ttl)
+        return self.default_ttl if ttl is DEFAULT else wire_ttl(ttl, self.default_ttl)
 
     # -- one key -----------------------------------------------------------------------------
 

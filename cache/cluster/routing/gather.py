@@ -284,9 +284,9 @@ class Sets(_Gatherer[tuple[Route, str, float]]):
         # Callers may retry the failed writes until the timeout.
         self._loop.call_later(self._timeout, self._operations.end, first)
 
-    def number_of(self, writing: object) -> int | None:
-        """Return the operation id of a failed write, or None if it was not sent."""
-        return self._numbers.get(writing)
+    def number_of(self, writing: object) -> int:
+        """Return the operation id of a failed write, or 0 if it was not sent."""
+        return self._numbers.get(writing, 0)
 
 
 def _settle_writes(writings: Sequence[Waiter], answer: asyncio.Future[Reply]) -> bool:

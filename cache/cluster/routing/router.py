@@ -17,7 +17,6 @@ from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.maps import Policies
 from cache.cluster.ids import Address, MemberId
-from cache.cluster.near.copies import NearCopies
 from cache.cluster.owner.answers import Answer, confirmed, outcome
 from cache.cluster.partitions.table import Table
 from cache.cluster.routing.forwarding import Detours
@@ -88,7 +87,7 @@ class Router:
         self._reads = Reads(site.rpc, timeout=min(READ_PATIENCE, config.operation_timeout))
         self.value_of = self._reads.value_of
         self._sets = Sets(site.rpc, operations, timeout=config.operation_timeout)
-        self.near = NearCopies()
+        self.on_write: Callable[[object], None] | None = None
         """Called with each request that may write, before it is sent and after it ends.
 
         The near cache sets this hook to invalidate the keys that this process writes.
@@ -157,108 +156,81 @@ class Router:
         def ask(remaining: float) -> Awaitable[Reply]:
             return self._ask(self.owner(partition), request, remaining)
 
-        if self.near.maps:
-            self.near.outdate(request)
+        if self.on_write is not None:
+            self.on_write(request)
         try:
             return await self._until_answered(ask, deadline)
         finally:
-            if self.near.maps:
-                self.near.outdate(request)
+            if self.on_write is not None:
+                self.on_write(request)
 
-    def begin_set(
+    async def set(
         self, map_name: str, partition: int, key: bytes, value: bytes, ttl: float
-    ) -> Awaitable[object] | None:
-        """Begin a plain write, gathered with others of this tick; None when it is done already.
+    ) -> None:
+        """Write a key unconditionally, retrying until the operation timeout.
 
-        What is returned may be a coroutine, which tries until the write is done. All else is a first
-        attempt: when that fails, here or when it is awaited, `set_again`.
+        This is the hot path of writes, so the first attempt bypasses the retry loop and may join a batch.
         """
-        if self.near.maps:
-            return self._set_patiently(Set(map_name, partition, key, value, ttl, 0))
-        return self._set_once(map_name, partition, key, value, ttl)
+        if self.on_write is not None:
+            self.on_write(Set(map_name, partition, key, value, ttl, 0))
+        try:
+            route = (self._routes or self._find_routes())[partition]
+            is_direct = route is not None or self.site.serving[partition] is not None
+            if not is_direct or self._closed or map_name in self.config.stores:
+                await self._retry_set(Set(map_name, partition, key, value, ttl, 0), self._now())
+            elif route is not None:
+                began_at, attempt = self._now(), None
+                try:
+                    self.site.check_member_quorum()
+                    attempt = self._sets.set(route, map_name, partition, key, value, ttl)
+                    await attempt
+                except RETRIED as error:
+                    operation = 0 if attempt is None else self._sets.number_of(attempt)
+                    request = Set(map_name, partition, key, value, ttl, operation)
+                    await self._retry_set(request, began_at, error)
+            else:
+                operations = self.operations
+                operations.last = operation = operations.last + 1
+                over = 0 if operation % LOWEST_INTERVAL else operations.lowest()
+                request = Set(map_name, partition, key, value, ttl, operation, over)
+                try:
+                    answer = self._dispatch(request)
+                except RETRIED as error:
+                    request = Set(map_name, partition, key, value, ttl, 0)
+                    await self._retry_set(request, self._now(), error)
+                else:
+                    if type(answer) is not Done:
+                        await self._confirm_set(request, cast("Awaitable[Reply]", answer))
+        finally:
+            if self.on_write is not None:
+                self.on_write(Set(map_name, partition, key, value, ttl, 0))
 
-    def _set_once(
-        self, map_name: str, partition: int, key: bytes, value: bytes, ttl: float
-    ) -> Awaitable[object] | None:
-        if map_name in self.config.stores:
-            return self._set_alone(Set(map_name, partition, key, value, ttl, 0))
-        if self._closed:
-            raise ClosedError("the node is closed")
-        route = (self._routes or self._find_routes())[partition]
-        if route is not None:
-            self.site.check_member_quorum()
-            return self._sets.set(route, map_name, partition, key, value, ttl)
-        if self.site.serving[partition] is None:  # The owner is unknown, or only others reach it.
-            return self._set_alone(Set(map_name, partition, key, value, ttl, 0))
-        operations = self.operations
-        operations.last = operation = operations.last + 1
-        over = 0 if operation % LOWEST_INTERVAL else operations.lowest()
-        request = Set(map_name, partition, key, value, ttl, operation, over)
-        answer = self._dispatch(request)
-        if type(answer) is Done:
-            return None
-        return self._set_here(request, self._now(), cast("Awaitable[Reply]", answer))
-
-    async def _set_here(self, request: Set, began_at: float, answer: Awaitable[Reply]) -> None:
-        """Wait until the copies have a write that was applied here; should they refuse, go on elsewhere."""
+    async def _confirm_set(self, request: Set, answer: Awaitable[Reply]) -> None:
+        """Wait until the backups confirm a write that was applied here, and retry it if they do not."""
+        began_at = self._now()
         self.operations.under_way[request.operation] = None
         try:
             await answer
         except RETRIED as error:
-            await self._go_on(request, began_at, error)
+            await self._retry_set(request, began_at, error)
         finally:
             self.operations.end(request.operation)
 
-    async def set_again(
-        self, request: Set, began_at: float, writing: object, error: CacheError
+    async def _retry_set(
+        self, request: Set, began_at: float, failed: CacheError | None = None
     ) -> None:
-        """Go on with a write whose first attempt failed with one of `RETRIED`.
-
-        Args:
-            request: without a number.
-            began_at: when `begin_set` was called.
-            writing: what that returned, None if it raised.
-            error: how the attempt failed.
-        """
-        operation = None if writing is None else self._sets.number_of(writing)
-        if operation is None:  # Nothing was sent.
-            await self._set_alone(request, began_at, error)
-        else:
-            request = msgspec.structs.replace(request, operation=operation)
-            await self._go_on(request, began_at, error)
-
-    async def _set_alone(
-        self, request: Set, began_at: float | None = None, error: CacheError | None = None
-    ) -> None:
-        operation = self.operations.begin()
-        try:
-            request = msgspec.structs.replace(request, operation=operation)
-            await self._go_on(request, began_at or self._now(), error)
-        finally:
-            self.operations.end(operation)
-
-    async def _go_on(self, request: Set, began_at: float, error: CacheError | None) -> None:
-        request = msgspec.structs.replace(request, over=self.operations.lowest())
+        """Run a write through the retry loop. A request that was never sent has the id 0, and gets one."""
+        operation = request.operation or self.operations.begin()
+        sent = msgspec.structs.replace(request, operation=operation, over=self.operations.lowest())
 
         def ask(remaining: float) -> Awaitable[Reply]:
-            return self._ask(self.owner(request.partition), request, remaining)
+            return self._ask(self.owner(sent.partition), sent, remaining)
 
-        await self._until_answered(ask, began_at + self.config.operation_timeout, failed=error)
-
-    async def _set_patiently(self, request: Set) -> None:
-        began_at, writing = self._now(), None
-        self.near.outdate(request)
         try:
-            place = (request.map, request.partition, request.key)
-            writing = self._set_once(*place, request.value, request.ttl)
-            if writing is not None:
-                await writing
-        except RETRIED as error:
-            if asyncio.iscoroutine(writing):
-                raise
-            await self.set_again(request, began_at, writing, error)
+            await self._until_answered(ask, began_at + self.config.operation_timeout, failed=failed)
         finally:
-            self.near.outdate(request)
+            if not request.operation:
+                self.operations.end(operation)
 
     async def read(
         self, map_name: str, partition: int, key: bytes, deadline: float | None = None
@@ -430,9 +402,9 @@ class Router:
         """
         # Any: a map request.
         timeout = share * self.config.operation_timeout
-        if self.near.maps:
+        if self.on_write is not None:
             for _, request in requests:
-                self.near.outdate(request)
+                self.on_write(request)
         answers = [self._start(member, request, timeout) for member, request in requests]
         own = self.site.member
         try:
@@ -441,9 +413,9 @@ class Router:
                 for answer, (member, _) in zip(answers, requests, strict=True)
             ]
         finally:
-            if self.near.maps:
+            if self.on_write is not None:
                 for _, request in requests:
-                    self.near.outdate(request)
+                    self.on_write(request)
             for answer in answers:
                 if isinstance(answer, asyncio.Future):
                     if not answer.done():
