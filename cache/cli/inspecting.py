@@ -79,7 +79,7 @@ def _number(value: object) -> str:
 
 @click.command()
 @click.option(
-    "--wait", default=0.0, metavar="SECONDS", help="Ask again until then.  [default: once]"
+    "--wait", default=0.0, metavar="SECONDS", help="How long to keep checking.  [default: once]"
 )
 @target_options
 def ready(wait: float, *, target: Target) -> None:
@@ -114,7 +114,9 @@ async def _ready(target: Target, wait: float) -> str:
 
 
 @click.command()
-@click.option("--wait", default=60.0, show_default=True, metavar="SECONDS", help="For its receipt.")
+@click.option(
+    "--wait", default=60.0, show_default=True, metavar="SECONDS", help="Limit for the drain."
+)
 @json_option
 @target_options
 def drain(wait: float, *, as_json: bool, target: Target) -> None:

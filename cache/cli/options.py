@@ -65,8 +65,10 @@ def target_options(command: F) -> Callable[..., Any]:  # Any: as click's own dec
         metavar="HOST:PORT",
         help="A member of the cluster.  [env: CACHE_AT]",
     )
-    @click.option("--cluster-name", default="cache", show_default=True, help="Its cluster's name.")
-    @click.option("--secret", envvar="CACHE_SECRET", help="Its secret.  [env: CACHE_SECRET]")
+    @click.option("--cluster-name", default="cache", show_default=True, help="Name of the cluster.")
+    @click.option(
+        "--secret", envvar="CACHE_SECRET", help="Secret of the cluster.  [env: CACHE_SECRET]"
+    )
     @click.option(
         "--timeout",
         default=10.0,
@@ -111,7 +113,7 @@ def tls_options(command: F) -> Callable[..., Any]:  # Any: as click's own decora
         "--tls-ca",
         envvar="CACHE_TLS_CA",
         metavar="FILE",
-        help="Authorities of the cluster (PEM).  [env: CACHE_TLS_CA]",
+        help="Certificate authorities of the cluster (PEM).  [env: CACHE_TLS_CA]",
     )
     @wraps(command)
     def with_tls(
@@ -137,7 +139,7 @@ map_option: Final = click.option(
 ttl_option: Final = click.option(
     "--ttl",
     callback=lambda _, __, text: check_ttl(text),
-    help='Time to live: seconds, or text such as "1h30m"; "never" to keep it for ever.',
+    help='Time to live: seconds, or text such as "1h30m"; "never" for no expiry.',
 )
 json_option: Final = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 

@@ -49,7 +49,7 @@ def _map_ttls(_: object, __: object, texts: tuple[str, ...]) -> dict[str, Any]:
     "--advertise", metavar="HOST:PORT", help="Where others reach this node, if not at --bind."
 )
 @click.option("--name", help="Name of this member, unique in the cluster.  [default: random]")
-@click.option("--cluster-name", help="Members of another cluster are refused.  [default: cache]")
+@click.option("--cluster-name", help="Members of another cluster are rejected.  [default: cache]")
 @click.option(
     "--secret",
     envvar="CACHE_SECRET",
@@ -58,26 +58,26 @@ def _map_ttls(_: object, __: object, texts: tuple[str, ...]) -> dict[str, Any]:
 @click.option(
     "--accept-secret",
     envvar="CACHE_ACCEPT_SECRET",
-    help="One more secret that is accepted, while it changes.  [env: CACHE_ACCEPT_SECRET]",
+    help="A second secret to accept during a rotation.  [env: CACHE_ACCEPT_SECRET]",
 )
 @tls_options
 @click.option(
     "--allow-insecure-bind",
     is_flag=True,
     default=None,
-    help="Listen on other than loopback without a secret.",
+    help="Allow a non-loopback address without a secret.",
 )
 @click.option(
     "--resp-bind",
     metavar="HOST:PORT",
-    help="Serve Redis clients there, for example 127.0.0.1:6379.  [default: not at all]",
+    help="Serve Redis clients there, for example 127.0.0.1:6379.  [default: off]",
 )
 @click.option(
     "--resp-password",
     envvar="CACHE_RESP_PASSWORD",
     help="Password of Redis clients; better in the environment.  [env: CACHE_RESP_PASSWORD]",
 )
-@click.option("--replicas", "replica_count", type=int, help="Copies of each key.  [default: 2]")
+@click.option("--replicas", "replica_count", type=int, help="Replicas of each key.  [default: 2]")
 @click.option(
     "--partitions",
     "partition_count",
@@ -87,21 +87,21 @@ def _map_ttls(_: object, __: object, texts: tuple[str, ...]) -> dict[str, Any]:
 @click.option(
     "--data-dir",
     metavar="FOLDER",
-    help="Keep there what outlives the process: Raft's logs, and the name.  [default: memory]",
+    help="Folder for data that survives a restart, such as Raft logs.  [default: memory]",
 )
 @click.option(
     "--expected-size",
     type=int,
     metavar="MEMBERS",
-    help="Members that found the Raft groups, the same on all.  [default: 3]",
+    help="Members that form the Raft groups, the same on all.  [default: 3]",
 )
-@click.option("--write-quorum", type=int, help="Copies that acknowledge a write.  [default: all]")
+@click.option("--write-quorum", type=int, help="Replicas that acknowledge a write.  [default: all]")
 @click.option("--member-quorum", type=int, help="Members in view needed to serve.  [default: 1]")
 @click.option(
     "--leave-timeout",
     type=float,
     metavar="SECONDS",
-    help="Limit for handing over the data.  [default: 30]",
+    help="Limit for migrating the data.  [default: 30]",
 )
 @click.option(
     "--preset",
@@ -123,10 +123,10 @@ def _map_ttls(_: object, __: object, texts: tuple[str, ...]) -> dict[str, Any]:
     metavar="MODULE:FUNCTION",
     help="A function to call with the node before it starts, to register processors.",
 )
-@click.option("--zone", help="Zone of this node; copies are spread over zones.")
-@click.option("--host", help="Machine of this node; copies are spread over machines.")
+@click.option("--zone", help="Zone of this node; replicas are spread over zones.")
+@click.option("--host", help="Machine of this node; replicas are spread over machines.")
 @click.option(
-    "--json", "as_json", is_flag=True, help="Print the ready line and the receipt as JSON."
+    "--json", "as_json", is_flag=True, help="Print the ready line and the drain result as JSON."
 )
 @click.option(
     "--loop",
@@ -141,7 +141,7 @@ def _map_ttls(_: object, __: object, texts: tuple[str, ...]) -> dict[str, Any]:
     default="info",
     show_default=True,
     type=click.Choice(["debug", "info", "warning", "error"]),
-    help="For stderr.",
+    help="Lowest level to log on stderr.",
 )
 @click.option("--stop-at-eof", is_flag=True, hidden=True)
 def node(

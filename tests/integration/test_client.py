@@ -435,7 +435,7 @@ async def test_a_closed_client_says_so() -> None:
         ((), {}, "needs seeds"),
         ("127.0.0.1:1", {}, "must be a list"),
         (("nowhere",), {}, "peers='nowhere'"),
-        (("a:1",), {"bind": "127.0.0.1:0"}, "bind: no setting of a client"),
+        (("a:1",), {"bind": "127.0.0.1:0"}, "bind: not a client setting"),
         (("a:1",), {"operation_timeout": 0}, "operation_timeout=0"),
         (("a:1",), {"secret": "short"}, "secret='…'"),
     ],

@@ -119,7 +119,7 @@ class ClusterClient:
             ConfigError: `discovery` cannot be used.
         """
         if self._state != "new":
-            raise ClosedError(f"{self!r} was started before; make a new one")
+            raise ClosedError(f"{self!r} was started before; create a new one")
         self._state = "starting"
         self._home = LoopGuard(self._name)
         watch(self, ClusterClient._forked)
@@ -233,7 +233,7 @@ class ClusterClient:
         if self._state == "forked":
             self._home.check()
         if self._state != "open":
-            raise ClosedError(f"{self!r}: start it (or make a new one)")
+            raise ClosedError(f"{self!r}: start it (or create a new one)")
 
 
 def client_config(seeds: Sequence[str], settings: Mapping[str, Any]) -> ClusterConfig:
@@ -241,7 +241,7 @@ def client_config(seeds: Sequence[str], settings: Mapping[str, Any]) -> ClusterC
     for name in settings:
         if name not in SETTINGS:
             known = ", ".join(SETTINGS)
-            raise ConfigError(f"{name}: no setting of a client; there are {known}")
+            raise ConfigError(f"{name}: not a client setting; choose from {known}")
     if isinstance(seeds, str):
         raise ConfigError(f"seeds={seeds!r}: must be a list of host:port")
     discovery = settings.get("discovery")

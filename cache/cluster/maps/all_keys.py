@@ -127,7 +127,7 @@ class AllKeysOperations(Generic[V]):
             if not isinstance(text, str) or not 1 <= len(text) <= PATH_MAX:
                 raise ConfigError(f"index {text!r:.80}: must be text of 1 to {PATH_MAX} characters")
         if not all(path.split(".")):
-            raise ConfigError(f"index on {path!r}: a name of the path is empty")
+            raise ConfigError(f"index on {path!r}: the path contains an empty name")
         await self._update_indexes(ADD_INDEX, name, path)
 
     async def remove_index(self, name: str) -> bool:

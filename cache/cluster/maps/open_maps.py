@@ -43,7 +43,7 @@ class OpenMaps:
         if not isinstance(name, str) or not 1 <= len(name) <= MAP_NAME_MAX:
             raise ConfigError(f"map name {name!r}: must be 1 to {MAP_NAME_MAX} characters")
         if name.startswith(HIDDEN):
-            raise ConfigError(f"map name {name!r}: names that begin with NUL are the library's")
+            raise ConfigError(f"map name {name!r}: names that begin with NUL are reserved")
         state = self._state_of(name)
         access = MapAccess(
             name,

@@ -185,9 +185,7 @@ class MapOwner:
     def _read(self, map_name: str, partition: int, key: bytes, backup: bool) -> bytes | None:
         replication = self._replication
         is_backup = backup and partition not in replication.owned and self._complete(partition)
-        if (
-            is_backup and self._backups_read
-        ):  # Otherwise this backup may lack an acknowledged write.
+        if is_backup and self._backups_read:  # Else it may lack an acknowledged write.
             return replication.copy_of(partition).get(map_name, key, self._clock.monotonic())
         replica = replication.serve(partition).replica
         return replica.get(map_name, key, self._clock.monotonic())
@@ -406,10 +404,8 @@ class MapOwner:
         answers: list[Answer | CacheError] = []
         for request in [_part_of_pipeline(body) for body in message.requests]:
             place = (request.map, request.key)
-            if (
-                place in broken
-            ):  # It would overtake the rejected operation, which the caller retries.
-                answers.append(UnavailableError("an earlier operation on the key was refused"))
+            if place in broken:  # It would overtake the retry of the rejected operation.
+                answers.append(UnavailableError("an earlier operation on the key was rejected"))
                 continue
             answer = self._try(self._uncommitted[type(request)], request)
             if asyncio.iscoroutine(answer):

@@ -404,6 +404,6 @@ def _errors(operations: Sequence[_Operation]) -> dict[Key, Exception]:
         if operation.error is None and operation.is_write and operation.key in errors:
             error = errors[operation.key]
             if not isinstance(error, IndeterminateError):
-                text = f"others of its operations were applied; this one was not: {error}"
+                text = f"other operations on the key were applied; this one was not: {error}"
                 errors[operation.key] = IndeterminateError(text)
     return errors

@@ -211,7 +211,7 @@ class Removals:
         keys = self._through.keys(ownership, name)
         async with self._through.turn(name, [(partition, key) for key in keys]):
             if self._replication.admit(partition) is not ownership:
-                raise NotOwnerError(f"partition {partition} moved away and back meanwhile")
+                raise NotOwnerError(f"partition {partition} moved away and back during the clear")
             replica, now = ownership.replica, self._clock.monotonic()
             present = [
                 key

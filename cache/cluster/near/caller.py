@@ -54,7 +54,7 @@ class NearReader:
             ConfigError: the map has a near cache with other settings, or `read_quorum` is above 1.
         """
         if self._router.config.read_quorum > 1:
-            raise ConfigError("near_cache needs read_quorum=1: a copy is that of the owner alone")
+            raise ConfigError("near_cache needs read_quorum=1, because it reads only the owner")
         copies = self.copies.open(map_name, settings)
         if copies.settings != settings:
             raise ConfigError(

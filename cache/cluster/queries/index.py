@@ -126,7 +126,7 @@ def _end(encoded: bytes) -> Rank | None:
     except CodecError as error:
         raise RemoteProtocolError(f"condition: {error}") from error
     if rank is None:
-        raise RemoteProtocolError("condition: an end of a type that is not indexed")
+        raise RemoteProtocolError("condition: the type of a bound cannot be indexed")
     return rank
 
 

@@ -103,7 +103,7 @@ def serve_forwarding(
             raise RemoteProtocolError(f"{type(request).__name__} is not forwarded")
         address = address_of(MemberId(message.to))
         if address is None:
-            raise UnavailableError(f"{message.to} is no member")
+            raise UnavailableError(f"{message.to} is not a member")
         return rpc.call(address, request, timeout=message.timeout)
 
     rpc.register(ForwardRequest, forward)

@@ -62,7 +62,7 @@ def uncertain(key: Key, error: CacheError) -> CacheError:
     """Turn a rejection into `IndeterminateError`, for a key whose batch got no response earlier."""
     if not isinstance(error, RejectedError):
         return error
-    return IndeterminateError(f"{key!r} of a batch, not confirmed; then: {error}")
+    return IndeterminateError(f"the batch with {key!r} was not confirmed; then: {error}")
 
 
 def raise_failed(failed: Mapping[K, Exception], failures: int, count: int, what: str) -> None:

@@ -372,7 +372,7 @@ class Router:
             return await self._ask(asked, request(), patience(remaining))
 
         reply = await self._until_answered(ask, deadline, idempotent=True)
-        assert asked is not None, "somebody answered"
+        assert asked is not None, "a member responded"
         return reply, asked, sent_at
 
     def ask(self, member: MemberId, request: Any, timeout: float) -> asyncio.Future[Reply]:

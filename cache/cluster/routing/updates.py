@@ -136,5 +136,5 @@ def parse_version(text: str) -> tuple[int, int]:
         return int(hlc, 16), int(origin, 16)
     except (ValueError, AttributeError) as error:
         raise ConfigError(
-            f"if_version={text!r}: give the `version` of what get_entry returned"
+            f"if_version={text!r}: must be the `version` of an entry from get_entry"
         ) from error
