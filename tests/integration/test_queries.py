@@ -11,8 +11,6 @@ import pytest
 from cache.cluster import AtLeast, Between, DistributedMap, LessThan, LimitsConfig
 from cache.cluster.locks.owner import LOCKS
 from cache.cluster.queries.owner import SMALL
-from cache.cluster.wire.messages import ScanKeys, Scanned
-from cache.codec import decode_key
 from cache.errors import ConfigError
 from cache.keys import Key
 from cache.testing import TestCluster, cluster_test
@@ -143,26 +141,6 @@ async def test_items_of_large_partitions_survive_moves_and_deaths(cluster: TestC
 
     assert sorted(people) == sorted(key for key, _ in seen)
     assert people == dict(seen)
-
-
-@cluster_test("simulated", size=1, partition_count=1)
-async def test_members_of_before_ask_for_keys_only(cluster: TestCluster) -> None:
-    """Their request is answered as it was."""
-    await cluster.member(0).map("users").set_many({f"k{n}": 1 for n in range(5)})
-    structures = node_of(cluster, 0)._structures
-
-    first = await run_on(
-        cluster, 0, lambda: structures.dispatch(ScanKeys("users", [0], b"", b"k", 3))
-    )
-    assert isinstance(first, Scanned)
-    rest = await run_on(
-        cluster, 0, lambda: structures.dispatch(ScanKeys("users", [0], first.keys[-1], b"k", 3))
-    )
-
-    assert isinstance(rest, Scanned)
-    assert (0, []) == (first.halfway, first.finished)
-    assert (-1, [0]) == (rest.halfway, rest.finished)
-    assert [f"k{n}" for n in range(5)] == [decode_key(key) for key in [*first.keys, *rest.keys]]
 
 
 # -- queries -------------------------------------------------------------------------------------

@@ -8,7 +8,6 @@ key, even on another owner. Each key that exists throughout is therefore listed 
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final
@@ -27,8 +26,6 @@ from cache.cluster.wire.messages import (
     FindEntries,
     Reply,
     ScanEntries,
-    ScanKeys,
-    Scanned,
 )
 from cache.errors import ConfigError, NotOwnerError, RemoteProtocolError
 from cache.globs import check_pattern, key_matcher
@@ -56,7 +53,7 @@ Lister = Callable[[int, bytes], Awaitable[bool]]
 class _Page:
     """A page under construction."""
 
-    def __init__(self, limit: int, *, with_values: bool, looked_max: float = LOOKED_MAX) -> None:
+    def __init__(self, limit: int, *, with_values: bool) -> None:
         self.limit = min(max(1, limit), PAGE_MAX)
         self.keys: list[bytes] = []
         self.values: list[bytes] = []
@@ -66,20 +63,12 @@ class _Page:
         self.after = b""
         """The last examined key."""
         self._with_values = with_values
-        self._looked, self._looked_max = 0, looked_max
+        self.looked = 0
         self._size = 0
 
     @property
     def is_full(self) -> bool:
-        return (
-            len(self.keys) >= self.limit
-            or self._size >= PAGE_BYTES
-            or self._looked >= self._looked_max
-        )
-
-    @property
-    def looked(self) -> int:
-        return self._looked
+        return len(self.keys) >= self.limit or self._size >= PAGE_BYTES or self.looked >= LOOKED_MAX
 
     def take(
         self,
@@ -91,7 +80,7 @@ class _Page:
     ) -> bool:
         """Add the matches in one slice of `keys`; return whether the keys are exhausted."""
         for key in islice(keys, SLICE):
-            self._looked += 1
+            self.looked += 1
             self.after = key
             entry = replica.entry(map_name, key)
             if entry is None or entry.value is None or now >= entry.expires_at:
@@ -129,7 +118,6 @@ class QueryService:
         self._indexed = metrics.counter("queries.indexed")
         metrics.gauge("queries.bytes", self._count_bytes)
         self.handlers: dict[type, Handler] = {
-            ScanKeys: self._on_scan_keys,
             ScanEntries: self._on_scan,
             FindEntries: self._on_find,
         }
@@ -138,12 +126,6 @@ class QueryService:
         return sum(copy.view_bytes for copy in self._replication.copies.values())
 
     # -- requests ----------------------------------------------------------------------------
-
-    async def _on_scan_keys(self, message: ScanKeys, peer: Peer | None) -> Reply:
-        """As members of before ask; they go on after the last key given, so there has to be one."""
-        page = _Page(message.limit, with_values=False, looked_max=math.inf)
-        await self._list(message.partitions, message.after, page, self._scanner(message, page))
-        return Scanned(page.keys, page.finished, page.halfway, page.refused)
 
     async def _on_scan(self, message: ScanEntries, peer: Peer | None) -> Reply:
         page = _Page(message.limit, with_values=message.with_values)
@@ -179,9 +161,9 @@ class QueryService:
 
     # -- scans -------------------------------------------------------------------------------
 
-    def _scanner(self, message: ScanKeys | ScanEntries, page: _Page) -> Lister:
+    def _scanner(self, message: ScanEntries, page: _Page) -> Lister:
         name, prefix = message.map, message.prefix
-        pattern = message.match if isinstance(message, ScanEntries) else ""
+        pattern = message.match
         wanted = _matching(pattern) if pattern else _everything
 
         def keys_after(replica: PartitionReplica, after: bytes) -> Iterator[bytes] | None:

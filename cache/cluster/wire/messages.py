@@ -704,30 +704,6 @@ class Found(_Message, frozen=True, tag=75):
     origin: Stamp
 
 
-class ScanKeys(_Message, frozen=True, tag=76):
-    """List keys of a map, partition by partition in this order, sorted within each. Answered by `Scanned`."""
-
-    map: str
-    partitions: list[int]
-    after: bytes
-    """In the first partition: only keys after this one."""
-    prefix: bytes
-    """Only text and bytes that begin so; empty for all keys."""
-    limit: int
-
-
-class Scanned(_Message, frozen=True, tag=77):
-    """Keys found, and how far that went."""
-
-    keys: list[bytes]
-    finished: list[int]
-    """Partitions listed to their end."""
-    halfway: int
-    """Partition that goes on after the last of `keys`, -1 for none."""
-    refused: list[int]
-    """Partitions that this member does not serve."""
-
-
 class InvalidateTags(_Message, frozen=True, tag=78):
     """Delete every entry with one of these tags in these partitions. Answered by `Counted`."""
 
@@ -919,12 +895,14 @@ class CheckLock(_Message, frozen=True, tag=134):
 
 
 class ScanEntries(_Message, frozen=True, tag=135):
-    """As `ScanKeys`, with a pattern, and with values. Answered by `EntriesPage`."""
+    """List entries in the order of `partitions`, sorted by key within each. Answered by `EntriesPage`."""
 
     map: str
     partitions: list[int]
     after: bytes
+    """The key after which the first partition resumes."""
     prefix: bytes
+    """Selects text and bytes keys with this prefix; empty for all keys."""
     match: str
     """Glob that the key has to match; empty for none."""
     limit: int
@@ -959,7 +937,7 @@ class ConditionRecord(_Message, frozen=True):
 
 
 class FindEntries(_Message, frozen=True, tag=137):
-    """List the entries that meet all conditions, as `ScanKeys` does. Answered by `EntriesPage`."""
+    """List the entries that meet all conditions, as `ScanEntries` does. Answered by `EntriesPage`."""
 
     map: str
     partitions: list[int]
@@ -1404,7 +1382,6 @@ Request = (
     | CountEntries
     | ClearEntries
     | GetEntry
-    | ScanKeys
     | InvalidateTags
     | Execute
     | Pipelined
@@ -1463,7 +1440,6 @@ Reply = (
     | Remaining
     | Counted
     | Found
-    | Scanned
     | LoadTurn
     | Raised
     | PipelineReplies
