@@ -1,10 +1,10 @@
-"""The time that the members of a cluster go by, whatever the wall clock of one of them says. Pure.
+"""The time that all members of a cluster use, even if one of their wall clocks is wrong. Pure.
 
-Versions say which of two writes is the later one. For that the members' clocks need not be right, but alike.
-So every member compares its wall clock with the coordinator's time. One that is far off does not count: its
-member goes on by the time of the others, and loses nothing but the say about what time it is.
+Versions order writes by time, so the clocks must agree, but need not be correct. Every member compares its
+wall clock with the coordinator's time. A member whose clock is far off uses the time of the others. It keeps
+working, but has no influence on the agreed time.
 
-Between two comparisons time passes as the monotonic clock does. A wall clock that jumps changes no version.
+Between comparisons, time advances with the monotonic clock. A jump of the wall clock affects no version.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ DAY: Final = 86_400.0
 
 
 class AgreedClock:
-    """The clock that versions are stamped by: `monotonic` is the machine's, `wall` the cluster's."""
+    """The clock for version timestamps: `monotonic` is the machine's time, `wall` the cluster's."""
 
     def __init__(self, clock: Clock) -> None:
         self.monotonic = clock.monotonic
@@ -34,22 +34,22 @@ class AgreedClock:
         return self.monotonic() + self._offset
 
     def steady(self) -> float:
-        """Return what `wall` would be had no clock been set since this member started."""
+        """Return the wall time at this member's start plus the monotonic time since then."""
         return self.monotonic() + self._began_at
 
     def ahead_of(self, time: float) -> float:
-        """Return the seconds by which the machine's wall clock is ahead of a reading of another one."""
+        """Return the seconds by which the machine's wall clock is ahead of `time`."""
         return self._own.wall() - time
 
     def follow(self, ahead: float, *, uncertainty: float = 0.0) -> float:
-        """Go by the machine's wall clock if it is right, else by what the others say.
+        """Use the machine's wall clock if it is within the tolerance, otherwise the agreed time.
 
         Args:
             ahead: seconds by which the machine's wall clock is ahead of the agreed time.
-            uncertainty: seconds by which that may be wrong.
+            uncertainty: the possible error of `ahead`, in seconds.
 
         Returns:
-            By how much the machine's wall clock is wrong; 0 if it is right.
+            The error of the machine's wall clock, or 0 if it is within the tolerance.
         """
         wrong_by = ahead if abs(ahead) > TOLERANCE + uncertainty else 0.0
         self._offset = self._own.wall() - wrong_by - self.monotonic()
@@ -57,26 +57,26 @@ class AgreedClock:
 
 
 class Readings:
-    """How far the members' wall clocks are ahead of the coordinator's steady clock, as each found last."""
+    """The last reported offset of each member's wall clock from the coordinator's steady clock."""
 
     def __init__(self) -> None:
         self._ahead: dict[MemberId, float] = {}
 
     def note(self, member: MemberId, ahead: float) -> None:
-        """A member compared its wall clock."""
+        """Record the offset that a member measured."""
         self._ahead[member] = ahead
 
     def agreed(self, live: Sequence[MemberId], before: float) -> float:
-        """Return by how much the agreed time is ahead of the steady clock: as most live members have it.
+        """Return the offset from the steady clock on which a majority of the live members agrees.
 
-        Where most do not agree with each other it stays what it was `before`.
+        Without such a majority, return `before`.
         """
         members = dict.fromkeys(live)
         self._ahead = {member: ahead for member, ahead in self._ahead.items() if member in members}
         if not self._ahead:
-            return before  # Whoever leaves is not counted as live itself.
+            return before  # A member that has left does not count itself as live.
         ordered = sorted(self._ahead.values())
-        median = ordered[len(ordered) // 2]  # If most agree, it is one of theirs.
+        median = ordered[len(ordered) // 2]  # If a majority agrees, it includes the median.
         agreeing = sum(abs(ahead - median) <= TOLERANCE for ahead in ordered)
         return median if 2 * agreeing > len(members) else before
 

@@ -1,4 +1,4 @@
-"""What happens to the cluster, as one member sees it: typed events for whoever asks `Node.events`."""
+"""The events of `Node.events`: changes of the cluster, as one member sees them."""
 
 from __future__ import annotations
 
@@ -21,28 +21,28 @@ from cache.errors import CacheError, ClosedError
 
 @dataclass(frozen=True, slots=True)
 class MemberJoined:
-    """A member is here now; each life of a process is a member of its own."""
+    """A member joined the cluster. A restarted process is a new member."""
 
     member: Member
 
 
 @dataclass(frozen=True, slots=True)
 class MemberLeft:
-    """A member said goodbye, or was found dead."""
+    """A member shut down gracefully or was declared dead."""
 
     member: Member
 
 
 @dataclass(frozen=True, slots=True)
 class MemberSuspect:
-    """A member does not answer. Either `MemberLeft` follows, or nothing: it was heard of again."""
+    """A member is not responding. `MemberLeft` follows if it is dead; no event follows if it recovers."""
 
     member: Member
 
 
 @dataclass(frozen=True, slots=True)
 class PartitionMoved:
-    """Partitions have another owner, by one table; None for nobody."""
+    """A new table moved partitions from one owner to another. None means no owner."""
 
     partitions: tuple[int, ...]
     before: MemberId | None
@@ -51,24 +51,24 @@ class PartitionMoved:
 
 @dataclass(frozen=True, slots=True)
 class PartitionLost:
-    """Every copy of these partitions died: they begin anew, empty."""
+    """All replicas of these partitions were lost. The partitions restart empty."""
 
     partitions: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class SplitMerged:
-    """What this member, as owner, merged after a split; the merge is complete."""
+    """This member finished merging the partitions that it owns after a split."""
 
     report: MergeReport
 
 
 @dataclass(frozen=True, slots=True)
 class EventsMissed:
-    """Events were lost here."""
+    """Events were lost at this point in the stream."""
 
     count: int | None
-    """How many; None when nobody knows, and it may be none."""
+    """The number of lost events. None means that it is unknown and may be zero."""
 
 
 ClusterEvent = (
@@ -83,14 +83,14 @@ ClusterEvent = (
 
 
 class ClusterEvents:
-    """Events from the moment it was made on: `async for` over it. Nothing is kept when it is let go.
+    """An async iterator over the cluster events since its creation. It needs no closing.
 
     Guarantees:
         Consistency: this member's own view, each event once, in the order it was seen here. Other
-            members may see the same in another order, or not at all (a table that was skipped).
+            members may see events in another order, or miss those of a table that they skipped.
         Under partition: each side sees the other one leave.
-        Loss is reported by: `EventsMissed`. The queue holds 1,024 events unless `queue_max` says
-            otherwise; when it is full the oldest go.
+        Loss is reported by: `EventsMissed`. The queue holds `queue_max` events, 1,024 by default.
+            A full queue discards the oldest.
         Tested by: tests/integration/test_cluster_events.py.
     """
 
@@ -127,12 +127,12 @@ class ClusterEvents:
         self._feed.push(event)
 
     def end(self, error: CacheError) -> None:
-        """What is queued can still be read, then `error` is raised."""
+        """End the stream. The reader receives the queued events, then `error`."""
         self._feed.close(error)
 
 
 class ClusterEventSource:
-    """Watches this member's services, and tells all `ClusterEvents`."""
+    """Watches this member's services and publishes their changes to all `ClusterEvents`."""
 
     def __init__(
         self, membership: MembershipService, partitions: PartitionService, repair: Repair

@@ -1,11 +1,11 @@
-"""What is in a member's `data_dir`: the store, and the file `name` with the name that was chosen once.
+"""The files in a member's `data_dir`, and the member name that is stored there.
 
-    name             one line: the member's name, if no configuration says it
+    name             one line: the member's name, unless a name is configured
     lock             held while the store is open
-    records.sqlite   the store, with the cluster's and the member's name in it
+    records.sqlite   the store, which contains the names of the cluster and the member
 
-The name is there before the store is, and never changes: two processes that begin at the same time agree on
-one of their names, and then one of them is refused by the lock.
+The name is written before the store and never changes. Two processes that start at the same time agree on
+one name, and the lock then rejects one of them.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ NAME_BYTES_MAX: Final = 256
 
 
 def kept_name(data_dir: str, proposed: str) -> str:
-    """Return the name that is kept in a folder; when there is none, keep the proposed one, durably.
+    """Return the name stored in a folder. If there is none, store `proposed` durably first.
 
     Raises:
         StorageMismatchError: a member with a configured name left its data there.
         CorruptStorageError: the file does not hold a name.
-        StorageFailedError: it cannot be read or written.
+        StorageFailedError: the file cannot be read or written.
     """
     folder = Path(data_dir)
     path = folder / NAME
@@ -60,7 +60,7 @@ def _refuse_named(folder: Path) -> None:
 
 
 def _write_once(path: Path, name: str) -> None:
-    """Make the file, whole and durable, unless another process was faster: then that one stays."""
+    """Create the file atomically and durably, unless another process has created it first."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     draft = path.with_name(f"{NAME}.{os.getpid()}.{threading.get_ident()}")
     descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o644)
@@ -70,11 +70,11 @@ def _write_once(path: Path, name: str) -> None:
     finally:
         os.close(descriptor)
     try:
-        with suppress(FileExistsError):  # Unlike a rename, a link does not replace what is there.
+        with suppress(FileExistsError):  # Unlike a rename, a link never replaces a file.
             os.link(draft, path)
     finally:
         draft.unlink()
-    for folder in (path.parent, path.parent.parent):  # The names of new files last, too.
+    for folder in (path.parent, path.parent.parent):  # Make the directory entries durable, too.
         _sync(folder)
 
 

@@ -1,7 +1,7 @@
-"""Runs any machine: empties the inbox first, then ticks, then carries out what the machine asks for.
+"""Runs a pure protocol machine: handles its inbox, fires its timers, then performs its outputs.
 
-The order matters. A loop that was busy for a while finds both an acknowledgement in its inbox and
-an overdue timer; were the timer first, an answer already received would become a suspicion.
+The order matters. After a stall, an acknowledgement may be in the inbox while its timer is overdue. Firing
+the timer first would raise a suspicion although the response has arrived.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from cache.clock import Clock
 from cache.cluster.machine import Machine
 
 CATCH_UP_TURNS_MAX: Final = 256
-"""Turns of the loop after a stall in which only the inbox is handled, while it keeps filling."""
+"""Maximum rounds after a stall in which timers wait while the inbox keeps filling."""
 
 EventT = TypeVar("EventT")
 OutputT = TypeVar("OutputT")
@@ -51,7 +51,7 @@ class Driver(Generic[EventT, OutputT]):
         self._woken = False
         self._closed = False
         self._catching_up = 0
-        """Turns of the loop that may still be spent on reading after a stall."""
+        """Rounds that may still be spent on reading after a stall."""
         self._heard = False
         self.dropped_count = 0
         """Events dropped because the inbox was full."""
@@ -62,7 +62,7 @@ class Driver(Generic[EventT, OutputT]):
         return self._closed
 
     def post(self, event: EventT) -> None:
-        """Hand over an event; it is handled in this turn of the loop."""
+        """Queue an event and schedule the machine to run. A full inbox drops the event."""
         if self._closed:
             return
         if len(self._inbox) >= self._inbox_max:
@@ -100,7 +100,7 @@ class Driver(Generic[EventT, OutputT]):
         if self._catching_up == 0:
             self._machine.tick(now)
         outputs = deque(self._machine.take_outputs())
-        while outputs and not self.closed:  # Carrying out one may close this driver.
+        while outputs and not self.closed:  # An output may close this driver.
             self._perform(outputs.popleft())
         if self._catching_up == 0:
             self._arm()
@@ -130,9 +130,9 @@ class Driver(Generic[EventT, OutputT]):
             self.wake()
 
     def _catch_up(self) -> None:
-        """Read what arrived during a stall before anybody is judged by a timer.
+        """Read the messages that arrived during a stall before any timer fires.
 
-        An event loop hands over one datagram per turn, so timers wait for a turn that brings none.
+        The event loop delivers one datagram per iteration, so timers wait for an iteration without one.
         """
         if self._closed:
             return

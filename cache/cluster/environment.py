@@ -1,7 +1,7 @@
-"""What a node takes from the outside world: clock, randomness, network, storage.
+"""A node's access to the outside world: clock, randomness, network and storage.
 
-The node never reaches for these itself, which is what lets the simulator run it unchanged. Real values come
-from `system_environment()` in `system.py`.
+A node uses these only through its `Environment`, so the simulator can run it unchanged.
+`system_environment()` in `system.py` provides the real ones.
 """
 
 from __future__ import annotations
@@ -34,20 +34,20 @@ class Environment:
     """Make the transport that will listen on the given bind address."""
 
     storage: Callable[[str, Identity], Storage]
-    """Make the store, still to be opened, in a `data_dir`; and whose it is."""
+    """Create the unopened store of a member in a `data_dir`."""
 
     kept_name: Callable[[str, str], str]
-    """Return the name kept in a `data_dir`; keep the given one when there is none."""
+    """Return the name stored in a `data_dir`, storing the given one if there is none."""
 
     has_folders: bool = False
-    """Whether a `data_dir` is a real folder, where other files can be."""
+    """Whether a `data_dir` is a real folder that can hold other files."""
 
 
 def member_name(config: ClusterConfig, environment: Environment) -> str:
-    """Return the name of a new node: the configured one, that of its folder, or one that is drawn.
+    """Return the name of a new node: the configured one, the one in its `data_dir`, or a random one.
 
     Raises:
-        StorageError: its folder does not say.
+        StorageError: the name in `data_dir` cannot be read or written.
     """
     if config.name is not None:
         return config.name
@@ -56,7 +56,7 @@ def member_name(config: ClusterConfig, environment: Environment) -> str:
 
 
 def store_of(config: ClusterConfig, environment: Environment, name: str) -> Storage | None:
-    """Return where a node keeps what outlives it, still to be opened; None if it keeps nothing."""
+    """Return the unopened durable store of a node, or None if it has no `data_dir`."""
     if config.data_dir is None:
         return None
     from cache.storage.base import Identity  # noqa: PLC0415  a node in memory needs none of it

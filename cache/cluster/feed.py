@@ -1,6 +1,6 @@
-"""A queue with one reader that never grows: when it is full the oldest item goes, and the reader is told.
+"""A bounded queue with one reader. A full queue discards its oldest item and notifies the reader.
 
-Whoever writes never waits and never fails, so a slow reader harms nobody but itself.
+Writers never wait and never fail, so a slow reader affects only itself.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ T = TypeVar("T")
 
 COUNT_MAX: Final = 1024
 BYTES_MAX: Final = 16 * 1024 * 1024
-"""What a queue holds unless its reader wants it otherwise."""
+"""Default limits of a queue."""
 
 
 class Feed(Generic[T]):
-    """Items for one reader.
+    """A bounded queue of items for one reader.
 
     Args:
-        count_max: items held.
-        bytes_max: bytes of the items held; the latest one is always kept, whatever its size.
+        count_max: the maximum number of items.
+        bytes_max: the maximum total size of the items. The latest item is kept whatever its size.
 
     Raises:
         ConfigError: a limit is below 1.
@@ -34,7 +34,7 @@ class Feed(Generic[T]):
             if not isinstance(limit, int) or limit < 1:
                 raise ConfigError(f"{name}={limit!r}: must be a whole number, 1 or more")
         self.missed = 0
-        """Items that went unread since the beginning."""
+        """Total number of items that were discarded unread."""
         self._count_max = count_max
         self._bytes_max = bytes_max
         self._items: deque[tuple[T, int]] = deque()
@@ -48,7 +48,7 @@ class Feed(Generic[T]):
         return len(self._items)
 
     def push(self, item: T, size_bytes: int = 0) -> None:
-        """Add an item; the oldest ones go when there are too many, or too large ones."""
+        """Add an item, and discard the oldest ones while a limit is exceeded."""
         if self._closed:
             return
         self._items.append((item, size_bytes))
@@ -62,11 +62,11 @@ class Feed(Generic[T]):
         self._wake()
 
     async def next(self) -> tuple[T, int]:
-        """Return the next item, and how many went unread just before it.
+        """Return the next item and the number of items discarded just before it.
 
         Raises:
-            StopAsyncIteration: the feed was closed by its reader.
-            CacheError: it was closed because of this error, and everything was read.
+            StopAsyncIteration: the reader closed the feed.
+            CacheError: the feed was closed with this error, and all items have been read.
         """
         while not self._items:
             if self._error is not None:
@@ -85,7 +85,7 @@ class Feed(Generic[T]):
         return item, missed
 
     def close(self, error: CacheError | None = None) -> None:
-        """End: without an error what is queued is given up, with one it can still be read. Idempotent."""
+        """Close the feed. Queued items stay readable only if `error` is given. Idempotent."""
         if self._closed:
             return
         self._closed = True

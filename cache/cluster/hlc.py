@@ -1,15 +1,16 @@
-"""Hybrid logical clock: version stamps that follow wall time and never go back. Pure.
+"""Hybrid logical clock: version timestamps that follow wall time and never go back. Pure.
 
-A stamp is 48 bits of wall-clock milliseconds and 16 bits of a counter. It is later than every stamp given or
-observed before, also when the wall clock is set back.
+A timestamp has 48 bits of wall-clock milliseconds and a 16-bit counter. It is later than every timestamp
+issued or observed before, even if the wall clock is set back.
 
-The version of a write is its stamp and the 32 bits of its member. What a store was asked for is no write: it
-has the stamp of what it was loaded in place of (0 for nothing), and an origin from `LOADED` on:
+The version of a write is its timestamp and its origin, a 32-bit hash of the member. A value loaded from a
+store is not a write. It keeps the timestamp of the entry that it replaces (0 if none), and has an origin of
+at least `LOADED`:
 
-    1 | 42 bits of milliseconds: when it was loaded | 20 bits of a hash: by whom
+    1 | 42 bits: milliseconds of the load | 20 bits: hash of the loading member
 
-So it comes after what it replaces and after earlier loads, and before every later write, wherever that was
-made and however long before the load: one that the loader's side of a split does not know of, included.
+A loaded value therefore wins over the entry that it replaces and over earlier loads. It loses to every write
+after that entry, even one made long before the load on the other side of a split.
 
 Source: Kulkarni, Demirbas et al., Logical Physical Clocks, OPODIS 2014.
 """
@@ -22,28 +23,29 @@ from xxhash import xxh32_intdigest
 
 COUNTER_BITS: Final = 16
 DRIFT_MAX: Final = 100 * 365 * 86_400.0
-"""Seconds a stamp may be ahead of the wall clock before it is not believed: more than any clock is wrong by,
-also one that began in 1970. What is further ahead is damaged, and would leave no room for later stamps."""
+"""Seconds that a timestamp may be ahead of the wall clock. This tolerates even a clock that started in 1970.
+A timestamp further ahead is corrupt, and would leave no range for later ones.
+"""
 
 LOADED: Final = 1 << 62
-"""Origins from here on are those of loads. Below 2^63, because digests double them."""
+"""The lowest origin of a loaded value. Origins stay below 2^63, because digests double them."""
 
 _LOADER_BITS: Final = 20
 _LOADED_AT_MAX: Final = (1 << 42) - 1
 
 
 def wall_of(stamp: int) -> float:
-    """Return the wall clock, in seconds, that a stamp was given at, or a little later."""
+    """Return the wall time in seconds at which a timestamp was issued, or slightly later."""
     return (stamp >> COUNTER_BITS) / 1000
 
 
 def made_at(hlc: int, origin: int) -> float:
-    """Return the wall clock, in seconds, at which a version was written or loaded, or a little later."""
+    """Return the wall time in seconds at which a version was written or loaded, or slightly later."""
     return wall_of(hlc) if origin < LOADED else _loaded_at(origin) / 1000
 
 
 def is_before(hlc: int, origin: int, stamp: int) -> bool:
-    """Return whether a version was written before a stamp was given, or loaded by its millisecond."""
+    """Return whether a version was written before `stamp`, or loaded no later than its millisecond."""
     return hlc < stamp and (origin < LOADED or _loaded_at(origin) <= stamp >> COUNTER_BITS)
 
 
@@ -52,12 +54,12 @@ def _loaded_at(origin: int) -> int:
 
 
 def loaded_above(held: tuple[int, int] | None, stamp: int, loader: int) -> tuple[int, int]:
-    """Return the version of what was loaded in place of a version, None for nothing.
+    """Return the version for a value loaded from a store.
 
     Args:
-        held: what it is to replace.
-        stamp: a fresh one, of the member that loaded.
-        loader: origin of that member.
+        held: the version that the value replaces, or None.
+        stamp: a new timestamp of the loading member.
+        loader: the origin of the loading member.
     """
     hlc, origin = held or (0, 0)
     loaded_at = stamp >> COUNTER_BITS
@@ -68,12 +70,12 @@ def loaded_above(held: tuple[int, int] | None, stamp: int, loader: int) -> tuple
 
 
 def origin_hash(member: str) -> int:
-    """Return the 32-bit number that breaks ties between equal stamps."""
+    """Return the 32-bit number that breaks ties between equal timestamps."""
     return xxh32_intdigest(member.encode())
 
 
 class HybridClock:
-    """Gives stamps that only rise."""
+    """Issues strictly increasing timestamps."""
 
     __slots__ = ("_last",)
 
@@ -81,20 +83,20 @@ class HybridClock:
         self._last = 0
 
     def stamp(self, wall: float) -> int:
-        """Return a stamp later than all before; `wall` is the wall clock in seconds."""
+        """Return a timestamp later than all previous ones. `wall` is the wall time in seconds."""
         physical = int(wall * 1000) << COUNTER_BITS
-        # A sum or a shift has room for a carry, kept for as long as the entry is: `|` makes a number without.
+        # A sum or shift allocates a spare digit, which the entry would keep alive. `| 0` drops it.
         self._last = (physical if physical > self._last else self._last + 1) | 0
         return self._last
 
     def stamps(self, wall: float, count: int) -> range:
-        """Return so many stamps, rising, each later than all before."""
+        """Return `count` consecutive timestamps, later than all previous ones."""
         first = max(self._last + 1, int(wall * 1000) << COUNTER_BITS)
         self._last = first + count - 1
         return range(first, first + count)
 
     def observe(self, hlc: int, wall: float) -> bool:
-        """Take note of a stamp from elsewhere; return False (and ignore it) when it is absurd."""
+        """Advance the clock to a received timestamp. Return False, and ignore it, if it is corrupt."""
         if hlc <= self._last:
             return hlc >= 0
         if hlc >> COUNTER_BITS > (wall + DRIFT_MAX) * 1000:

@@ -1,13 +1,12 @@
-"""Books about one map in one copy of a partition, for policies that ask for more than a time to live. Pure.
+"""Bookkeeping for one map in one replica, for policies that need more than a time to live. Pure.
 
-* *Room*: how many live entries there are and what all weigh, when the policy sets bounds.
-* *Uses*: when an entry was last read or written, when the policy ends idle entries or spares used ones. Only
-  the owner knows, and tells nobody: whoever takes a partition over counts every entry as used at that
-  moment. So none ends early because its owner died, and one may stay up to `max_idle` longer, once for
-  each change of owner. Anything less would end entries early that were read just before.
-* *Pending*: the live keys in order of arrival, of maps that are queues (write-behind).
+* *Size*: the number of live entries and the memory of all entries, if the policy limits them.
+* *Uses*: the last read or write of each entry, for `max_idle` and LRU eviction. Only the owner tracks uses.
+  A promoted backup counts every entry as just used, because it cannot know which ones were read. An entry
+  therefore never expires early, but may stay up to `max_idle` longer for each change of owner.
+* *Pending*: the live keys in order of arrival, if the map is a write-behind queue.
 
-Reads are noted by putting the key into a dictionary, by any thread; `settle` gives them the time.
+Any thread may record a read by adding the key to a dictionary. `settle` assigns the time later.
 """
 
 from __future__ import annotations
@@ -21,11 +20,11 @@ from cache.cluster.replication.expiry import ExpiryWheel
 
 REFERENCES_FACTOR: Final = 3
 REFERENCES_MIN: Final = 64
-"""References to idle ends beyond so many per entry, and so many in all, are made anew."""
+"""The wheel is rebuilt above `REFERENCES_FACTOR` references per entry plus `REFERENCES_MIN`."""
 
 
 class MapBookkeeping:
-    """The books of one map in one copy."""
+    """Tracks live entries, bytes and last uses of one map in one replica."""
 
     __slots__ = (
         "_fresh",
@@ -47,23 +46,23 @@ class MapBookkeeping:
         self.size_bytes = 0
         """Memory of all entries, tombstones included."""
         self.pending: dict[bytes, None] | None = {} if rules.is_queue else None
-        """Live keys of a queue, those that came first in front."""
+        """Live keys of a queue, oldest first."""
         self._is_idle_bounded = rules.max_idle < math.inf
         self._read: dict[bytes, None] = {}
-        """Read since the last `settle`; may name keys that are gone."""
+        """Keys read since the last `settle`. Some may have been removed."""
         self._fresh: dict[bytes, None] = {}
-        """Written since the last `settle`."""
+        """Keys written since the last `settle`."""
         self._used: dict[bytes, float] = {}
-        """When each entry was used last, if idle ones end."""
+        """The last use of each entry, if the map has a `max_idle`."""
         self._spared: dict[bytes, None] = {}
-        """Entries that were read since they were last looked at to make room."""
+        """Keys that were read since eviction last considered them."""
         self._wheel = ExpiryWheel()
         """One reference to each key of `_used`; stale ones are skipped."""
 
     # -- entries -----------------------------------------------------------------------------
 
     def written(self, key: bytes, size: int, *, was_live: bool) -> None:
-        """A key has a new live entry; `size` is by how much the map weighs more than before."""
+        """Record a new live entry. `size` is the change of the map's memory in bytes."""
         self.size_bytes += size
         self.live += not was_live
         if self._is_idle_bounded:
@@ -73,7 +72,7 @@ class MapBookkeeping:
             self.pending[key] = None
 
     def ended(self, key: bytes, size: int, *, was_live: bool) -> None:
-        """A key has a tombstone now, or nothing."""
+        """Record that a key now has a tombstone or no entry."""
         self.size_bytes += size
         self.live -= was_live
         self._fresh.pop(key, None)
@@ -85,7 +84,7 @@ class MapBookkeeping:
     # -- uses --------------------------------------------------------------------------------
 
     def use(self, key: bytes, now: float) -> bool:
-        """Note that a live entry is read; False if it was idle for too long. For any thread."""
+        """Record a read of a live entry, or return False if it has been idle too long. Thread-safe."""
         if self.is_idle(key, now):
             return False
         self._read[key] = None
@@ -98,9 +97,9 @@ class MapBookkeeping:
         return is_due and key not in self._read and key not in self._fresh
 
     def settle(self, now: float, live: Container[bytes]) -> int:
-        """Count as used now what was used since the last time; return how many that were.
+        """Assign the time `now` to all uses since the last call; return their number.
 
-        `live` has the keys of live entries.
+        `live` contains the keys of live entries.
         """
         read = [key for key in list(self._read) if key in live]
         self._read.clear()
@@ -123,13 +122,13 @@ class MapBookkeeping:
             self._wheel.add("", key, used_at + self.rules.max_idle)
 
     def take_over(self, live: Iterable[bytes], now: float) -> None:
-        """This copy is the owner's from now on: every entry counts as used now."""
+        """Count every entry as used now, because this member has become the owner."""
         if self._is_idle_bounded:
             self._used = dict.fromkeys(live, now)
             self._refer_anew()
 
     def demote(self) -> None:
-        """Another member owns the partition: forget all uses."""
+        """Discard all uses, because another member owns the partition."""
         self._read.clear()
         self._fresh.clear()
         if self._used:
@@ -137,7 +136,7 @@ class MapBookkeeping:
             self._wheel = ExpiryWheel()
 
     def idle(self, now: float, limit: int) -> list[bytes]:
-        """Return keys that nobody used for `max_idle`, after looking at no more than `limit`."""
+        """Return keys that nobody used for `max_idle`, checking at most `limit` keys."""
         ended = []
         for _, key in self._wheel.due(now, limit):
             if self.is_idle(key, now):
@@ -149,7 +148,7 @@ class MapBookkeeping:
         return ended
 
     def spare(self, key: bytes) -> bool:
-        """Return whether an entry was read since this was last asked about it; then it is not, any more."""
+        """Return whether a key was read since the last call for it, and reset that mark."""
         if key in self._read:
             del self._read[key]
             self._spared.pop(key, None)

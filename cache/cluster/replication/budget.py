@@ -1,7 +1,7 @@
-"""Room for new entries: how much memory a partition may take, and which entries go. Pure.
+"""The memory budget of a member: decides how much a partition may use, and evicts entries. Pure.
 
-Every partition has the same share of the member's limit, so that each makes room for its own writes and no
-member gives up its own entries because it keeps many for others. The bounds of a map are shared likewise.
+Every partition gets the same share of the member's limit. Each partition therefore evicts for its own writes,
+and backups never displace the entries that a member owns. The limits of a map are shared in the same way.
 """
 
 from __future__ import annotations
@@ -21,53 +21,56 @@ from cache.cluster.replication.usage import Usage
 from cache.cluster.wire.messages import KeyVersion
 
 EVICTED_MAX: Final = 16
-"""Entries given up by one write, at most, besides one per entry written."""
+"""Maximum number of entries that one write evicts, plus one for each entry written."""
 
 FULL_FACTOR: Final = 1.5
-"""Above this multiple of the limit evictions do not keep up: writes are refused."""
+"""Multiple of the limit above which writes are rejected, because eviction does not keep up."""
 
 
 class MemoryBudget:
-    """Watches the memory of all copies of one member.
+    """Limits the memory of all replicas on one member.
 
     Args:
-        limit: `limits.memory_bytes_max`; None gives up nothing.
-        policies: the bounds of each map.
+        limit: `limits.memory_bytes_max`; None means no limit.
+        policies: the limits of each map.
     """
 
     def __init__(self, limit: int | None, policies: Policies | None = None) -> None:
         self.usage = Usage(limit, policies)
         self._held: Counter[MemberId] = Counter()
         self.copies = 1
-        """The most copies that any member keeps."""
+        """The largest number of replicas that any member holds."""
         self.share = math.inf
-        """Bytes that one partition may take: the limit over the most copies that any member keeps."""
+        """Bytes that one partition may use: the limit divided by `copies`."""
 
     def follow(self, old: Table, new: Table) -> None:
-        """Take note of who keeps how many copies."""
+        """Recompute the share of a partition for a new table."""
         changed = new.changed_since(old)
         self._held.update(holder for p in changed for holder in new.rows[p].holders)
         self._held.subtract(holder for p in changed for holder in old.rows[p].holders)
-        self._held = +self._held  # Who keeps none is forgotten.
+        self._held = +self._held  # Removes members without replicas.
         self.copies = max(self._held.values(), default=1)
         if self.usage.limit is not None:
             self.share = self.usage.limit / self.copies
 
     def expect(self, copies: int) -> None:
-        """This member is about to keep so many copies; the next table says how many it does."""
+        """Assume that this member holds `copies` replicas, until the next table arrives."""
         self.copies = copies
         if self.usage.limit is not None:
             self.share = self.usage.limit / copies
 
     @property
     def full(self) -> bool:
-        """Whether no further write may be taken."""
+        """Whether writes must be rejected for lack of memory."""
         return self.usage.limit is not None and self.usage.bytes > FULL_FACTOR * self.usage.limit
 
     def make(
         self, replica: PartitionReplica, written: Iterable[tuple[str, bytes]]
     ) -> list[KeyVersion]:
-        """Drop entries until a copy is back within its bounds, but none of `written`; return them."""
+        """Evict a bounded number of entries if the replica is over a limit; return them.
+
+        The keys in `written` are never evicted.
+        """
         kept = dict.fromkeys(written)
         dropped: list[KeyVersion] = []
         for name in dict.fromkeys(name for name, _ in kept):
@@ -83,7 +86,7 @@ class MemoryBudget:
         return dropped
 
     def fit(self, replica: PartitionReplica) -> None:
-        """Drop entries until a copy is within its bounds, however many that are."""
+        """Evict as many entries as it takes to bring a replica within its limits."""
         bounded = [
             (name, b"") for name, books in replica.bookkeeping.items() if books.rules.bounded
         ]
@@ -91,7 +94,7 @@ class MemoryBudget:
             pass
 
     def _crowded(self, name: str, books: MapBookkeeping) -> str | None:
-        """Return the name of a map that is over its share."""
+        """Return `name` if that map exceeds its share, else None."""
         over = books.live > max(1.0, books.rules.max_entries / self.copies)
         return name if over or books.size_bytes > books.rules.max_bytes / self.copies else None
 

@@ -1,4 +1,4 @@
-"""Entries cut into pieces for the way, each as it is at the moment it is cut. Pure."""
+"""Cuts entries into chunks for a transfer. Each chunk reads its entries when it is built. Pure."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.wire.messages import NEVER, CopyEntries, EntryRecord
 
 OVERHEAD_BYTES: Final = 48
-"""Bytes of an entry on the way besides its key and its value, about."""
+"""Approximate bytes of an entry on the wire, besides its key and value."""
 
 
 def chunks(
     replica: PartitionReplica, keys: Iterable[Key], chunk_bytes: int, now: Callable[[], float]
 ) -> Iterator[list[EntryRecord]]:
-    """Yield the entries of `keys` that are there, about `chunk_bytes` at a time.
+    """Yield the stored entries of `keys` in chunks of approximately `chunk_bytes`.
 
     Args:
-        replica: where they are looked up when their piece is asked for.
-        keys: of which maps and keys.
-        chunk_bytes: a piece ends with the entry that brings it there.
-        now: the instant that the times to live of a piece count from.
+        replica: the source of the entries, read when a chunk is requested.
+        keys: (map, key) pairs.
+        chunk_bytes: a chunk ends with the entry that reaches this size.
+        now: returns the instant from which the times to live of a chunk count.
     """
     chunk: list[EntryRecord] = []
     size, at = 0, now()
@@ -42,12 +42,12 @@ def chunks(
 
 
 class Cutter:
-    """Cuts entries of a copy into messages, for the copies that are to be made equal to it.
+    """Cuts the entries of a replica into `CopyEntries` messages.
 
     Args:
-        replica: where they are looked up when their message is made.
-        keys: of each map; what is not there any more is left out.
-        chunk_bytes: what a message has, about; never over twice as much, unless it is a single entry.
+        replica: the source of the entries, read when a message is built.
+        keys: the keys of each map. Keys that have been removed are skipped.
+        chunk_bytes: the approximate size of a message. Only a single entry can exceed twice this size.
     """
 
     def __init__(
@@ -57,21 +57,21 @@ class Cutter:
         self._keys = keys
         self._chunk_bytes = chunk_bytes
         self._names = list(keys)[::-1]
-        """Maps that are not cut to their end; the last one is next."""
+        """Maps with keys left to cut. The last one is the current map."""
         self._at = 0
-        """Keys of that map that were cut."""
+        """Index of the next key in the current map."""
         self._entry_bytes = OVERHEAD_BYTES + replica.size_bytes // max(1, replica.entry_count)
-        """Bytes of an entry, going by those looked up last."""
+        """Estimated bytes of an entry, from those read last."""
         self.size_bytes = 0
-        """Bytes of the message that was cut last, about."""
+        """Approximate bytes of the last message."""
 
     def cut(self, partition: int, epoch: int, now: float) -> CopyEntries | None:
-        """Return the next message, None when there is nothing more.
+        """Return the next message, or None at the end.
 
         Args:
-            partition: whose copy it is.
-            epoch: of the owner that sends it.
-            now: the instant that times to live count from.
+            partition: the partition of the replica.
+            epoch: the epoch of the sending owner.
+            now: the instant from which times to live count.
         """
         maps: list[str] = []
         counts: list[int] = []
@@ -108,9 +108,9 @@ class Cutter:
         )
 
     def _take(self, name: str, room: int) -> tuple[list[bytes], list[Entry], int]:
-        """Take entries of a map, as many as should have `room` bytes; return them and their bytes.
+        """Take approximately `space` bytes of a map's entries; return keys, entries and their size.
 
-        They are looked up all at once, which takes a fraction of the time, and counted afterwards.
+        The entries are read in bulk and measured afterwards, because that is several times faster.
         """
         entries = self._replica.entries(name)
         count = max(1, room // self._entry_bytes)

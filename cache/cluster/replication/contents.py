@@ -18,10 +18,10 @@ class Contents:
     def __init__(self) -> None:
         self._maps: dict[str, dict[bytes, Entry]] = {}
         self._tombstones: dict[str, int] = {}
-        """By map: how many of its entries are deletes."""
+        """The number of tombstones in each map."""
 
     def entry(self, map_name: str, key: bytes) -> Entry | None:
-        """Return what is stored for a key, tombstones and expired entries included."""
+        """Return the stored entry of a key, even a tombstone or an expired entry. This is not a use."""
         entries = self._maps.get(map_name)
         return None if entries is None else entries.get(key)
 
@@ -37,17 +37,17 @@ class Contents:
         return sorted(k for k, e in entries.items() if e.value is not None and now < e.expires_at)
 
     def entries(self, map_name: str) -> Mapping[bytes, Entry]:
-        """Return all entries of a map, tombstones and expired ones included; not to be changed."""
+        """Return all entries of a map, tombstones and expired ones included. Do not modify them."""
         return self._maps.get(map_name, {})
 
     def items(self, map_name: str, now: float) -> list[tuple[bytes, Entry]]:
-        """Return the live entries of a map, by key."""
+        """Return the live entries of a map, sorted by key."""
         entries = self._maps.get(map_name, {})
         live = [(k, e) for k, e in entries.items() if e.value is not None and now < e.expires_at]
         return sorted(live, key=itemgetter(0))
 
     def tagged(self, map_name: str, tags: AbstractSet[str], now: float) -> list[bytes]:
-        """Return the live keys of a map whose values bear one of these tags, sorted."""
+        """Return the live keys of a map whose values have one of these tags, sorted."""
         entries = self._maps.get(map_name, {})
         return sorted(
             k

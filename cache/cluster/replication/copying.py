@@ -1,8 +1,8 @@
-"""Sending the entries of an owner's copy to another copy, a chunk at a time.
+"""Transfers an owner's entries to another replica in chunks.
 
-A chunk is made when it is its turn, of the entries as they are then, and the next one waits until there is
-room in the window (`Window`). What a holder has later versions of comes back. Chunks and live writes may
-overtake each other: versions decide. Of a chunk that was long on the way, what will end is sent again.
+Each chunk is built from the current entries when the `Window` has space for it. The holder responds with
+the later versions that it has. Chunks and live writes may overtake each other, because versions decide.
+If a chunk was delayed, its entries with a time to live are resent.
 """
 
 from __future__ import annotations
@@ -39,24 +39,24 @@ QUEUE_SECONDS: Final = 1.0
 """Seconds of data that may be in flight to one member. Writes queue behind that data."""
 
 URGENT: Final = 8
-"""Times as many chunks may be under way for partitions that lack copies."""
+"""Factor by which the window grows for partitions that lack replicas."""
 
 Newer = Callable[[Ownership, Sequence[EntryRecord], Sequence[OperationRecord], float], object]
-"""Called with what a holder has later versions of, and when it was asked."""
+"""Receives a holder's later versions, and the instant at which the request was sent."""
 
 _Sent = tuple[float, CopyEntries, asyncio.Future[Reply]]
-"""When a chunk was sent, and the call."""
+"""The instant at which a chunk was sent, the chunk, and its response."""
 
 
 class Window:
-    """What is under way to one member: so many chunks, or as many bytes in smaller messages.
+    """Limits the data in flight to one member to `chunks` chunks, or as many bytes in smaller messages.
 
-    A partition with few entries fills no chunk. Many of those go at once, because under load each waits long
-    for its answer.
+    A small partition does not fill a chunk. Many small messages are sent concurrently, because each waits
+    long for its response under load.
 
     Args:
-        chunks: that may be under way.
-        chunk_bytes: size of a chunk, about.
+        chunks: how many chunks may be in flight.
+        chunk_bytes: the approximate size of a chunk.
     """
 
     def __init__(self, chunks: int, chunk_bytes: int) -> None:
@@ -64,26 +64,26 @@ class Window:
         self._chunk_bytes = chunk_bytes
         self._full_bytes = (
             chunks * chunk_bytes - chunk_bytes // 2
-        )  # A chunk may be a little smaller.
+        )
         self._bytes = 0
         self._in_flight = 0
         """Bytes in flight, with large messages counted in full."""
         self._in_flight_max = 4.0 * chunk_bytes
         """Bytes that the link delivers in `QUEUE_SECONDS`, as measured by the last response."""
         self._gate = asyncio.Lock()
-        """Whoever sends next holds it. While the window is full, it stays closed behind the last sender."""
+        """Held by the next sender. It stays locked after the last sender while the window is full."""
         self._is_full = False
 
     async def open(self) -> None:
-        """Wait for one's turn to send something, then `add` it or `pass_on` the turn, without awaiting."""
+        """Wait for permission to send. The caller must then call `add` or `pass_on` without awaiting."""
         await self._gate.acquire()
 
     def pass_on(self) -> None:
-        """Let the next one send: there is nothing to send here."""
+        """Pass the permission to the next sender without sending."""
         self._gate.release()
 
     def add(self, size: int, answer: asyncio.Future[Reply]) -> None:
-        """So many bytes are under way until they are answered. A message counts as one chunk at most."""
+        """Count a message of `size` bytes as in flight until `answer` is done."""
         self._count(size, 1)
         self._is_full = not self._has_room()
         if not self._is_full:
@@ -112,10 +112,10 @@ class Window:
 
 
 class Copier:
-    """Sends entries; made once for each member.
+    """Sends the entries of this member's partitions to other replicas.
 
     Args:
-        on_newer: takes what other copies have later versions of.
+        on_newer: receives the later versions that other replicas have.
     """
 
     def __init__(self, replication: ReplicationService, metrics: Metrics, on_newer: Newer) -> None:
@@ -126,7 +126,7 @@ class Copier:
         self._keys_sent = metrics.counter("repair.keys_sent")
 
     def keep(self, addresses: Iterable[Address]) -> None:
-        """Forget all other addresses."""
+        """Discard the windows of all other addresses."""
         known = dict.fromkeys(addresses)
         self._windows = {key: window for key, window in self._windows.items() if key[0] in known}
 
@@ -137,13 +137,12 @@ class Copier:
         address: Address,
         away: float,
     ) -> None:
-        """Send entries; `away` is how many seconds a question to that address took.
+        """Send entries, with their times to live shortened by `round_trip` seconds.
 
-        Their times to live are shortened by that. Those that may still end too late are sent again, and
-        shortened by the seconds that they took.
+        Entries of a delayed chunk are resent, shortened by the time that the chunk took.
 
         Raises:
-            CacheError: not all were confirmed; those that may end too late are noted.
+            CacheError: some were not confirmed. Keys that may expire late are recorded in `DelayedTtls`.
         """
         owed: dict[Key, None] = {}
         late: dict[Key, None] = {}
@@ -165,7 +164,7 @@ class Copier:
     ) -> float:
         """Send entries once, and return the seconds that the slowest chunk took.
 
-        Those that may end too late are added to `late`, also when this fails.
+        Keys that may expire late are added to `late`, even if the transfer fails.
         """
         slowest = away
         sent: deque[_Sent] = deque()
@@ -192,24 +191,24 @@ class Copier:
         finally:
             for _, message, call in sent:
                 if not call.cancel() and not call.cancelled():
-                    call.exception()  # Or asyncio logs it.
+                    call.exception()  # Prevents asyncio's warning.
                 late.update(dict.fromkeys(mortal(message)))
         return slowest
 
     def _window_to(self, address: Address, ownership: Ownership) -> Window:
-        """Return what bounds the bytes under way: more while the next death could lose the partition."""
+        """Return the window for a transfer. It is larger while the partition lacks replicas."""
         config = self._replication.config
         is_urgent = len(ownership.row.replicas) < config.replica_count
         chunks = config.chunk_window * (URGENT if is_urgent else 1)
         return self._windows.setdefault((address, is_urgent), Window(chunks, config.chunk_bytes))
 
     async def send_operations(self, ownership: Ownership, address: Address) -> None:
-        """Send the operations that may be asked for again: without them a copy is not complete.
+        """Send the records of operations that callers may retry. A replica is incomplete without them.
 
-        Those that are done meanwhile go with their writes.
+        Operations that complete during the transfer are sent with their writes.
 
         Raises:
-            CacheError: not all were confirmed.
+            CacheError: some were not confirmed.
         """
         replication, operations = self._replication, ownership.replica.operations
         operations.forget_over(replication.callers)
@@ -225,7 +224,7 @@ class Copier:
     async def _confirmed(
         self, ownership: Ownership, sent: deque[_Sent], away: float, late: dict[Key, None]
     ) -> float:
-        """Wait for the answer to the first chunk, and return the seconds that it took."""
+        """Wait for the response to the oldest chunk, and return the seconds that it took."""
         sent_at, message, call = sent[0]
         answer = await call
         assert isinstance(answer, Replicated)

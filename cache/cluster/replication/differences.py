@@ -1,4 +1,4 @@
-"""What two copies of a partition have to tell each other. Pure."""
+"""Computes which entries two replicas of a partition must exchange. Pure."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 from cache.cluster.wire.messages import KeyVersion
 
 VERSIONS_BATCH: Final = 2048
-"""Keys whose versions are compared by one message, about."""
+"""Approximate number of keys whose versions one message compares."""
 
 Key = tuple[str, bytes]
 """(map, key)."""
@@ -20,7 +20,7 @@ Version = tuple[int, int]
 def difference(
     mine: Sequence[KeyVersion], theirs: Sequence[KeyVersion]
 ) -> tuple[list[Key], list[Key]]:
-    """Return the keys of which this side has a later version, and those of which the other has."""
+    """Return the keys that have a later version in `mine`, and those that have one in `theirs`."""
     here: dict[Key, Version] = {(v.map, v.key): (v.hlc, v.origin) for v in mine}
     there: dict[Key, Version] = {(v.map, v.key): (v.hlc, v.origin) for v in theirs}
     none: Version = (-1, -1)
@@ -38,7 +38,7 @@ def by_map(keys: Iterable[Key]) -> dict[str, list[bytes]]:
 
 
 def batches(buckets: Sequence[int], entry_count: int) -> Iterator[list[int]]:
-    """Cut the buckets so that one message compares about `VERSIONS_BATCH` keys."""
+    """Group the buckets so that one message compares approximately `VERSIONS_BATCH` keys."""
     parts = max(1, entry_count // VERSIONS_BATCH)
     size = max(1, len(buckets) // parts)
     for start in range(0, len(buckets), size):

@@ -1,15 +1,15 @@
-"""Digests of a partition: copies are equal when their digests are.
+"""Digests of a partition. Replicas with equal digests are equal, except for one accident in 2^64.
 
-Unequal copies have equal digests by accident once in 2^64. The digest of a set of entries is the
-XOR of a 64-bit hash of each (map, key, version), kept up to date with every change. Values are not
-hashed: equal versions carry equal values. 64 buckets by key narrow a difference down; their digests are made
-when they are asked for, of copies that differ, so that no write pays for them.
+A digest is the XOR of a 64-bit hash of each (map, key, version), updated with every change. Values are not
+hashed, because equal versions have equal values. 64 buckets by key narrow down a difference. Their digests
+are computed on request, so that writes do not pay for them.
 
-One hash of map and key serves twice: it is the seed of the version's hash, and its top bits are the bucket.
-It is what partitions are cut by, too, but by its remainder.
+The hash of map and key seeds the hash of the version, and its top bits select the bucket. Its remainder
+selects the partition.
 
-One thing ends an entry without another version: its owner's word that it was idle, or that a store has it
-(`Rules.ends_early`). A copy that missed that word has the same version, so there the digest says which it is.
+The owner removes an entry without a new version when it is idle or has reached its store
+(`Rules.ends_early`). A replica that missed this has the same version, so the digest of such a map also covers
+whether the entry is a tombstone.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from cache.cluster.replication.entries import Entry
 BUCKET_COUNT: Final = 64
 
 _BUCKET_SHIFT: Final = 58
-"""What is left of a hash is one of `BUCKET_COUNT`."""
+"""Shifts a hash to a number below `BUCKET_COUNT`."""
 
 _pack: Final = Struct("<QQ").pack
 _seed_of: Final = lru_cache(maxsize=256)(map_seed)
@@ -51,14 +51,14 @@ def entry_digest(map_name: str, key: bytes, hlc: int, origin: int) -> int:
 
 
 def _key_hashes(map_name: str, keys: Iterable[bytes]) -> Iterator[int]:
-    """Return the hash of each key of a map: `key_hash`, without the calls."""
+    """Return `key_hash` of each key, without a Python call for each."""
     return map(xxh3_64_intdigest, keys, repeat(map_seed(map_name)))
 
 
 def _entry_digests(
     hashes: Iterable[int], hlcs: Iterable[int], origins: Iterable[int]
 ) -> Iterator[int]:
-    """Return the digest of each entry, given the hashes of its keys: `entry_digest`, without the calls."""
+    """Return `entry_digest` of each entry from its key hash, without a Python call for each."""
     return map(xxh3_64_intdigest, map(_pack, hlcs, origins), hashes)
 
 
@@ -71,11 +71,11 @@ class Digest:
         self.total = 0
 
     def toggle(self, map_name: str, key: bytes, hlc: int, origin: int) -> None:
-        """Add an entry, or take it out if it is in."""
+        """Add an entry to the digest, or remove it if it is included."""
         self.total ^= entry_digest(map_name, key, hlc, origin)
 
     def replace(self, map_name: str, key: bytes, old: Entry, new: Entry) -> None:
-        """Take out one version of an entry and add another: `toggle` twice, without the calls."""
+        """Replace one version of an entry with another. Faster than calling `toggle` twice."""
         hashed = xxh3_64_intdigest(key, _seed_of(map_name))
         before, after = _pack(old.hlc, old.origin), _pack(new.hlc, new.origin)
         self.total ^= xxh3_64_intdigest(before, hashed) ^ xxh3_64_intdigest(after, hashed)
@@ -83,7 +83,7 @@ class Digest:
     def add(
         self, map_name: str, keys: Iterable[bytes], hlcs: Iterable[int], origins: Iterable[int]
     ) -> None:
-        """Add many entries of one map: `toggle` for each, without the calls."""
+        """Add many entries of one map. Faster than calling `toggle` for each."""
         digests = _entry_digests(_key_hashes(map_name, keys), hlcs, origins)
         self.total = reduce(xor, digests, self.total)
 

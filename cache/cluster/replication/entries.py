@@ -1,7 +1,7 @@
-"""Entries of a copy, their form on the wire, and who is told of their changes. Pure.
+"""The entries of a replica, their wire form, and the interfaces that observe their changes. Pure.
 
-An entry is made of atoms, so that the garbage collector does not look at it, nor (up to Python 3.13) into a
-dictionary of nothing else: a collection takes no longer beside a million of them.
+An entry holds only atomic values, so the garbage collector tracks neither it nor (up to Python 3.13) a
+dictionary of entries. A million entries do not slow down a collection.
 """
 
 from __future__ import annotations
@@ -17,34 +17,34 @@ from cache.cluster.wire.messages import NEVER, EntryRecord
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):
-    """What a copy holds for a key."""
+    """The value, version and expiry that a replica stores for a key."""
 
     value: bytes | None
     """None for a tombstone."""
     hlc: int
     origin: int
     expires_at: float
-    """Instant of expiry, or of forgetting a tombstone."""
+    """The instant at which the entry expires or the tombstone is discarded."""
 
     @property
     def version(self) -> tuple[int, int]:
-        """The greater one wins."""
+        """The timestamp and the origin. The greater version wins."""
         return (self.hlc, self.origin)
 
 
 class View(Protocol):
-    """Something made from the entries that one map has here, and kept up to date: an order, an index."""
+    """A structure derived from one map's entries in a replica and kept up to date, such as an index."""
 
     idle_at: float
-    """Instant at which it is given up; whoever uses it puts that off."""
+    """The instant at which the view is discarded. Each use postpones it."""
 
     @property
     def size_bytes(self) -> int:
-        """Memory it takes, about."""
+        """Approximate memory of the view."""
         ...
 
     def changed(self, key: bytes, old: Entry | None, new: Entry | None) -> None:
-        """What is stored for a key is another entry now; None for nothing at all."""
+        """Update the view for a changed entry. None means that the key has no entry."""
 
 
 T = TypeVar("T")
@@ -54,23 +54,24 @@ ViewT = TypeVar("ViewT", bound=View)
 CHANGED: Final = 0
 EXPIRED: Final = 1
 EVICTED: Final = 2
-"""Why an entry changed: it was written, merged or undone; its time was up; it made room."""
+"""Causes of a change. `CHANGED` covers writes, merges and rollbacks."""
 
 Listener = Callable[[str, bytes, Entry | None, Entry | None, int], None]
-"""Called with map, key, the entries before and after (None for none), and one of the causes above."""
+"""Receives map, key, old entry, new entry (None if absent), and `CHANGED`, `EXPIRED` or `EVICTED`."""
 
 ENTRY_BYTES: Final = 240
-"""Memory of an entry besides its key and value: struct, stamp, object headers, its share of the dictionary.
-Measured by `benchmarks/bench_memory.py`."""
+"""Memory of an entry besides key and value: struct, timestamp, object headers and dictionary slot.
+Measured by `benchmarks/bench_memory.py`.
+"""
 
 
 def remaining(expires_at: float, now: float) -> float:
-    """Return the seconds until an instant of expiry, as the wire has them."""
+    """Return the seconds until `expires_at` in wire form."""
     return NEVER if expires_at == math.inf else max(0.0, expires_at - now)
 
 
 def weight(key: bytes, entry: Entry | None) -> int:
-    """Return the memory that an entry takes with its key, about; 0 for none."""
+    """Return the approximate memory of an entry and its key, or 0 for None."""
     return 0 if entry is None else ENTRY_BYTES + len(key) + len(entry.value or b"")
 
 
@@ -83,9 +84,9 @@ def to_record(map_name: str, key: bytes, entry: Entry, now: float) -> EntryRecor
 def from_record(
     record: EntryRecord, now: float, *, tombstone_lifetime: float, origin: int | None = None
 ) -> Entry:
-    """Return the entry of its wire form; a live one without time left is a tombstone.
+    """Convert a record to an entry. A value without time left becomes a tombstone.
 
-    `origin` is a number equal to the record's, for the entry to share with others.
+    `origin` equals the record's origin. Passing it lets many entries share one integer object.
     """
     value, hlc, ttl = record.value, record.hlc, record.ttl
     origin = record.origin if origin is None else origin
@@ -101,7 +102,7 @@ def entry_of(
     now: float,
     tombstone_lifetime: float,
 ) -> Entry:
-    """Return the entry of the parts of its wire form, see `from_record`."""
+    """Build an entry from the fields of its wire form, see `from_record`."""
     if value is None:
         # Not max(): a hostile NaN compares as false with everything.
         left = min(ttl, tombstone_lifetime) if ttl > 0 else 0.0
@@ -114,7 +115,7 @@ def entry_of(
 
 
 def for_each(column: Sequence[T], count: int) -> Sequence[T]:
-    """Return a column of so many entries; the wire has a single item for all where they are the same."""
+    """Expand a column to `count` items. On the wire, a single item stands for identical ones."""
     return [column[0]] * count if len(column) == 1 else column
 
 
@@ -127,7 +128,7 @@ def entries_of(
     now: float,
     tombstone_lifetime: float,
 ) -> list[Entry]:
-    """Return the entries of columns, see `entry_of`; a single origin or time to live is that of all."""
+    """Build entries from columns, see `entry_of`. A single origin or time to live applies to all."""
     origins = for_each(origins, len(values))
     if len(ttls) == 1 and ttls[0] == NEVER and None not in values:
         return list(map(Entry, values, hlcs, origins, repeat(math.inf)))

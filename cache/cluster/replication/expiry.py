@@ -1,8 +1,8 @@
-"""Which entries end when: a wheel of buckets, the wider the farther their end, looked into when due. Pure.
+"""A timing wheel for expiry. The further away an expiry is, the wider its bucket. Pure.
 
-The wheel says only at which keys to look now. One that lives on, because its bucket was wide or because it
-was written again, is added anew by who looked. Keys are held in dictionaries of nothing but bytes, which the
-garbage collector passes by: a million keys with a time to live lengthen no collection.
+The wheel only says which keys to check. The caller adds a key again if it is still live, because its bucket
+was wide or it was rewritten. The buckets are dictionaries of bytes, which the garbage collector does not
+track, so a million keys with a time to live do not slow down a collection.
 """
 
 from __future__ import annotations
@@ -11,32 +11,32 @@ import math
 from typing import Final
 
 TICKS: Final = 4
-"""Narrowest buckets of one second."""
+"""Ticks per second. The narrowest bucket is one tick wide."""
 
 WIDENING: Final = 4
-"""Bits: a bucket is 1, 16, 256 … ticks wide, and never wider than the time until its end."""
+"""Bits per level: a bucket is 1, 16, 256 … ticks wide, and never wider than the time until expiry."""
 
 NO_END: Final = 2.0**62
-"""Seconds: an instant that no clock reaches. Peers may send any finite time to live."""
+"""An instant that no clock reaches. It is needed because peers may send any finite time to live."""
 
 Reference = tuple[str, bytes]
 
 
 class ExpiryWheel:
-    """Keys by when to look at them: a quarter second after their end at the latest."""
+    """Schedules keys to be checked at most a quarter of a second after they expire."""
 
     __slots__ = ("_buckets", "_next", "_now", "count")
 
     def __init__(self) -> None:
         self._buckets: dict[str, dict[int, dict[bytes, None]]] = {}
-        """Per map, by the first tick."""
+        """The buckets of each map, by their first tick."""
         self._next = math.inf
         self._now = 0
         self.count = 0
         """References held, stale ones included."""
 
     def add(self, map_name: str, key: bytes, expires_at: float) -> None:
-        """Remember that a key ends at `expires_at`."""
+        """Schedule a key that expires at `expires_at`."""
         if expires_at >= NO_END:
             return
         tick = int(expires_at * TICKS) + 1
@@ -56,11 +56,11 @@ class ExpiryWheel:
         self.count += len(bucket)
 
     def forget(self, map_name: str) -> None:
-        """Forget the keys of a map that is empty."""
+        """Discard the keys of a map that has become empty."""
         self.count -= sum(map(len, self._buckets.pop(map_name, {}).values()))
 
     def due(self, now: float, limit: int) -> list[Reference]:
-        """Take out at most `limit` keys to look at: all that ended a quarter second ago, others too."""
+        """Remove and return up to `limit` keys that are due for a check. Some may not have expired."""
         self._now = int(now * TICKS)
         if self._now < self._next:
             return []

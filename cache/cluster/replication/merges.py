@@ -1,4 +1,4 @@
-"""What came together after a split: one report per merge, kept by each member as owner. Pure."""
+"""Reports of merges after a split. Each member reports on the partitions that it owns. Pure."""
 
 from __future__ import annotations
 
@@ -9,29 +9,29 @@ from typing import Final
 from cache.cluster.partitions.table import Table
 
 REPORTS_MAX: Final = 16
-"""Reports kept; the oldest goes first."""
+"""Number of reports to keep. The oldest is discarded first."""
 
 
 @dataclass(slots=True)
 class MergeReport:
-    """Versions that this member, as owner, compared while one split healed."""
+    """Counts the versions that this member, as owner, compared while one split healed."""
 
     table: str
-    """The first table that knew of both sides."""
+    """The first table that included both sides."""
     compared: int = 0
-    """Entries that the other side's members offered or were asked for."""
+    """How many entries the other side offered, or this member fetched from it."""
     won: int = 0
-    """Of these, the ones that were later than what this side had: they stand now."""
+    """How many of the compared entries were later than this side's, and replaced them."""
     lost: int = 0
-    """Of these, the ones that were not."""
+    """How many of the compared entries were not later than this side's."""
     tombstones: int = 0
-    """Of the winners, deletes."""
+    """How many of the winning versions were deletes."""
     complete: bool = False
-    """Whether all copies were made since."""
+    """Whether all replicas have been filled since the merge began."""
 
 
 class Merges:
-    """Begins a report with each merge of two branches, and ends it when no copy is missing any more."""
+    """Opens a report when two branches of the table merge, and completes it when no replica is missing."""
 
     def __init__(self) -> None:
         self._reports: deque[MergeReport] = deque(maxlen=REPORTS_MAX)
@@ -41,7 +41,7 @@ class Merges:
         return list(self._reports)
 
     def follow(self, old: Table, new: Table) -> MergeReport | None:
-        """Take note of an adopted table; return the report that is complete with it."""
+        """Process an adopted table; return the report that it completes, if any."""
         current = self._reports[-1] if self._reports else None
         if current is not None and not current.complete:
             if any(row.joining for row in new.rows):
@@ -49,13 +49,13 @@ class Merges:
             current.complete = True
             if current.compared:
                 return current
-            self._reports.pop()  # Every partition changed hands, but there was nothing to merge.
+            self._reports.pop()  # Every epoch changed, but there was nothing to merge.
         elif _may_join_branches(old, new):
             self._reports.append(MergeReport(str(new.id)))
         return None
 
     def count(self, *, won: int, lost: int, tombstones: int) -> None:
-        """Add to the report of the merge that goes on, if any does."""
+        """Add to the report of the merge in progress, if there is one."""
         if self._reports and not self._reports[-1].complete:
             report = self._reports[-1]
             report.compared += won + lost
@@ -65,6 +65,6 @@ class Merges:
 
 
 def _may_join_branches(old: Table, new: Table) -> bool:
-    """Return whether every epoch began anew, as it does in the table that joins two branches."""
+    """Return whether every partition has a new epoch, as in a table that joins two branches."""
     latest = max((row.epoch for row in old.rows), default=0)
     return old.id.version > 0 and all(row.epoch > latest for row in new.rows)

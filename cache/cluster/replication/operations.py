@@ -1,11 +1,11 @@
-"""Operations that were done, kept with a copy for as long as they may be asked for again. Pure.
+"""Records of completed operations, stored with a replica for as long as a caller may retry them. Pure.
 
-A caller whose request was not answered repeats it, to whoever owns the key then. That owner finds the
-operation here: its effect stands, at its first place in the order, and is not had a second time.
+A caller that gets no response retries with the key's current owner. That owner finds the record and does not
+run the operation again. The effect keeps its original position in the order of writes.
 
-Callers number their operations and say with each request which ones are over (`Callers`). Those are
-forgotten, so what is kept follows from what is under way. When a caller falls silent, its last operations
-stay for two generations at most. One generation is longer than any call.
+Callers number their operations. Each request says which ones are *over*, meaning that they will not be
+retried (`Callers`). Their records are discarded, so memory follows the number of operations in flight. The
+last records of an inactive caller stay for at most two generations. A generation is longer than any call.
 
 Source: Lee et al., "Implementing Linearizability at Large Scale and Low Latency" (RIFL), SOSP 2015.
 """
@@ -21,40 +21,39 @@ from cache.cluster.replication.usage import Usage
 from cache.cluster.wire.messages import EntryRecord, OperationRecord
 
 SPAN_BITS: Final = 20
-"""A caller is known by its numbers without these last bits: random ones, which no other caller has."""
+"""Low bits of an operation number. The other bits, its span, are random and identify the caller."""
 
 RECORD_BYTES: Final = 200
-"""Memory of a result on top of its key and its bytes, about."""
+"""Approximate memory of a record besides its key and its result."""
 
 MESSAGES_MIN: Final = 16
-"""Messages from which on it is worthwhile to look for those that are over."""
+"""Number of stored messages that justifies a search for those whose writes are over."""
 
 Numbers = Sequence[tuple[int, Sequence[int]]]
-"""Numbers of writes in a row: for each request that some of them came with its first number, and their
-places from there, in order."""
+"""Operation numbers of a sequence of writes: for each request, its first number and the rising offsets."""
 
 LARGE_BYTES: Final = 2 * RECORD_BYTES
 """Memory of a result that is worth dropping."""
 
 DROPPED: Final = b"\x01"
-"""Stands for the result of an operation whose caller can no longer be told what it was."""
+"""Replaces a result that was dropped to free memory."""
 
 Kept = bytes | OperationRecord
 """The key of a plain write, or the result of another operation."""
 
 
 class Callers:
-    """Which operations are over, as far as callers have said so; one object for all copies of a member."""
+    """Tracks which operations their callers have declared over. All replicas of a member share it."""
 
     __slots__ = ("_heard", "over")
 
     def __init__(self) -> None:
         self.over: dict[int, int] = {}
-        """By the first bits of a caller's numbers: those below this one are over."""
+        """For each span: the number below which all operations are over."""
         self._heard: dict[int, None] = {}
 
     def advance(self, over: int) -> None:
-        """A caller says that its operations below this number are over. Such messages overtake each other."""
+        """Record that a caller's operations below `over` are over. Calls may arrive out of order."""
         span = over >> SPAN_BITS
         self._heard[span] = None
         if over > self.over.get(span, 0):
@@ -65,26 +64,26 @@ class Callers:
         return self.over.get(operation >> SPAN_BITS, 0)
 
     def turn(self) -> None:
-        """Begin a generation: callers that were not heard of during the last one are forgotten."""
+        """Start a generation, and discard the callers that were inactive during the last one."""
         self.over = {span: over for span, over in self.over.items() if span in self._heard}
         self._heard = {}
 
 
 class HasOperations(Protocol):
-    """Copy of a partition."""
+    """A replica, as far as `Unsorted` uses it."""
 
     operations: Operations
 
 
 class Unsorted:
-    """Plain writes that were just done, message by message; one object for all copies of a member.
+    """Recent plain writes, still grouped by message. All replicas of a member share it.
 
-    Nearly all are over before anybody looks for one, and are forgotten with their message: the hot path.
-    `Operations` have the others put in their place before they answer.
+    Nearly all writes are over before anybody looks for them, and are cheaply discarded with their message.
+    `Operations` sorts the others into their partitions before a lookup.
 
     Args:
-        callers: knows what is over.
-        copies: by their partitions. Before one is given up, `sort`.
+        callers: knows which operations are over.
+        copies: the replicas by partition. Call `sort` before removing one.
     """
 
     __slots__ = ("_callers", "_copies", "_due", "_latest", "_messages")
@@ -95,14 +94,14 @@ class Unsorted:
         self._messages: list[tuple[Numbers, Sequence[int], Sequence[bytes]]] = []
         self._due = MESSAGES_MIN
         self._latest: dict[int, int] = {}
-        """By the first bits of a caller's numbers: there is none above this one."""
+        """For each span: an upper bound of the stored numbers."""
 
     def __len__(self) -> int:
         """Return how many messages are kept."""
         return len(self._messages)
 
     def add(self, numbers: Numbers, partitions: Sequence[int], keys: Sequence[bytes]) -> None:
-        """Take in writes, as parallel columns that do not change any more; those numbered 0 do not count."""
+        """Store writes as parallel columns, which must not change afterwards. Number 0 is ignored."""
         latest = self._latest
         for first, places in numbers:
             last = first + places[-1]
@@ -117,13 +116,13 @@ class Unsorted:
             self._due = MESSAGES_MIN + 2 * len(self._messages)
 
     def sort_from(self, first: int, count: int = 1) -> None:
-        """Do as `sort` if one of these numbers may be here. New ones are higher than all that are."""
+        """Call `sort` if one of `count` numbers from `first` may be stored. New numbers never are."""
         latest, last = self._latest, first + count - 1
         if first <= latest.get(first >> SPAN_BITS, 0) or first <= latest.get(last >> SPAN_BITS, 0):
             self.sort()
 
     def sort(self) -> None:
-        """Put all writes that are not over with the operations of their partitions."""
+        """Move all writes that are not over to the `Operations` of their partitions."""
         if not self._messages:
             return
         messages, self._messages, self._latest = self._messages, [], {}
@@ -138,18 +137,18 @@ class Unsorted:
 
     def _is_under_way(self, numbers: Numbers) -> bool:
         over = self._callers.over
-        for first, places in numbers:  # Not any(): a generator costs more than what it looks at.
+        for first, places in numbers:  # Not any(), because a generator costs more than this loop.
             if first and first + places[-1] >= over.get(first >> SPAN_BITS, 0):
                 return True
         return False
 
 
 class Operations:
-    """Operations done on one partition that may be asked for again.
+    """The completed operations of one partition that callers may retry.
 
     Args:
-        usage: where the bytes of results count.
-        unsorted: has plain writes that belong here.
+        usage: counts the memory of results.
+        unsorted: holds further plain writes of this partition.
     """
 
     __slots__ = ("_unsorted", "_usage", "before", "recent", "size_bytes", "untold")
@@ -158,20 +157,20 @@ class Operations:
         self._usage = usage
         self._unsorted = Unsorted(Callers(), {}) if unsorted is None else unsorted
         self.recent: dict[int, Kept] = {}
-        """Those of this generation, oldest first. Lone plain writes are added without a call: a hot path."""
+        """Operations of this generation, oldest first. Hot paths add plain writes directly."""
         self.before: dict[int, Kept] = {}
-        """Those of the generation before."""
+        """Operations of the previous generation."""
         self.untold: dict[int, None] = {}
-        """Those that changed nothing, and go to the copies with the next write."""
+        """Operations that changed nothing. They are replicated with the next write."""
         self.size_bytes = 0
-        """Memory of results, about."""
+        """Approximate memory of the results."""
 
     def __len__(self) -> int:
-        """Return how many are in their place."""
+        """Return the number of operations, without those still in `Unsorted`."""
         return len(self.recent) + len(self.before)
 
     def remember(self, operation: OperationRecord) -> None:
-        """Keep an operation and its result."""
+        """Record an operation and its result."""
         if operation.result is None:
             self.recent[operation.id] = operation.key
             return
@@ -180,21 +179,21 @@ class Operations:
         self.recent[operation.id] = operation
 
     def remember_unchanged(self, operation: OperationRecord) -> None:
-        """Keep an operation that changed nothing.
+        """Record an operation that changed nothing.
 
-        It happened before the next write of its caller, and a retry must not happen after that. So this
-        operation goes to the copies together with the next write, see `take_untold`.
+        It ran before its caller's next write, and a retry must not run after that write. The record is
+        therefore replicated with the next write, see `take_unsent`.
         """
         self.remember(operation)
         self.untold[operation.id] = None
 
     def take_untold(self) -> list[OperationRecord]:
-        """Return what the next write has to bring to the copies."""
+        """Return the records that the next write must replicate, and mark them as sent."""
         untold, self.untold = self.untold, {}
         return [operation for number in untold if (operation := self.get(number)) is not None]
 
     def forget(self, operation: int) -> None:
-        """The operation's effect was undone: a retry is to have it again."""
+        """Discard the record of an operation that was rolled back, so that a retry runs it again."""
         self._unsorted.sort_from(operation)
         for generation in (self.recent, self.before):
             kept = generation.pop(operation, None)
@@ -202,7 +201,7 @@ class Operations:
                 self._count(-_size(kept))
 
     def get(self, operation: int) -> OperationRecord | None:
-        """Return an operation that was done, or None."""
+        """Return the record of a completed operation, or None."""
         self._unsorted.sort_from(operation)
         kept = self.recent.get(operation) or self.before.get(operation)
         return None if kept is None else _record(operation, kept)
@@ -215,7 +214,7 @@ class Operations:
     def about(self, records: Iterable[EntryRecord]) -> list[OperationRecord]:
         """Return the operations on the keys of these entries, oldest first.
 
-        Those that removed many keys of a map go with each of its entries. They have no key.
+        An operation that removed many keys has no key of its own, and matches every entry of its map.
         """
         keys = [(record.map, record.key) for record in records]
         if not keys:
@@ -224,7 +223,7 @@ class Operations:
         return [operation for operation in self.all() if is_about(operation)]
 
     def forget_over(self, callers: Callers) -> None:
-        """Forget the operations whose callers will not ask again."""
+        """Discard the operations that their callers will not retry."""
         self.recent = _under_way(self.recent, callers)
         self.before = _under_way(self.before, callers)
         self._measure()
@@ -232,7 +231,7 @@ class Operations:
             self.untold = {number: None for number in self.untold if self.get(number) is not None}
 
     def drop_results(self) -> None:
-        """Give up large results, because entries need the memory. Their operations stay done."""
+        """Drop large results to free memory. Their operations stay recorded as completed."""
         for generation in (self.recent, self.before):
             for number, kept in generation.items():
                 if _size(kept) > LARGE_BYTES:
@@ -241,12 +240,12 @@ class Operations:
         self._measure()
 
     def turn(self) -> None:
-        """Begin a generation: what is older than the last one is forgotten. Before that, all are sorted."""
+        """Start a generation and discard the oldest one. Call `Unsorted.sort` first."""
         self.before, self.recent = self.recent, {}
         self._measure()
 
     def close(self) -> None:
-        """The copy is given up: its results do not count any more."""
+        """Stop counting the memory of the results, because the replica is dropped."""
         self._count(-self.size_bytes)
 
     def _measure(self) -> None:
@@ -263,16 +262,15 @@ class Operations:
 def without_keys(
     operations: Iterable[OperationRecord], keys: Iterable[tuple[str, bytes]]
 ) -> list[OperationRecord]:
-    """Return the operations that are not about one of these (map, key)."""
+    """Return the operations that concern none of these (map, key) pairs."""
     is_about = _about(keys)
     return [operation for operation in operations if not is_about(operation)]
 
 
 def _about(keys: Iterable[tuple[str, bytes]]) -> Callable[[OperationRecord], bool]:
-    """Return a function that says whether an operation is about one of these (map, key).
+    """Return a predicate for operations that concern one of these (map, key) pairs.
 
-    The key of a plain write decides alone. If another map has the same key in the same partition, a write of
-    that one counts, too.
+    A plain write records no map, so it also matches the same key of another map in this partition.
     """
     wanted = dict.fromkeys(keys)
     plain = {key: None for _, key in wanted}
@@ -282,7 +280,7 @@ def _about(keys: Iterable[tuple[str, bytes]]) -> Callable[[OperationRecord], boo
 def in_chunks(
     operations: Iterable[OperationRecord], chunk_bytes: int
 ) -> Iterator[tuple[list[OperationRecord], int]]:
-    """Yield the operations in lists that are full when their bytes reach `chunk_bytes`, with those bytes."""
+    """Yield lists of operations with their sizes. A list is full when it reaches `chunk_bytes`."""
     chunk: list[OperationRecord] = []
     size = 0
     for operation in operations:
@@ -302,7 +300,7 @@ def _under_way(generation: dict[int, Kept], callers: Callers) -> dict[int, Kept]
     if first >> SPAN_BITS != last >> SPAN_BITS:
         lowest = callers.lowest
         return {number: kept for number, kept in generation.items() if number >= lowest(number)}
-    over = callers.lowest(last)  # Those of one caller: what is most often there.
+    over = callers.lowest(last)  # The common case: all belong to one caller.
     if over <= first:
         return generation
     return {} if last < over else {n: kept for n, kept in generation.items() if n >= over}

@@ -1,4 +1,4 @@
-"""`owned_reads`, compiled if that was built, else as it is."""
+"""Exports the compiled `owned_reads` if it was built, otherwise the Python module."""
 
 from __future__ import annotations
 

@@ -1,13 +1,13 @@
-"""What an owner keeps per partition: who must confirm writes, and which writes are not confirmed yet.
+"""An owner's state for each partition: the members that must confirm writes, and the unconfirmed writes.
 
-Not here: sending (service.py) and catching up (repair.py). Rules:
+`sending.py` sends the writes, and `repair.py` fills new replicas. Rules:
 
-* `holders` are the members that every write is sent to: the other replicas and the joining members that are
-  being brought up. A write is acknowledged when all of them, or `needed` of them, confirmed it.
-* A joining member that misses a write is dropped from `holders`, and its copy starts again. A replica is
-  never dropped here: only a newer table can take it out, so that it cannot be promoted without the write.
-* Plain writes of one message with the same holders are one `PendingBatch` as long as nothing but their
-  confirmation happens to them. Before anything else does, it is taken apart: every write has its own fate.
+* Every write goes to the `holders`: the backups, and the joining members whose replicas are being filled.
+  The owner acknowledges a write when all of them, or `needed` of them, have confirmed it.
+* A joining member that misses a write is removed from `holders`, and its transfer restarts. Only a newer
+  table can remove a backup, because the backup must not be promoted without the write.
+* Plain writes of one message with the same holders form one `PendingBatch`. Before anything but a
+  confirmation happens to one of them, the batch is split, because each write has its own outcome.
 """
 
 from __future__ import annotations
@@ -26,40 +26,40 @@ from cache.cluster.wire.messages import KeyVersion, OperationRecord
 from cache.errors import CacheError, IndeterminateError
 
 REPEATS_MAX: Final = 3
-"""Slow confirmations of one write that are answered by sending it again; the next one counts."""
+"""How often a write is resent after a slow confirmation. The next confirmation counts, however slow."""
 
 BATCH_MAX: Final = 256
-"""Writes of one message; more would make others wait, and save nothing."""
+"""Maximum number of writes in one message. Larger messages would delay others and save nothing."""
 
 BATCH_BYTES_MAX: Final = 64 * 1024
-"""Bytes of values from which on a message is full. A larger value goes alone."""
+"""Bytes of values that fill a message. A larger value is sent by itself."""
 
 Change = tuple[str, bytes, Entry]
 """(map name, key, entry)."""
 
 Ended = Callable[[CacheError | None], None]
-"""Called with why a write could not be confirmed, None if it was."""
+"""Receives the error of a write, or None if the write was confirmed."""
 
 Pending = Union["PendingWrite", "PendingBatch"]
 
 ServingHook = Callable[[int, PartitionReplica | None, PartitionReplica | None], None]
-"""Called with a partition and the copies that were, and are now, served; None for none."""
+"""Receives a partition, the replica served before and the replica served now. None means not served."""
 
 
 class PendingWrite:
-    """A write that was applied here and waits for other copies.
+    """A write that the owner has applied and that other replicas have yet to confirm.
 
     Args:
-        ownership: of its partition.
-        changes: what was applied.
-        before: what the owner held for each change, to be put back if the write may not stand.
-        needed: how many of the other holders have to confirm; None for all.
-        deadline: instant after which it is given up.
-        ended: called once, with this write, when it is known what came of it.
-        operations: finished operations to be remembered with it.
-        merging: whether the changes are versions made earlier, see `Commits.commit`.
-        evicted: entries given up to make room; every holder is to do the same.
-        operation: number of the plain write that it is, 0 for none.
+        ownership: the state of the partition.
+        changes: the applied changes.
+        before: the entry that each change replaced, for a rollback.
+        needed: how many of the other holders must confirm; None means all.
+        deadline: the instant at which the write fails.
+        ended: called once, with this write, when its outcome is known.
+        operations: completed operations that the holders record with the write.
+        merging: whether the changes are versions created earlier, see `Commits.commit`.
+        evicted: entries that the owner evicted and that every holder must evict, too.
+        operation: the operation number of a plain write, otherwise 0.
     """
 
     __slots__ = (
@@ -107,14 +107,14 @@ class PendingWrite:
         self.evicted = evicted
         self.merging = merging
         self.is_over = False
-        """Whether it is known what came of it; copies that are not needed may still be waited for."""
+        """Whether the outcome is known. Holders beyond the quorum may still be in `waiting`."""
         self.error: CacheError | None = None
         self._ended = ended
-        self._watchers: list[Ended] | None = None  # Few have any, and a list costs.
+        self._watchers: list[Ended] | None = None  # Allocated on first use.
         self._future: asyncio.Future[None] | None = None
 
     def watch(self, ended: Ended) -> None:
-        """Call `ended` when it is known what came of the write: at once, if it is."""
+        """Call `ended` as soon as the outcome is known, which may be immediately."""
         if self.is_over:
             ended(self.error)
         elif self._watchers is None:
@@ -124,7 +124,7 @@ class PendingWrite:
 
     @property
     def future(self) -> asyncio.Future[None]:
-        """Resolves when enough copies have the write, or raises `IndeterminateError`."""
+        """A future that resolves when enough replicas have the write, or raises `IndeterminateError`."""
         if self._future is None:
             self._future = asyncio.get_running_loop().create_future()
             self.watch(self._resolve)
@@ -137,7 +137,7 @@ class PendingWrite:
             self._future.set_result(None)
         else:
             self._future.set_exception(error)
-            self._future.exception()  # A caller that left already is not worth a warning.
+            self._future.exception()  # Prevents asyncio's warning if the caller has left.
 
     def _end(self, error: CacheError | None) -> None:
         self.is_over, self.error = True, error
@@ -153,12 +153,12 @@ class PendingWrite:
         return False
 
     def may_repeat(self) -> bool:
-        """Whether a copy that confirmed slowly is to be sent the remaining times to live once more."""
+        """Count a slow confirmation; return whether the remaining times to live should be resent."""
         self.repeats += 1
         return self.repeats <= REPEATS_MAX and bool(self.mortal())
 
     def mortal(self) -> list[Key]:
-        """Return the keys whose new entries live and will end."""
+        """Return the keys whose new entries are live and have a time to live."""
         return [
             (map_name, key)
             for map_name, key, entry in self.changes
@@ -166,24 +166,24 @@ class PendingWrite:
         ]
 
     def confirm(self, holder: MemberId) -> None:
-        """`holder` has the write."""
+        """Record that `holder` has the write."""
         if holder not in self.waiting:
             return
         del self.waiting[holder]
         if self.needed is not None and holder in self.ownership.row.replicas:
-            self.needed -= 1  # A copy that is being made may be given up, with what only it has.
+            self.needed -= 1  # A joining replica does not count, because it may be discarded.
         self.settle()
         if not self.waiting:
             self.ownership.pending.pop(self, None)
 
     def release(self, holder: MemberId) -> None:
-        """`holder` need not confirm any more: it is no copy now."""
+        """Stop waiting for `holder`, which no longer holds a replica."""
         if self.waiting.pop(holder, self) is self:
             return
         self.settle()
 
     def settle(self) -> None:
-        """End it when nothing more is needed, or nobody is left who could confirm it."""
+        """Complete the write if it has enough confirmations; fail it if it can no longer get them."""
         if self.is_over:
             return
         if not self.waiting if self.needed is None else self.needed <= 0:
@@ -192,26 +192,26 @@ class PendingWrite:
             self.fail(IndeterminateError("fewer copies than write_quorum were left to confirm"))
 
     def fail(self, error: CacheError) -> None:
-        """The write cannot be confirmed; whoever waits gets `error`."""
+        """Stop waiting for confirmations, and fail with `error` unless the outcome is already known."""
         self.waiting.clear()
         if not self.is_over:
             self._end(error)
 
 
 class PendingBatch:
-    """Plain writes to one map that were applied here, and wait for the same copies.
+    """Plain writes to one map that the owner has applied and that wait for the same holders.
 
-    It stands for them in `Ownership.pending` of all their partitions. A copy confirms all or, once the batch
-    was taken apart, each.
+    The batch represents its writes in `Ownership.pending` of all their partitions. A holder confirms the
+    whole batch or, after `take_apart`, each write.
 
     Args:
-        map_name: of all.
-        holders: the members that are to confirm, those of every partition in it.
-        expires_at: instant at which the entries end.
-        deadline: instant after which they are given up.
-        ended: called with this batch when all are confirmed, or with a part of it as a `PendingWrite` would.
-        split: called with this batch and its parts when it is taken apart.
-        first: number of the first write that was asked for with these; see `places`.
+        map_name: the map of all writes.
+        holders: the members that must confirm, which are the same for every partition in the batch.
+        expires_at: the instant at which the entries expire.
+        deadline: the instant at which the writes fail.
+        ended: called with this batch when it is confirmed or, after a split, with each finished part.
+        split: called with this batch and its parts when it is split.
+        first: the operation number of the request's first write; see `places`.
     """
 
     __slots__ = (
@@ -253,21 +253,21 @@ class PendingBatch:
         self.expires_at = expires_at
         self.deadline = deadline
         self.places: list[int] = []
-        """Of each in what was asked for."""
+        """The index of each write in its request."""
         self.partitions: list[int] = []
         self.ownerships: list[Ownership] = []
         self.keys: list[bytes] = []
         self.entries: list[Entry] = []
         self.before: list[Entry | None] = []
-        """What the owner held for each key, to be put back if the write may not stand."""
+        """The entry that each write replaced, for a rollback."""
         self.size_bytes = 0
         """Bytes of the values."""
         self.is_full = False
         """Whether the next write needs another batch."""
         self.is_over = False
-        """Whether it is known what came of all of them."""
+        """Whether the outcome of every write is known."""
         self.parts: Sequence[PendingWrite] | None = None
-        """Each write by itself, once this was taken apart."""
+        """The individual writes, once the batch has been split."""
         self._left = 0
         self._ended = ended
         self._split = split
@@ -283,7 +283,7 @@ class PendingBatch:
         entry: Entry,
         before: Entry | None,
     ) -> None:
-        """Take in a write that was applied to a partition with these holders."""
+        """Add a write that was applied to a partition with the batch's holders."""
         self.places.append(place)
         self.partitions.append(ownership.partition)
         self.ownerships.append(ownership)
@@ -295,7 +295,7 @@ class PendingBatch:
         ownership.pending[self] = None
 
     def watch(self, ended: Ended) -> None:
-        """Call `ended` when the outcome of every write is known: at once, if it is."""
+        """Call `ended` as soon as the outcome of every write is known, which may be immediately."""
         if self.is_over:
             ended(self.error)
         else:
@@ -306,7 +306,7 @@ class PendingBatch:
         return map_name == self.map and key in self.keys
 
     def confirm(self, holder: MemberId) -> None:
-        """`holder` has all of them."""
+        """Record that `holder` has all writes of the batch."""
         if self.parts is not None:
             for part in self.parts:
                 part.confirm(holder)
@@ -317,7 +317,7 @@ class PendingBatch:
             self._end()
 
     def take_apart(self) -> Sequence[PendingWrite]:
-        """Return each write by itself; from now on they stand where this stood."""
+        """Split the batch into individual writes, which replace it everywhere; return them."""
         if self.parts is None:
             assert not self.is_over, "what has ended stands nowhere"
             self._left = len(self.keys)
@@ -381,18 +381,18 @@ class Ownership:
         self.row = row
         self.epoch = row.epoch
         self.fence = 0
-        """Latest epoch in which somebody else wrote to this copy; above `epoch` this one is deposed."""
+        """Latest epoch known to be in use for this partition. Above `epoch`, this owner was replaced."""
         self.frozen = False
-        """True while the partition is being handed over: nothing is served."""
+        """True during a handover, when the partition is not served."""
         self.settled = True
-        """False after a promotion until the surviving copies were compared."""
+        """False after a promotion, until the surviving replicas have been compared."""
         self.held_by = row.replicas[1:]
-        """The holders, to be compared with those of other partitions."""
+        """The holders as a tuple, by which writes to different partitions are batched."""
         self.holders: dict[MemberId, None] = dict.fromkeys(self.held_by)
         self.joined: dict[MemberId, None] = {}
-        """Joining members reported complete: as binding as replicas."""
+        """Joining members that were reported complete. They must confirm writes like backups."""
         self.pending: dict[Pending, None] = {}
-        """In the order in which they were applied."""
+        """Unconfirmed writes, in the order in which they were applied."""
         replica.pending = self.pending
         self.running: dict[bytes, asyncio.Future[None]] = {}
         """Operation ids in flight, so that a retry waits for the first attempt."""
@@ -422,7 +422,7 @@ class Ownership:
         self.held_by = tuple(self.holders)
 
     def deactivate(self, holder: MemberId) -> None:
-        """A joining member missed a write; its copy is not complete."""
+        """Stop sending writes to a joining member that missed one, unless it was reported complete."""
         if holder in self.row.replicas or holder in self.joined:
             return
         if self.holders.pop(holder, self) is not self:
@@ -437,14 +437,14 @@ class Ownership:
                 del self.pending[pending]
 
     def writes(self) -> list[PendingWrite]:
-        """Return the pending writes, each by itself from now on."""
+        """Split all pending batches, and return the pending writes."""
         for pending in list(self.pending):
             if isinstance(pending, PendingBatch):
                 pending.take_apart()
         return [pending for pending in self.pending if isinstance(pending, PendingWrite)]
 
     def replace(self, batch: PendingBatch, parts: dict[Pending, None]) -> None:
-        """Let `parts` stand in the place of a batch."""
+        """Replace a pending batch with its `parts`, keeping the order."""
         before = list(self.pending)
         self.pending.clear()
         for pending in before:
@@ -458,7 +458,7 @@ class Ownership:
         return None
 
     def unconfirmed(self, map_name: str) -> dict[bytes, asyncio.Future[None]]:
-        """Return the latest write of each key of a map that may yet be taken back, see `abandon`."""
+        """Return, for each key of a map, the latest write that `abandon` could still roll back."""
         return {
             key: pending.future
             for pending in self.writes()
@@ -468,7 +468,7 @@ class Ownership:
         }
 
     def abandon(self, error: CacheError) -> None:
-        """This member does not own the partition any more: unconfirmed writes fail."""
+        """Roll back and fail all unconfirmed writes, because this member no longer owns the partition."""
         for pending in reversed(self.writes()):
             if not pending.is_over:
                 self._undo(pending)
@@ -476,17 +476,17 @@ class Ownership:
         self.pending.clear()
 
     def _undo(self, pending: PendingWrite) -> None:
-        """Put back what a write replaced here, and forget that it was done.
+        """Restore the entries that a write replaced, and discard its operation records.
 
         The write was never acknowledged, and the new owner may have acknowledged another one since. This
-        copy's stamp could be the later of the two, and would then win when the copies are compared.
+        write could have the later timestamp, and would then win when the replicas are compared.
         """
         pairs = list(zip(pending.changes, pending.before, strict=False))
         if all(entry is before for (_, _, entry), before in pairs):
-            return  # It only brought to the copies again what an earlier write had changed.
+            return  # The write only resent the changes of an earlier one.
         for number in (pending.operation, *(operation.id for operation in pending.operations)):
             self.replica.operations.forget(number)
         for (map_name, key, entry), before in pairs:
             held = self.replica.entry(map_name, key)
-            if held is not None and held.version == entry.version:  # Expired meanwhile or not.
+            if held is not None and held.version == entry.version:  # Even if it has expired.
                 self.replica.restore(map_name, key, before)

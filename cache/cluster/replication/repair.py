@@ -1,17 +1,16 @@
-"""Making copies equal: bringing up joining members, anti-entropy, and offering data held by mistake.
+"""Repair makes replicas equal: it fills new ones, runs anti-entropy and returns orphaned data to its owner.
 
-One mechanism serves all four: compare digests, exchange the versions of the buckets that differ, send what
-the other lacks, fetch what is lacked here. Everything is applied by version, so that it may run beside live
-writes and may be repeated.
+All four tasks below compare digests, exchange the versions of differing buckets, and transfer missing
+entries. Entries are applied by version, so a repair can run beside live writes and can be repeated.
 
-* *Bring-up* (owner → joining member): live writes are sent from the start, then the differences; a copy is
-  reported complete only if no live write was missed meanwhile.
-* *Settling* (new owner ← other copies): with a `write_quorum` below `replica_count`, a partition that was
-  taken over is served once the other copies were asked for what they have later versions of. Nothing is sent
-  for it, because making copies takes as long as there is data.
-* *Anti-entropy* (owner ↔ replica): in the background, for ever; also right after a promotion.
-* *Offers* (any member → owner): data of partitions this member is not listed for, after a split or a
-  hand-over, goes to the owner before it is dropped here. This is how the two sides of a split merge.
+* *Bring-up* (owner → joining member): the owner sends live writes from the start, then the differences. It
+  reports the replica as complete only if the member missed no live write during the transfer.
+* *Settling* (new owner ← other replicas): with a `write_quorum` below `replica_count`, a promoted backup
+  fetches later versions from the other replicas before it serves. It does not fill them first, because that
+  takes time in proportion to the data.
+* *Anti-entropy* (owner ↔ backup): runs periodically, and immediately after a promotion.
+* *Offers* (any member → owner): after a split or a handover, a member may hold partitions for which the
+  table does not list it. It sends that data to the owner, then drops it. This merges the sides of a split.
 """
 
 from __future__ import annotations
@@ -60,27 +59,28 @@ CALL_TIMEOUT: Final = 5.0
 
 RETRY_INTERVAL: Final = 0.1
 REPORT_INTERVAL: Final = 0.3
-"""Seconds after which a complete copy is reported again while the table does not list it."""
+"""Seconds after which a complete replica is reported again while the table does not list it."""
 
 OFFER_INTERVAL: Final = 1.0
-"""Seconds between two looks for data held by mistake, if nothing else asks for one."""
+"""Maximum seconds between two checks for orphaned data."""
 
 OFFERS_AT_ONCE: Final = 16
 """Partitions that are offered concurrently. Each takes two round trips, and a leaving member has hundreds."""
 
 DOUBT_INTERVAL: Final = 1.0
-"""Seconds until copies are compared again while a write is known to be on some of them only."""
+"""Seconds between comparisons while some replicas may lack a write."""
 
 SETTLE_PATIENCE: Final = 10.0
-"""Seconds after which a partition is served although a living copy cannot be asked what a quorum left on it:
-members that cannot reach each other for longer are as good as divided."""
+"""Seconds after which a promoted backup serves although a live replica has not responded.
+Members that cannot reach each other for longer are treated as split.
+"""
 
 DIGEST_BATCH: Final = 128
 """Partitions compared by one message."""
 
 
 class Repair:
-    """Keeps copies complete and equal."""
+    """Keeps replicas complete and equal."""
 
     def __init__(
         self, *, replication: ReplicationService, commits: Commits, rng: Random, metrics: Metrics
@@ -95,10 +95,10 @@ class Repair:
         self._slots = asyncio.Semaphore(self._config.migration_parallelism)
         self._copier = Copier(replication, metrics, self._merge)
         self._bringing_up: dict[MemberId, float] = {}
-        """Joining members that this one makes copies for, and when complete ones were reported last."""
+        """For each joining member that this one fills: when complete replicas were last reported."""
         self._late = replication.delayed_ttls
         self._unasked: dict[Ownership, dict[MemberId, None]] = {}
-        """Partitions that are not served yet, and the copies that are still to be asked before."""
+        """For each partition that is not served yet: the holders that must be queried first."""
         self._table_changed = asyncio.Event()
         self._offers_due = asyncio.Event()
         self._unsettled = asyncio.Event()
@@ -159,7 +159,7 @@ class Repair:
             self._bringing_up.pop(holder, None)
 
     def _joining(self, holder: MemberId) -> list[Ownership]:
-        """Return the partitions that `holder` lacks a copy of, those with the fewest copies first."""
+        """Return the owned partitions that `holder` is joining, those with the fewest replicas first."""
         owned = self._replication.owned
         joining = [owned[p] for p in sorted(owned) if holder in owned[p].row.joining]
         return sorted(joining, key=lambda one: len(one.row.replicas))
@@ -175,7 +175,7 @@ class Repair:
             await self._replication.partitions.report_caught_up(pairs)
 
     async def _complete(self, holder: MemberId, batch: Sequence[Ownership]) -> None:
-        """Make `holder`'s copies of a batch of partitions complete, as far as it answers."""
+        """Fill the replicas of `holder` for a batch of partitions, as far as it responds."""
         address = self._replication.address_of(holder)
         if address is None:
             return
@@ -207,12 +207,12 @@ class Repair:
         if holder in ownership.holders and holder in ownership.row.joining:
             ownership.joined[holder] = None
             self._copies_completed.add()
-            # The owner may die while it makes the others.
+            # Report early, because this owner may die while it fills the other replicas.
             if self._clock.monotonic() >= self._bringing_up[holder] + REPORT_INTERVAL:
                 await self._report(holder)
 
     async def _compare(self, address: Address, batch: Sequence[Ownership]) -> list[_Unequal]:
-        """Return those of `batch` whose copy at `address` is not equal to the one here."""
+        """Return the partitions of `batch` whose replica at `address` differs from the local one."""
         message = FetchDigests(
             partitions=[owned.partition for owned in batch], epochs=[owned.epoch for owned in batch]
         )
@@ -233,7 +233,7 @@ class Repair:
     # -- settling ----------------------------------------------------------------------------
 
     def _settle(self) -> None:
-        """Ask the copies of partitions that were taken over, and no longer those that are gone."""
+        """Query the other replicas after a promotion, and stop waiting for those that are gone."""
         owned, fresh = self._replication.owned, dict[MemberId, list[Ownership]]()
         self._unasked = {
             o: left for o, left in self._unasked.items() if owned.get(o.partition) is o
@@ -243,7 +243,7 @@ class Repair:
                 self._heard(ownership, holder)
         for ownership in owned.values():
             if not ownership.settled and ownership not in self._unasked:
-                # A copy that is made anew may have what a quorum acknowledged before it was struck.
+                # A joining member may still have writes that it confirmed before it was removed.
                 self._unasked[ownership] = dict.fromkeys(ownership.row.holders[1:])
                 for holder in self._unasked[ownership]:
                     fresh.setdefault(holder, []).append(ownership)
@@ -251,7 +251,7 @@ class Repair:
             self._scope.spawn_if_open(self._ask(holder, batch), name=f"settle.{holder}")
 
     async def _ask(self, holder: MemberId, taken: Sequence[Ownership]) -> None:
-        """Take in what a copy of each partition has later versions of, once it answers."""
+        """Fetch later versions from `holder`, retrying for up to `SETTLE_PATIENCE` seconds."""
         give_up_at = self._clock.monotonic() + SETTLE_PATIENCE
         while todo := [one for one in taken if holder in self._unasked.get(one, ())]:
             if self._clock.monotonic() >= give_up_at:
@@ -283,17 +283,17 @@ class Repair:
             self._heard(ownership, holder)
 
     def _heard(self, ownership: Ownership, holder: MemberId) -> None:
-        """Serve a partition when this was the last copy to be asked."""
+        """Stop waiting for `holder`, and serve the partition if it was the last one."""
         left = self._unasked.get(ownership, {})
         if left.pop(holder, holder) is None and not left:
             del self._unasked[ownership]
             ownership.settled = True
             self._replication.refresh_serving(ownership.partition)
 
-    # -- one partition, one other copy -------------------------------------------------------
+    # -- one partition, one other replica ----------------------------------------------------
 
     async def _synchronize(self, found: _Unequal, address: Address) -> None:
-        """Make the copy at `address` and the one here equal."""
+        """Make the replica at `address` and the local one equal."""
         self._differences.add()
         async with self._slots:
             ownership, away = found.ownership, found.away
@@ -320,7 +320,7 @@ class Repair:
     async def _differing_buckets(
         self, partition: int, replica: PartitionReplica, address: Address
     ) -> list[int]:
-        """Return the buckets that differ from those of the copy at `address`."""
+        """Return the buckets in which the replica at `address` differs."""
         answer = await self._rpc.call(
             address, FetchBuckets(partition=partition), timeout=CALL_TIMEOUT
         )
@@ -355,9 +355,9 @@ class Repair:
         operations: Sequence[OperationRecord],
         told_at: float,
     ) -> asyncio.Future[None] | None:
-        """Take the later ones of `records` into the owner's copy and into every other copy.
+        """Commit those of `records` that are later than the owner's entries.
 
-        Their times to live count from `told_at`.
+        Their times to live count from the instant `counted_from`.
         """
         if self._replication.owned.get(ownership.partition) is not ownership:
             return None
@@ -382,7 +382,7 @@ class Repair:
         )
         if not changes:
             return None
-        # An operation whose effect did not win has none: a retry is to have it again.
+        # An operation whose version lost has had no effect, so a retry must run it again.
         effective = without_keys(operations, overtaken)
         pending = self._commits.commit(ownership, changes, effective, merging=True)
         return None if pending is None else pending.future
@@ -404,7 +404,7 @@ class Repair:
             ownership = self._replication.owned[partition]
             for holder in ownership.row.replicas[1:]:
                 by_holder.setdefault(holder, []).append(ownership)
-        doubtful = list(self._replication.needs_repair)  # Not those that come up meanwhile.
+        doubtful = list(self._replication.needs_repair)  # Later ones wait for the next round.
         failed: dict[int, None] = {}
         for holder, owned in by_holder.items():
             for start in range(0, len(owned), DIGEST_BATCH):
@@ -432,7 +432,7 @@ class Repair:
     # -- offers ------------------------------------------------------------------------------
 
     def orphans(self) -> list[int]:
-        """Partitions held here with data, although the table does not list this member for them."""
+        """Return the partitions that have data here although the table does not list this member."""
         rows, member = self._replication.partitions.table.rows, self._replication.member
         return [
             partition
@@ -453,8 +453,8 @@ class Repair:
 
     async def _offer_orphans(self) -> None:
         while True:
-            # A new table is the usual cause. A write that was under way when this member ceased to be a
-            # copy arrives after it, so look from time to time as well.
+            # A new table is the usual cause of orphans. Check periodically, too, because a write that was
+            # in flight can arrive after the table that removed this member.
             await _event_or_timeout(self._offers_due, OFFER_INTERVAL)
             self._offers_due.clear()
             if orphans := self.orphans():
@@ -497,9 +497,9 @@ class Repair:
                 answer = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
                 assert isinstance(answer, Offered)
                 self._keys_sent.add(len(records))
-        # Only what this very owner took may go: it must still be the owner, and this no copy, by the current
-        # table. Until every copy is complete the owner may hold the only other one, so that this one stays
-        # and is offered again. It stays, too, if an owner asked what it holds: that one may count on it.
+        # Drop the data only if the current table still has the same owner and does not list this member.
+        # Keep it while replicas are incomplete, because the owner may hold the only other one. Keep it, too,
+        # if an owner has compared it during the offer, because that owner may rely on it.
         if not await self._replication.partitions.confirm(CALL_TIMEOUT):
             return
         current = self._replication.partitions.table.rows[partition]
@@ -510,10 +510,10 @@ class Repair:
     async def bring(
         self, partition: int, records: list[EntryRecord], operations: list[OperationRecord]
     ) -> None:
-        """Merge entries, and operations on them, into the copies of a partition, wherever they are.
+        """Merge entries and their operation records into all replicas of a partition, through its owner.
 
         Raises:
-            CacheError: not every copy has them; to be repeated.
+            CacheError: some replicas may lack them; the caller should retry.
         """
         table = self._replication.partitions.table
         owner = table.rows[partition].owner
@@ -537,17 +537,17 @@ class Repair:
 
 
 class _Unequal(NamedTuple):
-    """A copy elsewhere that is not equal to the one here, when it was asked."""
+    """A remote replica whose digest differed from the local one."""
 
     ownership: Ownership
     is_empty: bool
-    """There was nothing in it: all that has come since is this owner's."""
+    """Whether the replica was empty. If so, all that it has received since came from this owner."""
     away: float
-    """Seconds that the question took."""
+    """Seconds that the request for the digest took."""
 
 
 async def _event_or_timeout(event: asyncio.Event, seconds: float) -> None:
-    """Return when the event is set, or after so long."""
+    """Return when the event is set, or after `seconds`."""
     try:
         async with asyncio.timeout(seconds):
             await event.wait()

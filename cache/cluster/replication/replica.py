@@ -1,7 +1,7 @@
-"""One member's copy of one partition: entries, deletes that are remembered, digests. Pure.
+"""One member's replica of one partition: entries, tombstones and digests. Pure.
 
-Applying an entry is "the later version wins", which makes repeats and reordering harmless. An entry that
-expires becomes a tombstone of the *same* version: an older copy somewhere else cannot bring it back.
+The later version of an entry wins, so duplicates and reordering are harmless. An expired entry becomes a
+tombstone of the *same* version, so that an outdated replica cannot bring it back.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ from cache.cluster.wire.messages import EntryRecord, KeyVersion
 
 STALE_FACTOR: Final = 3
 STALE_MIN: Final = 64
-"""References to expiries beyond so many per entry, and so many in all, are made anew."""
+"""The expiry wheel is rebuilt above `STALE_FACTOR` references per entry plus `STALE_MIN`."""
 SPARED_MAX: Final = 32
-"""Entries that are passed over at once to find one that makes room: bounds the work of one write."""
+"""Maximum number of recently read entries that one eviction skips. It bounds the work of a write."""
 
 NEAR_SHARE: Final = 0.125
-"""Part of `max_idle` for which a copy elsewhere may be read before its owner has to hear of it."""
+"""Fraction of `max_idle` for which a near cache may serve an entry without contacting its owner."""
 
 
 class PartitionReplica(Contents):
@@ -74,9 +74,9 @@ class PartitionReplica(Contents):
         super().__init__()
         self._usage = usage or Usage()
         self.readable: dict[str, dict[bytes, Entry]] = {}
-        """Entries of those maps of which it does not matter when one was read: the hot path."""
+        """Entries of the maps that do not track reads. The hot path reads them directly."""
         self.bookkeeping: dict[str, MapBookkeeping] = {}
-        """The books of those maps whose policy asks for some."""
+        """Bookkeeping of the maps whose policy needs it."""
         self._emptied = False
         """Whether a map has lost its last entry since the last sweep."""
         self._digest = Digest()
@@ -84,18 +84,18 @@ class PartitionReplica(Contents):
         self._tombstone_lifetime = tombstone_lifetime
         self._views: dict[str, list[View]] = {}
         self.view_bytes = 0
-        """Memory of views, about."""
+        """Approximate memory of the views."""
         self.operations = Operations(self._usage, unsorted)
         self.entry_count = 0
         """Entries, tombstones included."""
         self.size_bytes = 0
         """Bytes of keys and values."""
         self.recent: RecentReads | None = None
-        """What remembers values of entries here; it forgets one before its entry is replaced."""
+        """The cache of decoded values. A value is removed from it before its entry is replaced."""
         self.pending: Sized = ()
         """The owner's unconfirmed writes. While there are any, reads take the path that can wait."""
         self.listener: Listener | None = None
-        """Told of each change that a reader can see, in the same turn."""
+        """Called synchronously for each change that a reader can see."""
 
     # -- one key -----------------------------------------------------------------------------
 
@@ -109,14 +109,14 @@ class PartitionReplica(Contents):
         return None if entry is None or now >= entry.expires_at else entry.value
 
     def use(self, map_name: str, key: bytes, now: float) -> Entry | None:
-        """Return what is stored for a key, as `entry`, but None for an idle one; it counts as a use."""
+        """Return the stored entry of a key and count a use, or return None if it is absent or idle."""
         entry = self.entry(map_name, key)
         if entry is None or entry.value is None or map_name not in self.bookkeeping:
             return entry
         return entry if self.bookkeeping[map_name].use(key, now) else None
 
     def peek(self, map_name: str, key: bytes, now: float) -> bytes | None:
-        """Return what `get` would, without using the entry."""
+        """Return the live value of a key, or None, without counting a use."""
         entry, kept = self.entry(map_name, key), self.bookkeeping.get(map_name)
         if entry is None or (kept is not None and kept.is_idle(key, now)):
             return None
@@ -130,7 +130,7 @@ class PartitionReplica(Contents):
             self.recent = recent
 
     def is_later(self, map_name: str, key: bytes, entry: Entry) -> bool:
-        """Return whether what is stored for a key has a later version than `entry`."""
+        """Return whether the stored entry of a key has a later version than `entry`."""
         held = self.entry(map_name, key)
         return held is not None and held.version > entry.version
 
@@ -150,7 +150,8 @@ class PartitionReplica(Contents):
     def apply(self, map_name: str, key: bytes, entry: Entry) -> bool:
         """Store `entry` if its version is later; return whether it was.
 
-        An equal version changes nothing but an expiry that is earlier: repeats never extend a life.
+        An equal version can only delete the value or make it expire earlier, so a duplicate never extends a
+        time to live.
         """
         entries = self._maps.get(map_name)
         if entries is None:
@@ -176,7 +177,7 @@ class PartitionReplica(Contents):
             elif growth := len(value) - len(held.value):
                 self._count(growth)
             if self._usage.limit is not None or self.bookkeeping:
-                del entries[key]  # To the end: the order is that of the last writes.
+                del entries[key]  # Reinsert it, to keep the entries in order of their last write.
         else:
             is_live = held.value is not None and held.version == entry.version
             if is_live and (value is None or expires_at < held.expires_at):
@@ -199,8 +200,8 @@ class PartitionReplica(Contents):
     ) -> list[tuple[bytes, Entry]]:
         """Apply many entries of one map, and return those that were not stored.
 
-        What comes of it is what `apply` makes of one after the other, but for the order of writes among
-        them. Keys that are not here yet cost a fraction of that, where nobody keeps books of the map.
+        The result equals that of calling `apply` for each, except for the eviction order among them. New
+        keys are much cheaper, unless the map has bookkeeping, a view or a listener.
         """
         held = self._maps.get(map_name)
         if held is None:
@@ -218,7 +219,7 @@ class PartitionReplica(Contents):
         return [pair for pair in pairs if not self.apply(map_name, *pair)]
 
     def _add(self, map_name: str, fresh: dict[bytes, Entry]) -> None:
-        """Store entries of keys that are not here, of a map that nobody keeps books of or watches."""
+        """Store entries of new keys in a map without bookkeeping, views or a listener."""
         held, entries = self._maps[map_name], fresh.values()
         held.update(fresh)
         self.entry_count += len(fresh)
@@ -244,7 +245,7 @@ class PartitionReplica(Contents):
     def _keep_books(
         self, map_name: str, key: bytes, before: Entry | None, now: Entry | None
     ) -> None:
-        """Note a change from one entry to another, None for none."""
+        """Update the bookkeeping for a changed entry. None means that the key has no entry."""
         kept = self.bookkeeping.get(map_name)
         if kept is None:
             return
@@ -263,7 +264,7 @@ class PartitionReplica(Contents):
         self._usage.bytes += size + overhead
 
     def _remember_expiry(self, map_name: str, key: bytes, expires_at: float) -> None:
-        """Note when a key ends. References of overwritten entries are swept out when they prevail."""
+        """Schedule the expiry of a key. Rebuild the wheel if most of its references are stale."""
         self._wheel.add(map_name, key, expires_at)
         if self._wheel.count > STALE_FACTOR * self.entry_count + STALE_MIN:
             self._wheel = ExpiryWheel()
@@ -272,7 +273,7 @@ class PartitionReplica(Contents):
                     self._wheel.add(name, other, entry.expires_at)
 
     def restore(self, map_name: str, key: bytes, entry: Entry | None) -> None:
-        """Put back what was stored for a key before, whatever its version."""
+        """Roll a key back to `entry`, regardless of versions. None removes the key."""
         held = self.entry(map_name, key)
         if held is not None:
             self._forget(map_name, key, held)
@@ -282,7 +283,7 @@ class PartitionReplica(Contents):
             self.apply(map_name, key, entry)
 
     def _replace(self, map_name: str, key: bytes, entry: Entry, cause: int) -> None:
-        """Put an entry in the place of one of the same version."""
+        """Replace an entry with one of the same version."""
         entries, held = self._maps[map_name], self._maps[map_name][key]
         if self.recent is not None:
             self.recent.forget(map_name, key, held)
@@ -300,12 +301,12 @@ class PartitionReplica(Contents):
 
     @property
     def value_count(self) -> int:
-        """Entries that are no tombstones; one that expired counts until the next sweep."""
+        """Number of entries that are not tombstones. An expired entry counts until the next sweep."""
         return self.entry_count - sum(self._tombstones.values())
 
     @property
     def memory_bytes(self) -> int:
-        """Memory this copy takes, about."""
+        """Approximate memory of this replica."""
         return self.size_bytes + ENTRY_BYTES * self.entry_count + self.view_bytes
 
     # -- views -------------------------------------------------------------------------------
@@ -323,7 +324,7 @@ class PartitionReplica(Contents):
         self.count_view(view.size_bytes)
 
     def count_view(self, size: int) -> None:
-        """The views take so many bytes more."""
+        """Add `size` bytes to the memory of the views."""
         self.view_bytes += size
         self._usage.bytes += size
 
@@ -334,25 +335,25 @@ class PartitionReplica(Contents):
             self.count_view(view.size_bytes - size)
 
     def drop_views(self, now: float) -> None:
-        """Give up the views that are idle."""
+        """Discard idle views."""
         for map_name, views in list(self._views.items()):
             self._views[map_name] = [view for view in views if now < view.idle_at]
             self.count_view(-sum(view.size_bytes for view in views if now >= view.idle_at))
             if not self._views[map_name]:
                 del self._views[map_name]
 
-    # -- room --------------------------------------------------------------------------------
+    # -- eviction ----------------------------------------------------------------------------
 
     def largest_map(self) -> str | None:
-        """Return the name of the map with the most entries here, of those that may be given up."""
+        """Return the name of the evictable map with the most entries in this replica."""
         sizes = {name: len(held) for name, held in self._maps.items() if name[:1] != HIDDEN}
         return max(sizes, key=sizes.__getitem__, default=None)
 
     def victim(self, name: str, kept: Collection[tuple[str, bytes]]) -> KeyVersion | None:
-        """Return which entry of a map is to make room, but none of `kept`.
+        """Choose the entry of a map to evict, which is never one of `protected`.
 
-        It is the one written longest ago. If the map spares what is read, one that was read since it was last
-        looked at goes to the end instead (at most `SPARED_MAX` of them at once).
+        The victim is the entry written longest ago. With LRU eviction, up to `SPARED_MAX` entries that were
+        read since their last check move to the end of the order instead.
         """
         entries = self._maps[name]
         books = self.bookkeeping.get(name)
@@ -369,7 +370,7 @@ class PartitionReplica(Contents):
         return None
 
     def drop(self, victim: KeyVersion) -> bool:
-        """Forget an entry if it is of that very version; return whether it was."""
+        """Evict an entry if it has exactly this version; return whether it had."""
         held = self.entry(victim.map, victim.key)
         if held is None or held.version != (victim.hlc, victim.origin):
             return False
@@ -379,7 +380,7 @@ class PartitionReplica(Contents):
         return True
 
     def close(self) -> None:
-        """This copy is given up: its memory does not count any more."""
+        """Stop counting the memory of this replica, because it is dropped."""
         self._usage.bytes -= self.memory_bytes
         self.operations.close()
         for map_name, kept in self.bookkeeping.items():
@@ -418,29 +419,29 @@ class PartitionReplica(Contents):
         ]
 
     def prevails(self, map_name: str, key: bytes, entry: Entry) -> bool:
-        """Return whether `apply` would store an entry, or end by it the one that is here."""
+        """Return whether `apply` would store `entry`, or would use it to delete the same version."""
         held = self.entry(map_name, key)
         signed = (entry.hlc, self._origin(map_name, entry))
         return held is None or (held.hlc, self._origin(map_name, held)) < signed
 
     def _origin(self, map_name: str, entry: Entry) -> int:
-        """Return the origin of a version as other copies are told it: an end of the same version is later."""
+        """Return the origin used in comparisons, where an early tombstone beats its own live version."""
         kept = self.bookkeeping.get(map_name)
         is_plain = kept is None or not kept.rules.ends_early
         return entry.origin if is_plain else 2 * entry.origin + (entry.value is None)
 
     def _sign(self, map_name: str, key: bytes, entry: Entry) -> None:
-        """Add an entry to the digest, or take it out if it is in."""
+        """Add an entry to the digest, or remove it if it is included."""
         origin = self._origin(map_name, entry) if self.bookkeeping else entry.origin
         self._digest.toggle(map_name, key, entry.hlc, origin)
 
     # -- time --------------------------------------------------------------------------------
 
     def sweep(self, now: float, limit: int) -> tuple[int, int, int]:
-        """Turn expired entries into tombstones and forget old tombstones, looking at `limit` keys at most.
+        """Turn expired entries into tombstones and discard old tombstones, checking at most `limit` keys.
 
         Returns:
-            (entries expired, tombstones forgotten, keys looked at).
+            (entries expired, tombstones discarded, keys checked).
         """
         expired = forgotten = 0
         due = self._wheel.due(now, limit)
@@ -478,22 +479,22 @@ class PartitionReplica(Contents):
     # -- uses --------------------------------------------------------------------------------
 
     def readable_for(self, map_name: str) -> float:
-        """Return for how many seconds others may believe that an entry of a map is there, if it is read."""
+        """Return the seconds for which a near cache may assume that an entry it read is not idle."""
         kept = self.bookkeeping.get(map_name)
         return math.inf if kept is None else kept.rules.max_idle * NEAR_SHARE
 
     def take_over(self, now: float) -> None:
-        """This copy is the owner's from now on."""
+        """Start tracking uses, because this member has become the owner."""
         for map_name, kept in self.bookkeeping.items():
             entries = self._maps[map_name]
             kept.take_over([key for key in entries if entries[key].value is not None], now)
 
     def idle(self, now: float, limit: int) -> tuple[list[tuple[str, bytes, Entry]], int]:
-        """Find entries that nobody used for too long, `limit` of each map at most.
+        """Find entries that exceeded `max_idle`, at most `limit` in each map.
 
         Returns:
-            (what is to become of them, keys looked at). The tombstones are of the same version, as those
-            of `sweep`: they have to reach all copies.
+            (tombstones for these entries, keys checked). The tombstones keep the versions of their entries.
+            The caller must commit them to all replicas.
         """
         ended: list[tuple[str, bytes, Entry]] = []
         looked = 0
@@ -508,7 +509,7 @@ class PartitionReplica(Contents):
         return ended, looked + len(ended)
 
     def demote(self) -> None:
-        """Another member owns the partition: who reads what is its affair."""
+        """Discard the tracked uses, because another member owns the partition."""
         for kept in self.bookkeeping.values():
             kept.demote()
 

@@ -1,9 +1,12 @@
-"""Times to live on the way: they are told as seconds remaining, so they grow by as long as the message takes.
+"""Corrects times to live for the time that a message spends in transit. Pure.
 
-Whoever sends takes off what a question to the same member took just before. What took much longer is sent
-again: an equal version with less time left shortens the other copy's. What was not confirmed is remembered,
-because equal versions look the same to a comparison, whatever their expiry. Whoever asks counts from the
-question, so that nothing it is told lives longer. Pure.
+A time to live is sent as seconds remaining, so every delay extends it. Rules:
+
+* The sender subtracts the duration of its last request to the same member.
+* If a message takes much longer, the sender resends it. The same version with less time left shortens the
+  receiver's time to live.
+* The sender records unconfirmed keys, because a comparison sees versions but not expiry times.
+* A member that fetches entries counts from the start of its request, so they never live too long.
 """
 
 from __future__ import annotations
@@ -18,61 +21,61 @@ from cache.cluster.replication.entries import for_each
 from cache.cluster.wire.messages import NEVER, CopyEntries
 
 TRANSIT_MAX: Final = 0.5
-"""Seconds by which entries may be longer on the way than was taken off for it."""
+"""Tolerated seconds of transit beyond those that the sender subtracted."""
 
 
 class DelayedTtls:
-    """Keys whose time to live on another copy may be too long."""
+    """Keys whose time to live on another replica may be too long."""
 
     def __init__(self) -> None:
         self._keys: dict[tuple[int, Address], dict[Key, None]] = {}
 
     def note(self, partition: int, address: Address, keys: Iterable[Key]) -> None:
-        """These were long on the way to `address`, or it is not known how long."""
+        """Record keys whose transit to `address` took too long, or an unknown time."""
         if mortal := dict.fromkeys(keys):
             self._keys.setdefault((partition, address), {}).update(mortal)
 
     def has(self, partition: int, address: Address) -> bool:
-        """Return whether something is to be sent again."""
+        """Return whether any keys of a partition must be resent to `address`."""
         return (partition, address) in self._keys
 
     def take(self, partition: int, address: Address) -> list[Key]:
-        """Return what is to be sent again; it is forgotten here."""
+        """Remove and return the keys that must be resent."""
         return list(self._keys.pop((partition, address), ()))
 
     def keep(self, partitions: Iterable[int]) -> None:
-        """Forget what belongs to other partitions. A member that is gone may come back with its copy."""
+        """Keep only `partitions`. Addresses stay, because a member may return with its replica."""
         kept = dict.fromkeys(partitions)
         for pair in [pair for pair in self._keys if pair[0] not in kept]:
             del self._keys[pair]
 
 
 class RoundTrips:
-    """Seconds that other members take to answer a small question.
+    """Round-trip times of small requests to other members.
 
-    The lesser of the last two answers counts, because one alone may tell of a member that stood still.
+    The shorter of the last two counts, because a single measurement may include a stall.
     """
 
     def __init__(self) -> None:
         self._last: dict[Address, tuple[float, float]] = {}
 
     def note(self, address: Address, seconds: float) -> None:
-        """An answer from there took so long."""
+        """Record the duration of a request to `address`."""
         _, before = self._last.get(address, (seconds, seconds))
         self._last[address] = (before, seconds)
 
     def to(self, address: Address | None) -> float:
-        """Return how long the way there and back is, 0 if it is not known."""
+        """Return the round-trip time in seconds, or 0 if it is unknown."""
         return min(self._last.get(address, (0.0,))) if address is not None else 0.0
 
     def keep(self, addresses: Iterable[Address]) -> None:
-        """Forget all other addresses."""
+        """Discard the measurements of all other addresses."""
         known = dict.fromkeys(addresses)
         self._last = {address: last for address, last in self._last.items() if address in known}
 
 
 def mortal(message: CopyEntries) -> list[Key]:
-    """Return the keys of those entries that live and will end."""
+    """Return the keys of the live entries that have a time to live."""
     names = chain.from_iterable(map(repeat, message.maps, message.counts))
     ttls = for_each(message.ttls, len(message.keys))
     columns = zip(names, message.keys, message.values, ttls, strict=True)
@@ -80,5 +83,5 @@ def mortal(message: CopyEntries) -> list[Key]:
 
 
 def is_mortal(value: bytes | None, ttl: float) -> bool:
-    """Return whether an entry lives and will end: a delete that is remembered for too long does no harm."""
+    """Return whether an entry is live and expires. A tombstone that stays too long does no harm."""
     return value is not None and ttl != NEVER

@@ -1,4 +1,4 @@
-"""What the copies of one member take in all, and what happened to the entries of each map. Pure."""
+"""The total memory of a member's replicas, and statistics for each map. Pure."""
 
 from __future__ import annotations
 
@@ -12,28 +12,28 @@ RESULT_BYTES_MIN: Final = 1024 * 1024
 """Bytes of results that may wait for the next sweep."""
 
 RESULT_SHARE: Final = 8
-"""Results of operations may take this part of the memory limit, approximately. Beyond it they are dropped."""
+"""Results of operations are dropped above approximately the memory limit divided by this number."""
 
 MAPS_MAX: Final = 4096
-"""Maps whose statistics are kept: those in which something happened last."""
+"""Number of most recently active maps whose statistics are kept."""
 
 
 class MapUsage:
-    """What happened to the entries of one map on one member."""
+    """Statistics of one map on one member."""
 
     __slots__ = ("evicted", "expired", "pending")
 
     def __init__(self) -> None:
         self.expired = 0
-        """Entries of this member's copies whose time to live or idle time was over."""
+        """Entries in this member's replicas that reached their time to live or idle limit."""
         self.evicted = 0
-        """Entries that this member, as owner, gave up to make room."""
+        """Entries that this member evicted as owner."""
         self.pending = 0
-        """Live entries on this member, of maps that are queues."""
+        """Live entries on this member, if the map is a queue."""
 
 
 class Usage:
-    """Memory that all copies of one member take, about, and how much they may; what each map goes by."""
+    """The approximate memory of a member's replicas, its limit, and the policies of the maps."""
 
     __slots__ = (
         "_maps",
@@ -48,13 +48,13 @@ class Usage:
     def __init__(self, limit: int | None = None, policies: Policies | None = None) -> None:
         self.bytes = 0
         self.result_bytes = 0
-        """The part of it that results of operations take."""
+        """The part of `bytes` that results of operations use."""
         self.result_bytes_max = math.inf if limit is None else limit / RESULT_SHARE
         """Bytes of results above which large ones are dropped."""
         self.result_bytes_due: float = min(RESULT_BYTES_MIN, self.result_bytes_max)
-        """Bytes of results at which those are looked for that are over."""
+        """Bytes of results that trigger a search for results that no caller needs."""
         self.limit = limit
-        """Bytes above which old entries make room for new ones; None is no limit."""
+        """Bytes above which entries are evicted; None means no limit."""
         self.policies = policies or Policies()
         self._maps: OrderedDict[str, MapUsage] = OrderedDict()
 
@@ -63,7 +63,7 @@ class Usage:
         counts = self._maps.get(map_name)
         if counts is None:
             counts = self._maps[map_name] = MapUsage()
-            if len(self._maps) > MAPS_MAX:  # The length of a queue is more than statistics.
+            if len(self._maps) > MAPS_MAX:  # The length of a queue must never be lost.
                 del self._maps[next(name for name, one in self._maps.items() if not one.pending)]
         else:
             self._maps.move_to_end(map_name)
