@@ -1,8 +1,8 @@
-"""Identities: who a member is, where it listens, which partition is meant.
+"""Identifiers of members and partitions, and network addresses.
 
-A `MemberId` names one *life* of a member: a restarted process has a new id even when it keeps its name and
-its address, because its memory is empty. Its text form is `name#generation` where the generation is
-16 hexadecimal digits drawn at start.
+A `MemberId` names one *instance* of a member. A restarted process has a new id even if it keeps its name and
+address, because its memory is empty. The text form is `name#generation`, where the generation is 16 random
+hexadecimal digits.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from random import Random
 from typing import Final, NewType
 
 MemberId = NewType("MemberId", str)
-"""One life of one member: `name#generation`."""
+"""One instance of a member: `name#generation`."""
 
 Address = NewType("Address", str)
 """`host:port` (`[v6]:port` for IPv6); the same port number serves UDP packets and TCP streams."""
@@ -29,7 +29,7 @@ STORE_DIGITS: Final = 8
 
 
 def new_member_id(name: str, rng: Random) -> MemberId:
-    """Return the id of a new life of the member called `name`."""
+    """Return the id of a new instance of the member called `name`."""
     return MemberId(f"{name}{GENERATION_SEPARATOR}{rng.getrandbits(64):016x}")
 
 

@@ -1,4 +1,4 @@
-"""What a node says about itself, for `node.stats()`, the command line and the test cluster. Reads only."""
+"""Read-only reports on a node, for `node.stats()`, the command line and the test cluster."""
 
 from __future__ import annotations
 
@@ -29,25 +29,26 @@ class NodeStats:
     members: int
     table_version: int
     table_id: str
-    """Which table: its version and who made it; two sides of a split never share one."""
+    """The version of the table and the coordinator that published it. The sides of a split never share one."""
     coordinator: MemberId
-    """The member that makes tables now."""
+    """The member that currently publishes partition tables."""
     owned: int
     """Partitions owned here."""
     backups: int
-    """Partitions held here as a complete copy for another owner."""
+    """Partitions of which this member holds a complete backup."""
     under_replicated: int
-    """Partitions of the whole table with fewer complete copies than they could have."""
+    """Partitions in the cluster with fewer complete replicas than they could have."""
     migrating: int
-    """Partitions of the whole table with a copy being made."""
+    """Partitions in the cluster with a replica that is being filled."""
     unsettled: int
     """Partitions this member, if it coordinates, still has to move."""
     orphans: int
     """Partitions held here that are still to be handed to their owner."""
     entries: int
-    """Live entries held here: copies, locks, and queued writes and messages included.
+    """Live entries held here, including backups, locks, queued writes and messages.
 
-    The gauge `replication.entries` counts deletes, too."""
+    The gauge `replication.entries` also counts tombstones.
+    """
     bytes: int
     """Bytes of keys and values held here."""
     readings: dict[str, float]
@@ -55,15 +56,15 @@ class NodeStats:
 
     @property
     def settled(self) -> bool:
-        """Whether, as far as this member knows, every copy is there and nothing is to be moved.
+        """Whether, as far as this member knows, all replicas are complete and no partition has to move.
 
-        What an orchestrator waits for on each member before it stops the next one.
+        An orchestrator should wait for this on every member before it stops the next one.
         """
         return not (self.under_replicated or self.migrating or self.unsettled or self.orphans)
 
 
 class Inspection:
-    """Answers questions about one node."""
+    """Builds the reports on one node."""
 
     def __init__(
         self,
@@ -113,7 +114,7 @@ class Inspection:
         )
 
     def under_replicated(self) -> int:
-        """Count partitions whose complete, live copies are fewer than they could be."""
+        """Count the partitions with fewer complete, live replicas than they could have."""
         members = self._membership.members()
         live = {member.id: None for member in members}
         holders = sum(not m.leaving and m.holds_data for m in members)
@@ -124,7 +125,7 @@ class Inspection:
         )
 
     def answer(self, what: str) -> Any:  # Any: MessagePack values
-        """Answer one `Inspect` request; see `wire/messages.py`."""
+        """Return the report that `what` names; see `Node.inspect`."""
         topic, _, rest = what.partition(":")
         match topic:
             case "status":
@@ -191,7 +192,7 @@ class Inspection:
         return {"version": table.id.version, "coordinator": table.id.coordinator, "rows": rows}
 
     def _digests(self) -> dict[int, list[int]]:
-        """Return entry count and digest of every complete copy here, by partition."""
+        """Return the entry count and the digest of every complete replica here, by partition."""
         rows, me = self._partitions.table.rows, self._replication.member
         return {
             partition: [copy.entry_count, copy.digest()]

@@ -1,6 +1,6 @@
-"""A graceful leave: everything held here gets its copies elsewhere before goodbye is said.
+"""Graceful shutdown: a member migrates its partitions to other members before it leaves.
 
-If nobody is left to take it, it goes to a file for the next members, see `dumps`.
+If no other member can take them, it writes a dump for the next start, see `dumps`.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from cache.errors import CacheError
 logger = logging.getLogger(__name__)
 
 DRAIN_POLL_INTERVAL: Final = 0.02
-"""Seconds between two looks at how far a drain is."""
+"""Seconds between two checks of a drain's progress."""
 
 FAREWELL_TIMEOUT: Final = 1.0
-"""Seconds for giving a session back; one that is not ends by itself."""
+"""Seconds for closing the consensus sessions. A session that stays open expires by itself."""
 
 
 ANSWER_TIMEOUT: Final = 1.0
-"""Seconds for a member that stays to show that it is alive, before this one relies on its copies."""
+"""Seconds for a remaining member to show that it is alive, before this one relies on its replicas."""
 
 STARTER_PATIENCE: Final = 2.0
 """Seconds that a leave waits for a process of this host that is just starting, to hand over to it."""
@@ -40,24 +40,24 @@ STARTER_PATIENCE: Final = 2.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DrainReceipt:
-    """Proof of a graceful leave."""
+    """The result of a graceful shutdown."""
 
     complete: bool
-    """True when every key held here has its copies on other members, or is in a dump for the next ones."""
+    """Whether every key held here is replicated on other members, or is in a dump for the next start."""
     partitions: int
     """Partitions held here when the drain began."""
     keys: int
     """Live entries held here when the drain began."""
     seconds: float
-    """How long it took."""
+    """The duration of the drain."""
     remaining: int
-    """Partitions with data that could not be handed over (0 when complete)."""
+    """Partitions with data that could not be migrated (0 when complete)."""
     queued: int = 0
-    """Writes that wait for a store and were handed to nobody (0 when complete); they are lost."""
+    """Queued writes that reached neither their store nor another member, and are lost (0 when complete)."""
     voting: int = 0
     """Groups with state in memory in which this member still had a vote (0 when complete)."""
     dumped: int = 0
-    """Entries written to a dump, because nobody was left to take them; deletes remembered included."""
+    """Entries written to a dump because no member could take them, tombstones included."""
 
 
 class Leaving:
@@ -83,13 +83,13 @@ class Leaving:
         self._dumps = dumps
 
     async def hand_over(self) -> DrainReceipt:
-        """Hand every copy over within `config.leave_timeout`, then leave."""
+        """Migrate all replicas within `config.leave_timeout`, then leave the cluster."""
         clock, copies = self._replication.clock, self._replication.copies
         started_at = clock.monotonic()
         held = [copy for copy in copies.values() if copy.entry_count]
         keys = sum(copy.value_count for copy in held)
         deadline = started_at + self._replication.config.leave_timeout
-        # What waits for a store goes there first, for half of the time: the rest moves with its partition.
+        # Flush the write-behind queues for up to half of the time. The rest moves with its partition.
         await self._behind.flush(started_at + self._replication.config.leave_timeout / 2)
         self._dumps.begin_leave()
         self._membership.announce_leaving()
@@ -97,7 +97,7 @@ class Leaving:
         is_last = not self._has_successor()
         dumped = await self._dump()
         if dumped is None:
-            await self._behind.flush(deadline)  # Nobody is left to take it.
+            await self._behind.flush(deadline)  # No member or dump takes the queues.
         is_safe = is_last and dumped is not None
         # Deletes matter only to members that stay.
         is_safe = is_safe or (is_last and not any(copy.value_count for copy in copies.values()))
@@ -124,23 +124,23 @@ class Leaving:
         )
 
     async def _until_taken(self, deadline: float) -> None:
-        """Return when nothing needs this member any more, when nobody can take it, or at the deadline."""
+        """Wait until this member is no longer needed, no member can replace it, or the deadline passes."""
         clock = self._replication.clock
         patient_until = min(deadline, clock.monotonic() + STARTER_PATIENCE)
-        # Unrelated things can end the wait, so that it looks from time to time.
+        # Poll, because several unrelated events can end the wait.
         while clock.monotonic() < deadline:
             if not self._is_needed():
                 if await self._is_answered():
                     return
             elif not self._has_successor():
-                # Who starts now may take it. Nobody starts any more once that is settled.
+                # A process that is starting may take the data. Once starts are held, no other can appear.
                 is_held = self._finder.hold_starts(self._membership.addresses())
                 if is_held or clock.monotonic() >= patient_until:
                     return
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
 
     async def _dump(self) -> int | None:
-        """Write what nobody took to a dump; return how many entries, None if they are in none."""
+        """Dump the entries that no member took; return their number, or None if they were not saved."""
         if self._remaining_with_data():
             self._through.invalidate_unfinished()
             return await self._dumps.write()
@@ -148,10 +148,10 @@ class Leaving:
         return 0
 
     async def _is_answered(self) -> bool:
-        """Return whether this member may take its copies away: nobody counts on them, or a heir lives.
+        """Return whether this member may leave: the table no longer lists it, or a successor responds.
 
-        The table lists copies here to the end only if fewer members stay than there should be copies. The one
-        that took everything may have died since, and nobody has noticed yet.
+        The table lists it to the end only if fewer than `replica_count` members stay. The member that took
+        all data may have died since, without anybody having noticed.
         """
         if not self._replication.partitions.table.held_by(self._replication.member):
             return True
@@ -166,7 +166,7 @@ class Leaving:
         return bool(self._remaining() or self._consensus.voting())
 
     def _remaining(self) -> int:
-        """Partitions that still need this member."""
+        """Count the partitions that still need this member."""
         return len(self._listed()) + len(self._repair.orphans())
 
     def _remaining_with_data(self) -> int:
@@ -175,7 +175,7 @@ class Leaving:
         return len(with_data) + len(self._repair.orphans())
 
     def _listed(self) -> list[int]:
-        """Partitions of which this member has a copy, and members that stay fewer than they could have."""
+        """Return the partitions held here that lack an owner or replicas among the staying members."""
         table, staying = self._replication.partitions.table, self._staying()
         copies = min(self._replication.config.replica_count, len(staying))
         return [
@@ -189,7 +189,7 @@ class Leaving:
         return bool(self._staying())
 
     def _staying(self) -> dict[MemberId, Address]:
-        """Members that can take what is held here, and where they listen."""
+        """Return the members that can take this member's data, with their addresses."""
         return {
             member.id: member.address
             for member in self._membership.members()

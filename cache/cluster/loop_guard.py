@@ -1,4 +1,4 @@
-"""Where a node lives: one event loop, in one thread of one process. Nothing in a node is locked."""
+"""Confines a node to one event loop, thread and process, because a node uses no locks."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from cache.errors import ForkedProcessError, WrongLoopError
 
 
 class LoopGuard:
-    """The loop that ran when it was made; without one, every place will do."""
+    """Checks calls against the event loop that ran at its creation. Without one, it allows any thread."""
 
     __slots__ = ("_is_closed", "_loop", "_name", "_thread")
 
@@ -18,21 +18,21 @@ class LoopGuard:
         self._loop = asyncio._get_running_loop()
         self._is_closed = _never if self._loop is None else self._loop.is_closed
         self._thread: int | None = get_ident()
-        """None in a child of the process that the node lives in, which has no such thread."""
+        """The node's thread, or None in a forked child."""
 
     def forked(self) -> None:
-        """Say that this process is a child of the one that the node lives in."""
+        """Record that this process is a forked child of the node's process."""
         self._thread = None
 
     def is_here(self) -> bool:
-        """Return whether it is the node's own thread, in its own process, that calls."""
+        """Return whether the caller runs in the node's thread and process."""
         return get_ident() == self._thread
 
     def check(self) -> None:
-        """Refuse what is done elsewhere.
+        """Reject a call from outside the node's thread or process.
 
-        Another loop in the same thread is no danger while the first is open: they take turns, as
-        simulated processes do.
+        Another loop in the same thread is allowed while the first is open, because the two never run at the
+        same time. Simulated processes rely on this.
 
         Raises:
             ForkedProcessError: in a child process.

@@ -1,8 +1,7 @@
-"""Structured concurrency for a node: every background task lives in a scope that waits for its end.
+"""Structured concurrency for a node: every background task belongs to a scope that waits for it.
 
-`asyncio.TaskGroup` ties start and end to one task; a node is started and closed from different ones
-(an application's start-up and shutdown hooks), so the scope is the same idea with explicit ends. This is the
-only place in the library that creates tasks.
+An `asyncio.TaskGroup` must be entered and left in one task. An application's start-up and shutdown hooks run
+in different tasks, so a scope has an explicit `close`. Nothing else in the library creates tasks.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ logger = logging.getLogger(__name__)
 
 
 class Scope:
-    """Owns tasks. Leaving it (`close`) means that all of them have ended."""
+    """Owns background tasks. When `close` returns, all of them have finished."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -26,15 +25,15 @@ class Scope:
 
     @property
     def task_count(self) -> int:
-        """Tasks that run now."""
+        """The number of running tasks."""
         return len(self._tasks)
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], *, name: str) -> asyncio.Task[None]:
         """Run `coroutine` as a task of this scope; an escaping exception is logged and counted.
 
         Raises:
-            RuntimeError: the scope was closed, or no event loop runs, as when what was left of one is
-                collected as garbage; the coroutine was closed.
+            RuntimeError: the scope is closed, or no event loop is running, for example during garbage
+                collection. The coroutine is closed in both cases.
         """
         if self._closed:
             coroutine.close()
@@ -50,7 +49,7 @@ class Scope:
         return task
 
     def spawn_if_open(self, coroutine: Coroutine[Any, Any, None], *, name: str) -> None:
-        """Run `coroutine` as a task of this scope; not at all if that was closed: an answer came late."""
+        """Run `coroutine` unless the scope is closed. For callbacks that may fire during shutdown."""
         if self._closed:
             coroutine.close()
         else:

@@ -25,7 +25,7 @@ def system_environment(
     paths: StreamPaths | None = None,
     ports: Sequence[int] = (),
 ) -> Environment:
-    """Return the real world; the arguments are those of its transport."""
+    """Return the real environment. The arguments configure its `SocketTransport`."""
     return Environment(
         clock=SystemClock(),
         seed=_entropy,
@@ -36,7 +36,7 @@ def system_environment(
     )
 
 
-# A node in memory does not import SQLite and the layout of records.
+# These imports are deferred, so that a node without a `data_dir` does not load SQLite.
 
 
 def _storage(data_dir: str, identity: Identity) -> Storage:
@@ -52,5 +52,5 @@ def _kept_name(data_dir: str, proposed: str) -> str:
 
 
 def _entropy(name: str) -> Random:
-    """Return a stream; that of handshakes cannot be computed from the nonces that strangers see."""
+    """Return a random stream. The one for handshakes is secure, because any peer can see its nonces."""
     return SystemRandom() if name == "rpc" else Random()

@@ -1,7 +1,7 @@
-"""Takes over what only one process of a host can have at a time, such as a fixed port.
+"""Takes over a resource that only one process of a host can hold, such as a fixed port.
 
-Whoever can open it has it: the operating system decides, and releases it however a process ends. So there is
-no election, and nobody has to notice a death. The others try again every `INTERVAL` seconds.
+The operating system grants the resource to the first process that opens it, and releases it when that process
+exits or dies. No election or failure detection is needed. The other processes retry every `INTERVAL` seconds.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ T = TypeVar("T")
 
 
 class Takeover(Generic[T]):
-    """One such thing, as one of the processes sees it.
+    """One process's claim to an exclusive resource of its host.
 
     Args:
-        name: for the log.
-        open: opens the thing and returns it; raises `OSError` (`EADDRINUSE`) or `StorageInUseError` while
-            another process has it.
-        wait_closed: returns when the thing has closed. None: only this process closes it, at its end.
+        name: names the resource in the log.
+        open: opens and returns the resource; raises `OSError` (`EADDRINUSE`) or `StorageInUseError` while
+            another process holds it.
+        wait_closed: returns when the resource has closed. None if it stays open until this process stops.
     """
 
     def __init__(
@@ -42,20 +42,20 @@ class Takeover(Generic[T]):
     ) -> None:
         self.name = name
         self.held: T | None = None
-        """The thing, while this process has it."""
+        """The resource, while this process holds it."""
         self._open = open
         self._wait_closed = wait_closed
 
     async def open(self) -> None:
-        """Open it.
+        """Open the resource.
 
         Raises:
-            OSError, CacheError: another process has it, or it cannot be opened at all.
+            OSError, CacheError: another process holds it, or it cannot be opened at all.
         """
         self.held = await self._open()
 
     async def attempt(self) -> bool:
-        """Open it unless another process has it; return whether this process has it now.
+        """Open the resource unless another process holds it; return whether this process holds it now.
 
         Raises:
             OSError, CacheError: it cannot be opened for another reason.
@@ -71,7 +71,7 @@ class Takeover(Generic[T]):
         return True
 
     async def keep(self) -> None:
-        """Take it over whenever nobody has it, also after it closed in this process."""
+        """Take over the resource whenever it is free, even after it has closed in this process."""
         while True:
             if self.held is None:
                 await self.wait()
@@ -82,7 +82,7 @@ class Takeover(Generic[T]):
                 self.held = None
 
     async def wait(self) -> None:
-        """Return when this process has it. A failure is logged once, however often it is repeated."""
+        """Retry until this process holds the resource. A repeated failure is logged once."""
         failed = ""
         while True:
             await asyncio.sleep(INTERVAL)
@@ -91,17 +91,17 @@ class Takeover(Generic[T]):
                     logger.info("takeover.done name=%s", self.name)
                     return
                 failed = ""
-            except (CacheError, OSError) as error:  # The reason may pass.
+            except (CacheError, OSError) as error:  # The failure may be temporary.
                 if repr(error) != failed:
                     logger.warning("takeover.failed name=%s error=%r", self.name, error)
                 failed = repr(error)
 
 
 def require_free(address: Address) -> None:
-    """Find out whether a port is free, which costs less than to make what would listen there.
+    """Check that a port is free, which is cheaper than building the server that would listen on it.
 
     Raises:
-        OSError: another process has it (`EADDRINUSE`), or this host does not have the address.
+        OSError: another process has the port (`EADDRINUSE`), or this host does not have the address.
     """
     host, port = parse_address(address)
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:

@@ -1,6 +1,6 @@
-"""Comparing the members' wall clocks: whose does not count, who is told, and what everybody goes by instead.
+"""Compares the members' wall clocks, keeps the agreed time, and warns about wrong clocks.
 
-The rules stand in `agreed_time.py`. The coordinator keeps the time; each other member asks it now and then.
+The rules are in `agreed_time.py`. The coordinator keeps the time, and other members request it periodically.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ COMPARE_INTERVAL: Final = 2.0
 """Seconds between two comparisons."""
 
 CALL_TIMEOUT: Final = 1.0
-"""Seconds for one; it also bounds by how much a clock that was off delays its member's start."""
+"""Timeout of one comparison in seconds. It also bounds how long the first one delays a member's start."""
 
 
 class Timekeeping:
-    """Keeps a member's `AgreedClock` with those of the others."""
+    """Synchronizes a member's `AgreedClock` with those of the other members."""
 
     def __init__(
         self,
@@ -52,14 +52,14 @@ class Timekeeping:
         self._readings = Readings()
         self._has_had_company = False
         self._found: tuple[MemberId, float] | None = None
-        """Whose steady clock this member compared its wall clock with last, and how far it was ahead."""
+        """The coordinator of the last comparison, and this wall clock's offset from its steady clock."""
         self._wrong_by = 0.0
         self._complained: dict[str, None] = {}
         metrics.gauge("clock.wrong_by", lambda: self._wrong_by)
         rpc.register(CompareClocks, self._on_compare)
 
     async def start(self) -> None:
-        """Learn the time of the cluster, before anything is written here, and go on comparing."""
+        """Learn the cluster's time before this member writes anything, then keep comparing."""
         await self._compare()
         self._scope.spawn(self._keep_comparing(), name="compare_clocks")
 
@@ -89,9 +89,9 @@ class Timekeeping:
         self._complain(answer.wrong)
 
     def _keep_time(self) -> None:
-        """This member coordinates: the others go by its time, and that is the time of most clocks.
+        """Set the agreed time to that of most clocks. Only the coordinator does this.
 
-        Whoever is left alone keeps the time that it had with others.
+        A member that is left alone keeps the time that it had agreed on with the others.
         """
         live = [member.id for member in self._membership.members()]
         ahead, agreed = self._clock.ahead_of(self._clock.steady()), self._agreed()
@@ -112,7 +112,7 @@ class Timekeeping:
         return ClocksCompared(self._clock.steady(), agreed, self._readings.wrong(agreed))
 
     def _complain(self, wrong: Mapping[str, float]) -> None:
-        """Say of each clock once that it is wrong."""
+        """Warn once about each wrong clock."""
         for member, ahead in wrong.items():
             if member not in self._complained:
                 logger.warning(

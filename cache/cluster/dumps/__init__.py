@@ -1,1 +1,1 @@
-"""Dumps: files in which the last members leave their entries, and from which the next ones load them."""
+"""Dumps carry entries across a restart of the cluster: the last members write them, the next load them."""

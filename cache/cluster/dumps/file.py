@@ -1,17 +1,17 @@
-"""The file of a dump: how it is written, locked and read.
+"""The format of a dump file, and the functions that write, lock and read it.
 
-    cachegrid dump 1       a line: what it is, and the version of the format
+    cachegrid dump 1       one line: the file type and the format version
     records                length of the content (4 bytes, big-endian), its xxh3_64 (8 bytes), the content
 
 Contents are MessagePack arrays: a `Header`, a `Block` for each piece of a partition, and an `End`. A file may
-be torn anywhere, because its writer was killed: the records before the tear count.
+be truncated anywhere if its writer was killed. The complete records before that point are valid.
 
-The suffix of the name and the lock (`flock`) on the file say what becomes of it:
+The suffix and the lock (`flock`) show the state of a file:
 
-    *.dump-new     it is about to get its name; if it is not locked, its writer was killed
-    *.dump         locked: it is being written, or read; not locked: it waits for a reader
-    *.dump-read    locked: a member has loaded it, and keeps it for a while; not locked: that member was
-                   killed, and it waits for another reader
+    *.dump-new     locked: about to be renamed; unlocked: its writer was killed
+    *.dump         locked: being written or read; unlocked: waiting for a reader
+    *.dump-read    locked: loaded by a member that still keeps it; unlocked: that member was killed, and the
+                   file is waiting for another reader
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from cache.clock import Clock
 from cache.file_locks import HAS_FILE_LOCKS, lock_file
 
 MAGIC: Final = b"cachegrid dump "
-"""How dumps of every version begin."""
+"""The first bytes of a dump, in every format version."""
 
 TOO_OLD: Final = (
     "dumps.too_old path=%s age=%.0f dump_lifetime=%.0f: removed unread; entries that no member has are"
@@ -49,29 +49,28 @@ CHECKSUM_BYTES: Final = 8
 
 
 class _Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Base of what is in a file."""
+    """Base class of the records in a dump."""
 
 
 class Header(_Record, frozen=True, tag=1):
-    """Whose entries these are, and when they were written."""
+    """The first record. It identifies the cluster and the time of writing."""
 
     cluster: str
     partition_count: int
     boot: str
-    """Names the start of the machine that `monotonic` counts from."""
+    """Identifies the boot of the machine from which `monotonic` counts."""
     monotonic: float
     wall: float
     """The two clocks of the machine. Times to live count from here."""
     remembered: float
-    """Seconds before, in which the cluster forgot no delete; infinite if it never forgot one."""
+    """Seconds before the dump for which all tombstones exist; infinite if none was ever discarded."""
     owned: list[int] = []
     """Partitions of which no other host can have later entries, because the writer owned them."""
 
     def age(self, boot: str, clock: Clock) -> float:
-        """Return the seconds since it was written.
+        """Return the seconds since the dump was written.
 
-        Unless the machine was started again, the monotonic clock knows them, whatever the wall clock was set
-        to.
+        Within the same boot this uses the monotonic clock, so changes of the wall clock have no effect.
         """
         if boot == self.boot:
             return max(clock.monotonic() - self.monotonic, 0.0)
@@ -84,7 +83,7 @@ class Block(_Record, frozen=True, tag=2):
     partition: int
     maps: list[str]
     counts: list[int]
-    """So many entries are of the first map, so many that follow of the second one."""
+    """The number of consecutive entries that belong to each of `maps`."""
     keys: list[bytes]
     values: list[bytes | None]
     hlcs: list[int]
@@ -93,7 +92,7 @@ class Block(_Record, frozen=True, tag=2):
     ttls: list[float]
     """Seconds left, -1 for an entry that does not expire; one for each entry, or a single one for all."""
     done: list[tuple[int, str, bytes, bytes | None]] = []
-    """Operations of the partition that may be asked for again: id, map, key, result. With its first block."""
+    """Operations that callers may retry, as (id, map, key, result). Only in a partition's first block."""
 
     def __post_init__(self) -> None:
         count = len(self.keys)
@@ -104,7 +103,7 @@ class Block(_Record, frozen=True, tag=2):
 
 
 class End(_Record, frozen=True, tag=3):
-    """The last record: nothing is missing."""
+    """The last record. It shows that the dump is complete."""
 
     whole: list[int]
     """Partitions that the writer held completely.
@@ -123,10 +122,10 @@ _DECODER: Final = msgspec.msgpack.Decoder(Header | Block | End)
 
 
 def create(folder: Path, name: str) -> BinaryIO:
-    """Return a new file, locked until it is closed. Its readers wait for that.
+    """Create a dump file, locked against readers until it is closed.
 
     Raises:
-        OSError: it cannot be made.
+        OSError: the file cannot be created.
     """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     draft = folder / f"{name}{NEW}"
@@ -145,7 +144,7 @@ def create(folder: Path, name: str) -> BinaryIO:
 
 
 def append(file: BinaryIO, record: Header | Block | End) -> None:
-    """Write a record, and hand it to the system, so that it outlives this process."""
+    """Write a record and flush it to the operating system, so that it outlives this process."""
     content = _ENCODER.encode(record)
     file.write(len(content).to_bytes(LENGTH_BYTES, "big") + xxh3_64_digest(content))
     file.write(content)
@@ -153,10 +152,10 @@ def append(file: BinaryIO, record: Header | Block | End) -> None:
 
 
 def claim(path: Path) -> BinaryIO | None:
-    """Open and lock a file; None if another process has it, or it is gone.
+    """Open and lock a file. Return None if another process has locked it, or if it is gone.
 
     Raises:
-        OSError: it cannot be read, or another user made it.
+        OSError: the file cannot be read, or belongs to another user.
     """
     try:
         file = os.fdopen(os.open(path, _READ_FLAGS), "rb")
@@ -184,12 +183,12 @@ def _is_ours(status: os.stat_result) -> bool:
 
 
 def lock(file: BinaryIO) -> bool:
-    """Lock a file until it is closed, where the system can; return whether nobody else has it."""
+    """Lock a file until it is closed, if the system has locks. Return False if it is already locked."""
     return not HAS_FILE_LOCKS or lock_file(file)
 
 
 def records(file: BinaryIO) -> Iterator[Header | Block | End]:
-    """Yield the records of a file up to its end, or to where it is torn; none if it is no dump."""
+    """Yield the records of a file up to the first damaged one. Yield nothing if it is not a dump."""
     if file.read(len(FIRST_LINE)) != FIRST_LINE:
         return
     size = os.fstat(file.fileno()).st_size
@@ -214,7 +213,7 @@ def age_of(file: BinaryIO, header: object, boot: str, clock: Clock) -> float:
 
 
 def is_dump(path: Path, beginning: bytes = MAGIC) -> bool:
-    """Return whether a file begins as dumps do, by default also those of other versions."""
+    """Return whether a file starts with `beginning`, which by default matches any format version."""
     try:
         with os.fdopen(os.open(path, _READ_FLAGS), "rb") as file:
             return file.read(len(beginning)) == beginning
@@ -223,7 +222,7 @@ def is_dump(path: Path, beginning: bytes = MAGIC) -> bool:
 
 
 def dumps_in(folder: Path) -> list[Path]:
-    """Return the dumps of a folder that wait for a reader, or that somebody reads."""
-    with suppress(OSError):  # It is not there.
+    """Return the dumps in a folder, whether locked or not."""
+    with suppress(OSError):  # The folder may not exist.
         return [one for one in folder.iterdir() if one.suffix in (WAITING, READ) and is_dump(one)]
     return []

@@ -1,12 +1,12 @@
-"""When a dump counts, and when a cluster that starts may serve. Pure.
+"""Decides whether a dump may be loaded, and when a starting cluster may serve. Pure.
 
-A dump may hold a key that was deleted after it was written. It counts as long as the cluster remembers every
-delete since then. Members forget a delete after `tombstone_lifetime`, but not while nobody runs: dumps have
-the deletes, too. So after a stop of hours every dump counts, whichever host starts first. One that was
-written more than `tombstone_lifetime` before the others stopped does not.
+A dump may hold a key that was deleted later. It is valid while the cluster has the tombstones of all deletes
+since it was written. Members discard a tombstone after `tombstone_lifetime`, but downtime does not count,
+because dumps contain tombstones. Dumps therefore stay valid through hours of downtime, whichever host starts
+first. A dump written more than `tombstone_lifetime` before the other members stopped is invalid.
 
-Hosts that stopped together may each have a copy of everything. None of them can know whether another one ran
-again since. So only a host that was the last one starts by itself, and any other waits for a second one.
+Hosts that stopped together may each have all partitions, and none knows whether another has run since. Only a
+host that stopped last therefore starts alone. Any other waits for a second host.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ UNSETTLED: Final = -1
 
 @dataclass(frozen=True, slots=True)
 class Memory:
-    """How far back the cluster remembers every delete.
+    """The period for which the cluster has the tombstones of all deletes.
 
     Args:
-        began_at: instant at which it started, after nobody had run.
-        before: seconds before, in which earlier runs forgot no delete; infinite if there were none.
-        downtime: age of the latest dump that it started with; 0 without one.
+        began_at: the instant at which the cluster started.
+        before: seconds before that in which no tombstone was discarded; infinite without earlier runs.
+        downtime: the age of the latest dump at the start; 0 without one.
     """
 
     began_at: float = -math.inf
@@ -38,34 +38,34 @@ class Memory:
         return self.began_at - self.downtime < remembered_since < self.began_at
 
     def reach(self, now: float, lifetime: float) -> float:
-        """Return the seconds up to now in which no delete was forgotten; `lifetime` is that of tombstones."""
+        """Return the seconds before `now` for which all tombstones exist, given their `lifetime`."""
         lived = now - self.began_at
         return lived + self.before if lived < lifetime else lifetime
 
 
 def reach_at_start(found: Iterable[tuple[float, float]]) -> float:
-    """Return how far back a cluster remembers that starts with these dumps.
+    """Return the seconds of complete delete history for a cluster that starts with these dumps.
 
-    `found` has the age of each, and for how long before its cluster had forgotten no delete. The latest one
-    says it: what is much older was written by a member whose cluster went on without it.
+    `found` has the age of each dump and the length of its own history. The latest dump decides, because the
+    cluster kept running after a much older one was written.
     """
     return sum(min(found, default=(0.0, math.inf)))
 
 
 @dataclass(frozen=True, slots=True)
 class StartState:
-    """How far a member is with its start."""
+    """The progress of one member's start."""
 
     is_open: bool
-    """It holds data, and serves its application."""
+    """Whether the member holds data and serves its application."""
     is_loading: bool
-    """It has dumps whose entries are not with their owners yet."""
+    """Whether the member has dumps whose entries have not reached their owners."""
     whole: frozenset[int] | None
-    """Partitions of which its dumps have complete copies; None if it found no dump."""
+    """Partitions that the member's dumps contain completely; None if it found no dump."""
     was_last: bool = False
-    """The writers of its dumps owned all partitions."""
+    """Whether the writers of the member's dumps owned all partitions."""
     settled_version: int = 0
-    """`epoch_of` its table; `UNSETTLED` while entries are on the way to their owners."""
+    """`epoch_of` the member's table, or `UNSETTLED` while entries are moving to their owners."""
 
 
 def knows_last_run(members: Sequence[StartState]) -> bool:
@@ -87,10 +87,10 @@ def is_merging(members: Sequence[StartState]) -> bool:
 
 
 def may_open(members: Sequence[StartState], partition_count: int) -> bool:
-    """Return whether a member may begin to serve, going by itself and all others.
+    """Return whether a member may start serving, given its own state and that of all others.
 
-    Not while somebody loads. And if nobody serves yet, not before the dumps that were found are all there
-    are: what is missing in them is on hosts that have not started.
+    It must wait while any member is loading. If no member serves yet, it must also wait until the dumps cover
+    all partitions, because the missing ones are on hosts that have not started.
     """
     if any(one.is_loading for one in members):
         return False

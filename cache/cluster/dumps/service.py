@@ -1,18 +1,17 @@
-"""Dumps of one member: written when nobody is left to take its entries, loaded when a cluster starts.
+"""Writes a member's dump when no other member can take its entries, and loads dumps when a cluster starts.
 
-In the order of a node's life:
+The steps, from start to shutdown:
 
 1. `prepare` locks the dumps in the folder before the node joins, so that others see at once that it has some.
-2. `load`: a node that begins the cluster puts their entries into its copies before it owns anything. So
-   nobody ever reads a partition that is not loaded.
-3. `open`: every other node brings the entries of its dumps to their owners. Then all wait until nobody loads
-   any more. Until some member serves, the partitions refuse clients and other members, too.
-4. A dump that was loaded is kept until this member serves, and until other members have copies if there are
-   others. So the kill of its reader loses nothing. Members that serve look for dumps whose reader or writer
-   was killed.
-5. `write`: the last members stop serving and write what they hold; `note` says that the others have it.
+2. `load`: a node that forms the cluster fills its replicas before it owns anything, so that nobody reads a
+   partition that is not loaded.
+3. `open`: every other node sends the entries of its dumps to their owners. All nodes then wait until loading
+   has finished. Until some member serves, the partitions also reject clients and other members.
+4. A loaded dump is kept until this member serves and other members, if any, have replicas. Killing its reader
+   therefore loses nothing. Serving members look for dumps whose reader or writer was killed.
+5. `write`: the last members stop serving and write their replicas. `note` records that others have the data.
 
-Entries keep their versions. So it makes no difference which dump is loaded first, or twice.
+Entries keep their versions, so dumps can be loaded in any order, and more than once.
 """
 
 from __future__ import annotations
@@ -85,31 +84,31 @@ from cache.metrics import Metrics
 logger = logging.getLogger(__name__)
 
 BLOCK_BYTES: Final = 256 * 1024
-"""Bytes written or read in one turn of the event loop: about a millisecond of work."""
+"""Bytes written or read in one iteration of the event loop: approximately a millisecond of work."""
 
 BROUGHT_BYTES: Final = 1024 * 1024
 BROUGHT_COUNT: Final = 256
-"""Bytes, and pieces of partitions, that are under way to their owners at once. Most pieces are small, and
-each waits for an answer of all copies."""
+"""Limits on the bytes and the blocks in flight to their owners. Most blocks are small, and each waits for the
+confirmation of all replicas.
+"""
 
 LOOK_INTERVAL: Final = 1.0
-"""Seconds between two looks for dumps that nobody has."""
+"""Seconds between two checks for unlocked dumps."""
 
 PROGRESS_INTERVAL: Final = 0.05
-"""Seconds between two questions to members that load."""
+"""Seconds between two progress requests to loading members."""
 
 PROGRESS_TIMEOUT: Final = 1.0
 
 KEPT_SECONDS: Final = 60.0
-"""Seconds for which a dump is kept at most after it was loaded. By then so much has changed that the old
-entries would do harm."""
+"""Maximum seconds for which a loaded dump is kept. After that, its entries are too stale to load again."""
 
 NO_DUMP: Final = (
     f"it does not begin with {FIRST_LINE!r}; it is damaged, or another version or program wrote it"
 )
 
 SETTLE_TIMEOUT: Final = 1.0
-"""Seconds for writes under way to end before entries are written."""
+"""Seconds that pending writes get to finish before the dump is written."""
 
 
 @dataclass(slots=True)
@@ -120,12 +119,12 @@ class _Dump:
     file: BinaryIO
     header: Header
     written_at: float
-    """Instant of this member's clock."""
+    """The instant of writing, on this member's monotonic clock."""
     whole: Sequence[int] = ()
-    """Partitions of which it has everything; known once it was read to its end."""
+    """Partitions that the dump contains completely. Set when it has been read to its end."""
 
     def blocks(self) -> Iterator[Block]:
-        """Yield its entries, from the beginning."""
+        """Yield the blocks of the dump from its beginning."""
         for record in _read(self.path, self.file):
             if isinstance(record, Block):
                 yield record
@@ -154,7 +153,7 @@ def _read(path: Path, file: BinaryIO) -> Iterator[Header | Block | End]:
 
 
 def dump_folder(config: ClusterConfig, environment: Environment, finder: Finder) -> Path | None:
-    """Return where a member's dumps are; None if it has none."""
+    """Return the folder for a member's dumps, or None if the member uses no dumps."""
     if config.dump_lifetime is None or not config.data:
         return None
     if config.dump_dir is not None:
@@ -168,10 +167,10 @@ class Dumps:
     """Writes and loads the dumps of one member.
 
     Args:
-        folder: where they are; None: there are none.
-        siblings: knows which members are processes of this host that share the folder; None: there are none.
-        boot: names the start of this machine.
-        clock: that of this machine, not what the cluster agreed on: the next start has nothing else.
+        folder: the folder of the dumps; None if this member has none.
+        siblings: identifies the worker processes on this host that share the folder; None without any.
+        boot: identifies the current boot of this machine.
+        clock: the machine's clock, because the cluster's agreed time is unknown at the next start.
     """
 
     def __init__(
@@ -200,9 +199,9 @@ class Dumps:
         self._memory = Memory()
         self._found: list[_Dump] = []
         self._ignored: set[Path] = set()
-        """Files that are no dumps for this member. It looks at each of them once."""
+        """Files that this member cannot load. It examines each of them once."""
         self._read: list[tuple[float, Path, BinaryIO]] = []
-        """Dumps that were loaded and are kept, and since when."""
+        """Loaded dumps that are still kept, each with the instant of loading."""
         self._whole: frozenset[int] | None = None
         self._owned: set[int] = set()
         """Partitions that the writers of the dumps owned."""
@@ -221,10 +220,10 @@ class Dumps:
     # -- start -------------------------------------------------------------------------------
 
     def prepare(self) -> None:
-        """Make sure that the folder can be used if it was configured, and lock the dumps in it.
+        """Check that a configured folder is writable, and lock the dumps in it.
 
         Raises:
-            ConfigError: nothing can be written there. When a dump is needed it is too late to say so.
+            ConfigError: the folder is not writable. At shutdown it would be too late to report this.
         """
         config, folder = self._config, self._folder
         if folder is not None and (config.dump_dir or config.data_dir) is not None:
@@ -245,7 +244,7 @@ class Dumps:
         if self._folder is None:
             return
         paths: list[Path] = []
-        with suppress(OSError):  # It is not there yet.
+        with suppress(OSError):  # The folder may not exist yet.
             paths = sorted(self._folder.iterdir())
         for path in paths:
             if path.suffix not in (WAITING, READ) or path in self._ignored:
@@ -259,7 +258,7 @@ class Dumps:
                     self._open_dump(path, file)
 
     def _open_dump(self, path: Path, file: BinaryIO) -> None:
-        """Take note of a locked file, if it is a dump that counts."""
+        """Queue a locked file for loading if it is a usable dump; otherwise remove or ignore it."""
         header = next(_read(path, file), None)
         age = age_of(file, header, self._boot, self._clock)
         expected = (self._config.cluster_name, self._config.partition_count)
@@ -268,7 +267,7 @@ class Dumps:
             self._remove(path, file)
             return
         if not isinstance(header, Header):
-            if is_dump(path, FIRST_LINE):  # What was in it may be on other hosts, too.
+            if is_dump(path, FIRST_LINE):  # Its entries may also be on other hosts.
                 self._whole = self._whole or frozenset()
                 self._remove(path, file)
                 return
@@ -283,7 +282,7 @@ class Dumps:
         file.close()
 
     def _ignore(self, path: Path, reason: object) -> None:
-        """Leave a file alone from now on, and say why."""
+        """Ignore a file from now on, and log the reason."""
         self._ignored.add(path)
         logger.warning("dumps.ignored path=%s: not loaded, because %s", path, reason)
 
@@ -293,10 +292,10 @@ class Dumps:
         return self._folder is not None and any(one not in mine for one in dumps_in(self._folder))
 
     async def load(self) -> int:
-        """Load all dumps into this member's copies: it begins the cluster, and owns nothing yet.
+        """Load all dumps into the replicas of this member, which forms the cluster and owns nothing yet.
 
         Returns:
-            How many entries there are; 0 if another host has to say first whether the dumps count.
+            The number of entries loaded; 0 if only another host can tell whether the dumps are valid.
         """
         if not knows_last_run([self._progress()]):
             return 0
@@ -313,14 +312,14 @@ class Dumps:
         return loaded
 
     def _memory_of_dumps(self, others: Sequence[StartProgress] = ()) -> Memory:
-        """Return how far back a cluster remembers that begins now, with the dumps here and of `others`."""
+        """Return the delete history of a cluster that starts now with the dumps here and of `others`."""
         now = self._clock.monotonic()
         found = [(now - dump.written_at, dump.header.remembered) for dump in self._found]
         found += [(one.downtime, one.before - one.downtime) for one in others]
         return Memory(now, reach_at_start(found), min(found, default=(0.0,))[0])
 
     def _counting(self) -> list[_Dump]:
-        """Return the dumps that were found and count; remove the others."""
+        """Return the found dumps that are still valid, and remove the others."""
         now = self._clock.monotonic()
         reach = self._memory.reach(now, self._config.tombstone_lifetime)
         for dump in [dump for dump in self._found if now - dump.written_at > reach]:
@@ -335,7 +334,7 @@ class Dumps:
         return list(self._found)
 
     def _put(self, block: Block, written_at: float) -> int:
-        """Put entries into this member's copy; return how many."""
+        """Store the entries of a block in this member's replica; return their number."""
         replication, now = self._replication, self._clock.monotonic()
         if not replication.hlc.observe(max(block.hlcs), replication.clock.wall()):
             return 0  # Damaged: they would beat every write from now on.
@@ -395,9 +394,9 @@ class Dumps:
         self._read.append((self._clock.monotonic(), path, dump.file))
 
     async def open(self) -> None:
-        """Bring the entries of all dumps to their owners; return when this member may serve.
+        """Send the entries of all dumps to their owners, and wait until this member may serve.
 
-        One without dumps waits for nobody: others may need it to find each other.
+        A member with dumps turned off does not wait, because others may need it to find each other.
         """
         if self._config.dump_lifetime is None:
             self._is_open = True
@@ -407,7 +406,7 @@ class Dumps:
         while True:
             is_late = self._clock.monotonic() >= started_at + config.join_timeout
             others = await self._ask_others(is_late=is_late)
-            self.find()  # After the question: members that are gone by now have written theirs.
+            self.find()  # After the requests, because members that are gone by now have dumped.
             await self._bring()
             members = [self._progress(), *others]
             is_moving = not self._is_only_host and is_merging(members)
@@ -416,7 +415,7 @@ class Dumps:
             )
             if is_complete and not is_moving:
                 break
-            # Absent hosts may never come. Who loads will soon have done it, like one who leaves.
+            # Absent hosts may never start. A loading member will finish soon, so it gets more time.
             is_loading = is_complete or any(one.is_loading for one in members)
             patience = config.join_timeout + is_loading * config.leave_timeout
             if self._clock.monotonic() >= started_at + patience:
@@ -434,7 +433,7 @@ class Dumps:
             self._replication.scope.spawn(self._look(), name="dumps")
 
     def _misses_member(self, answers: Sequence[StartState]) -> bool:
-        """Return whether nobody serves, and a process that has not answered may hold entries."""
+        """Return whether nobody serves, and a process that has not responded may hold entries."""
         if any(one.is_open for one in answers):
             return False
         is_silent = len(self._others()) >= len(answers)  # One answer is this member's own.
@@ -445,13 +444,13 @@ class Dumps:
         return [one for one in self._membership.members() if one.id != local and one.holds_data]
 
     async def _bring(self) -> None:
-        """Bring the entries of the dumps that were found to their owners, as far as these answer."""
+        """Send the entries of the found dumps to their owners, as far as the owners respond."""
         if self._memory == Memory():
-            return  # Nobody has said yet which dumps count. One that does not is removed.
+            return  # The delete history is unknown, so valid dumps could be removed as outdated.
         for dump in self._counting():
             try:
                 self._keep(dump, await self._bring_one(dump))
-            except CacheError as error:  # The next round begins anew.
+            except CacheError as error:  # The next round retries the whole dump.
                 logger.info("dumps.put_off path=%s error=%s", dump.path, error)
 
     async def _bring_one(self, dump: _Dump) -> int:
@@ -470,7 +469,7 @@ class Dumps:
         return sum(len(block.keys) for block in blocks)
 
     async def _bring_block(self, block: Block, written_at: float) -> None:
-        """Bring entries to their owner; partitions move while members start, so that it tries again."""
+        """Send a block to its owner, with retries because partitions move while members start."""
         deadline = self._clock.monotonic() + self._config.operation_timeout
         while True:
             try:
@@ -490,7 +489,7 @@ class Dumps:
         )
         return [EntryRecord(*column) for column in columns]
 
-    # -- what others ask ---------------------------------------------------------------------
+    # -- progress of the start ---------------------------------------------------------------
 
     def _progress(self) -> StartState:
         was_last = len(self._owned) >= self._config.partition_count
@@ -501,7 +500,7 @@ class Dumps:
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
         mine = self._progress()
         memory = self._memory_of_dumps() if self._memory == Memory() else self._memory
-        # A leaver hands over to a newcomer that it knows of. Otherwise its entries may go to a dump.
+        # A leaving member migrates its entries to a joining member that it knows. Otherwise it may dump.
         is_leaving = self._membership.local().leaving
         is_known = peer.member is not None and self._membership.member(peer.member) is not None
         may_dump = self._is_dumping or (is_leaving and not is_known)
@@ -519,7 +518,7 @@ class Dumps:
         )
 
     def _lost_since_leaving(self) -> bool:
-        """Return whether members that left together with this one had the only copies of a partition."""
+        """Return whether members that left together with this one had all replicas of a partition."""
         live = {member.id for member in self._membership.members()}
         rows = self._replication.partitions.table.rows
         return any(row.lost > self._leaving_since or live.isdisjoint(row.replicas) for row in rows)
@@ -531,14 +530,14 @@ class Dumps:
         return UNSETTLED if is_moving or is_behind else epoch_of(table.id)
 
     async def _ask_others(self, *, is_late: bool) -> list[StartState]:
-        """Ask all other members with data how far they are, and learn how far back the cluster remembers.
+        """Request the progress of all other data members, and learn the cluster's delete history.
 
-        `is_late` says that absent hosts are not awaited any more.
+        `is_late` means that absent hosts are no longer awaited.
         """
         others = [member.address for member in self._others()]
         answers = await asyncio.gather(*map(self._ask, others))
         told = [answer for answer in answers if isinstance(answer, StartProgress)]
-        if any(one.is_dumping for one in told):  # Its dump is awaited, whatever other leavers say.
+        if any(one.is_dumping for one in told):  # Await its dump, whatever the others report.
             self._saw_dumping, self._whole = True, self._whole or frozenset()
         progress = [_progress_of(answer, trusts_leaver=not self._saw_dumping) for answer in told]
         if self._memory == Memory():
@@ -565,13 +564,13 @@ class Dumps:
         if not answer.is_open:
             (self._companions.add if self._is_only_host else self._companions.discard)(address)
         elif is_stranger and answer.settled_version != version:
-            # It began a cluster of its own. The merge may make an empty copy here the owner's.
+            # That member formed its own cluster. The merge may promote an empty replica here.
             return msgspec.structs.replace(answer, is_open=False, is_loading=True)
         elif not answer.is_leaving:
             self._replication.set_awaiting_dumps(awaits=False)  # This is an ordinary join.
         return answer
 
-    # -- while it serves ---------------------------------------------------------------------
+    # -- while serving -----------------------------------------------------------------------
 
     async def _look(self) -> None:
         """Remove dumps whose entries others have, and load those whose reader or writer was killed."""
@@ -585,10 +584,10 @@ class Dumps:
                     await self._bring()
 
     def discard_copied(self) -> None:
-        """Remove the dumps that were loaded, once their entries have as many copies as there can be.
+        """Remove the loaded dumps once their entries have as many replicas as possible.
 
-        For a member that is alone this is when it begins to serve. What changes from then on is nowhere else,
-        and the next member would load the old entries over it: deleted keys would be back.
+        A lone member removes them when it starts serving. Its later changes exist nowhere else, so loading
+        the old dump again after a crash would restore deleted keys.
         """
         if not self._read:
             return
@@ -600,7 +599,7 @@ class Dumps:
             self.discard()
 
     def discard(self) -> None:
-        """Remove the dumps that were loaded: others have their entries, or a new dump has."""
+        """Remove the loaded dumps, because other members or a new dump have their entries."""
         while self._read:
             _, path, file = self._read.pop()
             self._remove(path, file)
@@ -611,7 +610,7 @@ class Dumps:
         file.close()
 
     def close(self) -> None:
-        """Unlock all dumps: another member may load them. Idempotent."""
+        """Unlock all dumps, so that another member can load them. Idempotent."""
         for file in (*(dump.file for dump in self._found), *(file for _, _, file in self._read)):
             file.close()
         self._found.clear()
@@ -624,9 +623,9 @@ class Dumps:
         self._leaving_since = self._replication.partitions.table.id.version
 
     async def write(self) -> int | None:
-        """Stop serving, and write all that is held here; return how many entries, None without a dump.
+        """Stop serving and dump all replicas; return the number of entries, or None if no dump was written.
 
-        Whatever goes wrong with the disk is logged: a member that leaves has to leave.
+        Disk errors are only logged, because they must not prevent the shutdown.
         """
         if self._folder is None:
             return None
@@ -643,11 +642,11 @@ class Dumps:
         return await self._write(self._folder, whole, owned, self._replication.copies)
 
     async def note(self) -> None:
-        """Leave word that members elsewhere have the entries: the next start here waits for them.
+        """Record that other hosts have the entries, so that the next start on this host waits for them.
 
-        Not while siblings stay, which use this folder, too. What members say of their hosts is no help: all
-        containers of a machine say the same. If several hosts leave together, an empty dump says that the
-        partitions here were empty.
+        Nothing is written while worker processes that share this folder stay. Host labels cannot identify
+        those, because all containers of a machine have the same label. If several hosts leave together, an
+        empty dump records that the partitions here were empty.
         """
         others = self._others()
         staying = [member.address for member in others if not member.leaving]
@@ -668,7 +667,7 @@ class Dumps:
         owned: list[int],
         copies: Mapping[int, PartitionReplica],
     ) -> int | None:
-        self.discard()  # It is older: it may not outlive what follows, also if that cannot be written.
+        self.discard()  # Older dumps must go even if the new one cannot be written.
         now, count = self._clock.monotonic(), 0
         name = self._replication.member.replace(GENERATION_SEPARATOR, ".")
         header = Header(
@@ -703,7 +702,7 @@ class Dumps:
 
 
 def _blocks(partition: int, replica: PartitionReplica, now: float) -> Iterator[Block]:
-    """Yield the entries of a copy, deletes included; their times to live count from `now`."""
+    """Yield the entries of a replica, tombstones included. Their times to live count from `now`."""
     cutter = Cutter(replica, replica.everything(), BLOCK_BYTES)
     done = [(one.id, one.map, one.key, one.result) for one in replica.operations.all()]
     while (cut := cutter.cut(partition, 0, now)) is not None:

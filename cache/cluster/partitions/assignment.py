@@ -1,17 +1,16 @@
-"""Which members should hold which partition: a sticky, load-capped, zone- and host-aware table. Pure.
+"""Assigns partitions to members: sticky, load-capped, and aware of zones and hosts. Pure.
 
-The result depends on the previous holders and the set of candidates, never on the order in which candidates
-are listed, so that every member computes the same. It moves as few copies as the shares allow, and giving
-it its own result back changes nothing. The steps:
+The result depends on the previous holders and the set of candidates, but not on the order of the candidates,
+so every member computes the same. It moves as few replicas as the shares allow, and is idempotent. The steps:
 
-1. Drop holders that are no candidates; the first survivor becomes the owner, which copies nothing.
-2. Give every member a fair share of copies (`shares.py`).
-3. Make missing copies: in an unused zone first, then on an unused host, then where load is lowest.
-4. Move copies from members over their share to members under it (`balance.py`).
-5. Even out owners by exchanging roles inside replica sets, which copies nothing.
+1. Drop holders that are not candidates. The first survivor becomes the owner, which moves no data.
+2. Give every member a fair share of replicas (`shares.py`).
+3. Place missing replicas: in an unused zone first, then on an unused host, then where load is lowest.
+4. Move replicas from members over their share to members under it (`balance.py`).
+5. Even out owners by exchanging roles inside replica sets, which moves no data.
 
-Rules that hold for every partition afterwards: its copies are in as many zones, and on as many hosts, as is
-possible at all. Members without a zone count as one zone; a member without a host is a host of its own.
+Afterwards the replicas of every partition span as many zones and hosts as possible. Members without a zone
+count as one zone. A member without a host counts as a host of its own.
 
 Source: reference/membership.md §4.4.
 """
@@ -51,8 +50,8 @@ def assign(
 
     Args:
         previous: current holders of each partition, owner first; may name members that are gone.
-        candidates: who may hold partitions, in any order.
-        replica_count: copies wanted; fewer are made when there are fewer candidates of weight above 0.
+        candidates: the members that may hold partitions, in any order.
+        replica_count: replicas per partition, capped by the number of candidates with a weight above 0.
     """
     takers = sorted((c for c in candidates if c.weight > 0), key=lambda candidate: candidate.id)
     copies = min(replica_count, len(takers))
@@ -72,7 +71,7 @@ def assign(
 
 
 class _Layout:
-    """The assignment in the making; members are numbered by ascending id."""
+    """An assignment under construction. Members are numbered by ascending id."""
 
     def __init__(self, takers: list[Candidate], partition_count: int, copies: int) -> None:
         self._seeds = [taker.id.encode() for taker in takers]
@@ -96,10 +95,10 @@ class _Layout:
         self._held: list[dict[int, None]] = [{} for _ in takers]
         self._fresh: list[dict[int, None]] = [{} for _ in takers]
 
-    # -- steps 1 and 3: survivors, missing copies ---------------------------------------------
+    # -- steps 1 and 3: survivors, missing replicas -------------------------------------------
 
     def keep_survivors(self, previous: Sequence[Sequence[MemberId]]) -> None:
-        """Take over the previous holders, as far as they may stay."""
+        """Keep the previous holders that the placement rules allow."""
         for partition, holders in enumerate(previous):
             row = [
                 self._index[holder] for holder in dict.fromkeys(holders) if holder in self._index
@@ -112,7 +111,7 @@ class _Layout:
                 self._held[member][partition] = None
 
     def fill(self) -> None:
-        """Make the missing copies; ties by rendezvous score, so that no history is needed."""
+        """Place the missing replicas. Rendezvous hashing breaks ties, so no history is needed."""
         caps = [ceil(share) for share in self.shares]
         quotas = [float(share) for share in self.shares]
 
@@ -136,7 +135,7 @@ class _Layout:
                 pressures[member] = pressure(member)
 
     def _pool(self, row: list[int]) -> list[int]:
-        """Return the members among which the next copy is to be made."""
+        """Return the members that may get the next replica of `row`."""
         everybody = range(len(self._seeds))
         if not self._flat:
             used_zones = [self._zones[member] for member in row]
@@ -150,7 +149,7 @@ class _Layout:
         return [member for member in everybody if member not in row]
 
     def _wasteful(self, row: list[int]) -> bool:
-        """Return whether these copies leave no room for enough others in other places."""
+        """Return whether `row` has too many replicas, or can no longer span enough zones and hosts."""
         missing = self._copies - len(row)
         if missing < 0 or self._flat:
             return missing < 0
@@ -160,7 +159,7 @@ class _Layout:
         )
 
     def _least_useful(self, row: list[int]) -> int:
-        """Return the position to drop: never the owner, rather one that shares its place, the last."""
+        """Return the index of the backup to drop: preferably the last that shares a host or a zone."""
         hosts = [self._hosts[member] for member in row]
         zones = [self._zones[member] for member in row]
         return max(
@@ -174,10 +173,10 @@ class _Layout:
     def _host_count(self, row: list[int]) -> int:
         return len({self._hosts[member] for member in row})
 
-    # -- step 4: moving copies ----------------------------------------------------------------
+    # -- step 4: moving replicas --------------------------------------------------------------
 
     def copy_steps(self, giver: int, seen: list[bool]) -> Iterator[tuple[int, int]]:
-        """Yield moves of one copy: copies not made yet first, then backups, then owners."""
+        """Yield moves of one replica: planned replicas first, then backups, then owners."""
         takers = [member for member, visited in enumerate(seen) if not visited]
         for partition in self._movable(giver):
             if not takers:
@@ -210,7 +209,7 @@ class _Layout:
         )
 
     def move(self, partition: int, giver: int, taker: int) -> None:
-        """Move one copy; it comes last in its row, so that a copy that exists becomes the owner."""
+        """Move one replica to the end of its row, so that an existing replica becomes the owner."""
         assert self._may_move(partition, giver, taker), "two steps exclude each other"
         self.rows[partition].remove(giver)
         self.rows[partition].append(taker)
@@ -222,7 +221,7 @@ class _Layout:
     # -- step 5: roles ------------------------------------------------------------------------
 
     def balance_owners(self, weights: list[int]) -> None:
-        """Even out owners; a copy yet to be made becomes an owner only when that cannot be helped."""
+        """Even out owners. A planned replica becomes an owner only if no existing one can."""
         shares = [Fraction(len(self.rows) * weight, sum(weights)) for weight in weights]
         counts = [0] * len(weights)
         for row in self.rows:
@@ -233,11 +232,11 @@ class _Layout:
 
 
 class _Offers:
-    """Which partitions each owner could leave to which other holder.
+    """An index of the partitions that each owner could pass to each other holder.
 
     Args:
         rows: holders of each partition, owner first; changed in place.
-        fresh: copies yet to be made by each member, which are not to become owners; None if they may.
+        fresh: the planned replicas of each member, which must not become owners; None if they may.
     """
 
     def __init__(
@@ -249,7 +248,7 @@ class _Offers:
         self._is_known = False
 
     def steps(self, giver: int, seen: list[bool]) -> Iterator[tuple[int, int]]:
-        """Yield whom `giver` could make an owner, and of what."""
+        """Yield (taker, partition) for each ownership that `giver` could pass on."""
         if not self._is_known:
             self._is_known = True
             for partition in range(len(self._rows)):
@@ -261,7 +260,7 @@ class _Offers:
                 yield taker, partition
 
     def promote(self, partition: int, giver: int, taker: int) -> None:
-        """Let two holders change roles."""
+        """Swap the roles of the owner `giver` and the backup `taker`."""
         row, offered = self._rows[partition], self._of[giver]
         for other in row[1:]:
             if other in offered:

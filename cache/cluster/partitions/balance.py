@@ -18,7 +18,8 @@ from math import ceil, floor
 Steps = Callable[[int, list[bool]], Iterator[tuple[int, int]]]
 """`steps(u, seen)` yields (v, item): u may give `item` to v, which is not yet `seen`; best items first.
 
-Items may be given while it runs; it then goes on with what u had at its beginning."""
+Items may move during the iteration, which continues with the items that u had at its start.
+"""
 
 Give = Callable[[int, int, int], None]
 """`give(item, u, v)` carries a step out."""
@@ -27,8 +28,8 @@ Give = Callable[[int, int, int], None]
 def balance(loads: list[int], shares: Sequence[Fraction], steps: Steps, give: Give) -> None:
     """Move load until every load is the floor or the ceiling of its share, or no path is left.
 
-    `loads` is changed in place. Nothing moves that needs not: first from over the ceiling to under the
-    floor, which serves both ends, then what is left of either.
+    Changes `loads` in place and moves as little as possible: first from loads above their ceiling to loads
+    below their floor, then whatever still lies outside.
     """
     floors = [floor(share) for share in shares]
     ceils = [ceil(share) for share in shares]
@@ -62,7 +63,7 @@ def _give_directly(
 
 
 def _over(loads: list[int], upper: list[int]) -> list[int]:
-    """Return whose load is over `upper`, the most loaded first."""
+    """Return the members whose load exceeds `upper`, largest surplus first."""
     surpluses = [load - limit for load, limit in zip(loads, upper, strict=True)]
     sources = [member for member, surplus in enumerate(surpluses) if surplus > 0]
     sources.sort(key=lambda member: -surpluses[member])

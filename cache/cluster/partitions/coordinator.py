@@ -1,14 +1,14 @@
-"""The coordinator's decisions: which table comes next. Pure; `service.py` does the talking.
+"""Computes the next partition table. Pure; `service.py` does the I/O.
 
-Every member holds one `Coordinator`, but only the one that `elect` gives makes tables. The rules:
+Every member has a `Coordinator`, but only the member chosen by `elect` publishes tables. The rules:
 
-* Copies first, roles second: a member is listed as a replica only when its copy is complete (`caught_up`),
-  and an owner that lives gives up a partition only after it has stopped serving it (`released`).
-* A dead owner is replaced at once by the first complete copy.
-* While fewer members stay than there should be copies, those that leave keep theirs until they are gone.
-* Tables form a tree. A member adopts a table only when it descends from its own; two sides of a split fork
-  the tree, and `absorb` joins the branches: the side that more live members own partitions on is kept, the
-  other branch becomes an ancestor. Its data comes in as offers from the members that hold it.
+* Data moves before roles do. A member is listed as a replica only when its data is complete (`caught_up`).
+  A live owner loses a partition only after it has stopped serving it (`released`).
+* When an owner dies, the first complete backup is promoted immediately.
+* While fewer than `replica_count` members stay, leaving members keep their replicas until they are gone.
+* Tables form a tree. A member adopts only a descendant of its own table. A split forks the tree, and `absorb`
+  joins the branches: the one with more live owners is kept, and the other becomes an ancestor. The members
+  of that other branch then offer their data to the owners.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ from cache.cluster.partitions.table import (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """What the coordinator wants done now."""
+    """The coordinator's next actions."""
 
     table: Table | None
     """The table to adopt and push, or None when nothing changes."""
 
     releases: dict[MemberId, list[int]] = field(default_factory=dict)
-    """Partitions that each owner is to stop serving, because another complete copy is to own them."""
+    """Partitions that each owner must stop serving, because a backup will become their owner."""
 
     lost: tuple[int, ...] = ()
-    """Partitions of which every complete copy died."""
+    """Partitions that lost all complete replicas."""
 
 
 class Coordinator:
@@ -54,28 +54,29 @@ class Coordinator:
         self._targets: list[tuple[MemberId, ...]] = []
         self._caught_up: dict[tuple[int, MemberId], None] = {}
         self._joining_since: dict[tuple[int, MemberId], int] = {}
-        """Version of the table that first listed a copy as joining; older reports are of an earlier try."""
+        """The table version that first listed each joining replica. Older reports are outdated."""
         self._struck: dict[tuple[int, MemberId], None] = {}
         self._released: dict[int, MemberId] = {}
         self._renewed: dict[int, None] = {}
         self._merged: list[TableVersion] = []
         self._reported: dict[int, None] = {}
-        """Partitions of which something was reported since the last table was computed."""
+        """Partitions with a report since the last table was computed."""
         self._still: dict[int, tuple[Row, MemberId | None]] = {}
-        """Rows that came out as they were, and the owner that is to release the partition: as long as nothing
-        is reported of it, the same of its holders live and its target is the same, so they will again."""
+        """Cache of rows that were computed as unchanged, each with the owner that must release it, if any.
+        An item is valid until its partition has a report, other live holders or another target.
+        """
         self._still_for: tuple[frozenset[MemberId], list[tuple[MemberId, ...]]] = (frozenset(), [])
-        """Live members and targets for which `_still` was found."""
+        """The live members and the targets for which `_still` was computed."""
 
     def adopt(self, table: Table) -> None:
-        """Take over a table that descends from the current one."""
+        """Adopt a table that descends from the current one."""
         assert table.descends_from(self.table.id), "only a descendant may replace a table"
         if table.id.coordinator != self._me:
             self._forget_reports()
         self.table = table
 
     def _forget_reports(self) -> None:
-        """Another coordinator's table begins: what was reported about mine says nothing about it."""
+        """Discard all reports, because they do not apply to another coordinator's table."""
         self._targets = []
         self._caught_up.clear()
         self._joining_since.clear()
@@ -84,9 +85,9 @@ class Coordinator:
         self._renewed.clear()
 
     def absorb(self, other: Table, live: Iterable[MemberId], *, yielding: bool = False) -> bool:
-        """Take in a table that another member holds; return True when something changed.
+        """Merge another member's table into this one; return whether anything changed.
 
-        Of two branches the one with more live owners is kept; the other one if this member is `yielding`.
+        Between two branches, the one with more live owners is kept. With `yielding`, `other` is always kept.
         """
         mine = self.table
         if mine.descends_from(other.id) or other.id in self._merged:
@@ -102,14 +103,14 @@ class Coordinator:
             self.table = other
         else:
             self._merged.extend((other.id, *other.ancestors))
-            self._caught_up.clear()  # With the owner of one branch, not with what is merged now.
+            self._caught_up.clear()  # They caught up with one branch, not with the merged data.
         return True
 
     def caught_up(self, pairs: Iterable[tuple[int, MemberId]], by: TableVersion) -> None:
-        """Owners report that these joining members hold complete copies.
+        """Record an owner's report that these joining members hold complete replicas.
 
-        `by` is the table that the owner went by. A report of an earlier attempt, before the copy was
-        struck and began anew, does not count; owners repeat their reports.
+        `by` is the table that the owner used. A report from before the transfer restarted is ignored.
+        Owners repeat their reports.
         """
         if self.table.descends_from(by):
             for pair in pairs:
@@ -118,29 +119,29 @@ class Coordinator:
                     self._reported[pair[0]] = None
 
     def released(self, owner: MemberId, partitions: Iterable[int]) -> None:
-        """`owner` stopped serving these partitions."""
+        """Record that `owner` has stopped serving these partitions."""
         for partition in partitions:
             self._released[partition] = owner
             self._reported[partition] = None
 
     def renew(self, partitions: Iterable[int]) -> None:
-        """Copies refuse the epoch of these partitions' owners: they need a later one.
+        """Schedule a later epoch for partitions whose replicas reject the owner's epoch.
 
-        So it is after a split whose other side gave up its table before this one saw it.
+        This happens after a split, if the other side discarded its table before this side saw it.
         """
         for partition in partitions:
             self._renewed[partition] = None
             self._reported[partition] = None
 
     def strike(self, partitions: Iterable[int], replica: MemberId) -> None:
-        """Owners cannot reach `replica`: its copies must catch up again before they count."""
+        """Remove the unreachable backup on `replica`. It must catch up before it counts again."""
         for partition in partitions:
             self._struck[partition, replica] = None
             self._reported[partition] = None
             self._caught_up.pop((partition, replica), None)
 
     def advance(self, members: Sequence[Member]) -> Plan:
-        """Compute what follows from the live `members` and everything reported so far."""
+        """Compute the next plan from the live `members` and the reports so far."""
         live = {member.id: member for member in members}
         self._retarget(members)
         version = max(
@@ -154,7 +155,7 @@ class Coordinator:
         return Plan(table=table, releases=releases, lost=tuple(lost))
 
     def unsettled(self) -> int:
-        """Count the partitions whose holders are not yet those this coordinator aims at."""
+        """Count the partitions whose holders differ from their targets."""
         return sum(
             bool(target) and (row.replicas[: len(target)] != target or bool(row.joining))
             for target, row in zip(self._targets, self.table.rows, strict=False)
@@ -188,7 +189,7 @@ class Coordinator:
         releases: dict[MemberId, list[int]],
         lost: list[int],
     ) -> tuple[Row, ...]:
-        """Return the next rows; only those are computed that can be other ones than before.
+        """Return the next rows, recomputing only those that may have changed.
 
         Tables follow each other quickly while data moves, and each changes a few rows of a thousand.
         """
@@ -212,7 +213,7 @@ class Coordinator:
         return tuple(rows)
 
     def _forget_moving(self, live: dict[MemberId, Member]) -> None:
-        """Forget the rows in which a member has come or gone, and those that are to have other holders."""
+        """Invalidate the cached rows whose live holders or targets have changed."""
         members, aims = self._still_for
         targets = self._targets
         if self._merged or len(aims) != len(targets):
@@ -245,7 +246,7 @@ class Coordinator:
                 lost_at = version
             partial = [member for member in row.joining if member in live]
             replicas = partial[:1] or list(target)
-        if self._merged:  # After a fork a copy may have gone the other way: it catches up anew.
+        if self._merged:  # After a fork, backups may have diverged and must catch up again.
             del replicas[1:]
         missing = tuple(member for member in target if member not in replicas)
         if target and not missing:
@@ -257,7 +258,7 @@ class Coordinator:
                 releasing = owner
         if not replicas:
             return Row(row.epoch, (), (), lost_at), None
-        # After a fork both branches used the same epoch numbers: all start anew above both.
+        # After a fork, both branches have used epochs, so every partition gets one above both.
         same = replicas[0] == row.owner and not self._merged and partition not in self._renewed
         epoch = row.epoch if same else epoch_of(TableVersion(version, self._me))
         return Row(epoch, tuple(replicas), missing, lost_at), releasing
@@ -308,9 +309,9 @@ class Coordinator:
 
 
 def elect(members: Sequence[Member]) -> Member | None:
-    """Return who coordinates, of the live members, oldest first; None if there are none.
+    """Return the coordinator among the live `members`, which are sorted oldest first; None if empty.
 
-    The oldest that is not leaving; one that holds data before one that does not.
+    The coordinator is the oldest member that is not leaving. Members that hold data are preferred.
     """
     staying = [member for member in members if not member.leaving]
     holding = [member for member in staying if member.holds_data]
@@ -333,6 +334,6 @@ def _newest_per_coordinator(versions: Iterable[TableVersion]) -> tuple[TableVers
 
 
 def _owners(table: Table, live: dict[MemberId, None]) -> tuple[int, TableVersion]:
-    """How much of a cluster stands behind a table; ties go to the later table."""
+    """Rank a table by its number of live owners. The later table wins a tie."""
     owners = dict.fromkeys(row.owner for row in table.rows if row.owner in live)
     return len(owners), table.id

@@ -1,10 +1,10 @@
-"""The partition table on every member, and the coordinator's work on the oldest one.
+"""Distributes the partition table, and runs the coordinator's work on the oldest member.
 
-The pure rules stand in `coordinator.py`. This shell fetches, pushes and releases over RPC:
+The pure rules are in `coordinator.py`. This shell does the I/O:
 
-* Every member answers pushes and fetches, and tells its subscribers about each adopted table.
-* The coordinator runs `_round` whenever something changed: collect the tables of members it has not heard
-  from, compute the next table, push it to everybody until they confirm, ask owners to release.
+* Every member handles pushes and fetches, and notifies its subscribers of each adopted table.
+* The coordinator runs `_round` after every change. It collects the tables that it has not seen, computes the
+  next table, pushes it until every member confirms, and requests releases from owners.
 """
 
 from __future__ import annotations
@@ -46,10 +46,10 @@ logger = logging.getLogger(__name__)
 WERE_LEAVING: Final = ": their holders were leaving, so dumps may have the entries"
 
 CALL_TIMEOUT: Final = 1.0
-"""Seconds for one table message; a peer that needs longer is asked again."""
+"""Timeout of one table request in seconds. Failed requests are retried."""
 
 RETRY_INTERVAL: Final = 0.1
-"""Seconds between two attempts to reach a member that did not answer."""
+"""Seconds between two attempts to reach a member that did not respond."""
 
 BATCH_INTERVAL: Final = 0.005
 """Seconds in which reports are gathered before the next table is computed."""
@@ -70,7 +70,7 @@ Releaser = Callable[[list[int]], Awaitable[list[int]]]
 
 
 class PartitionService:
-    """Knows the current table; on the coordinator, makes the next one."""
+    """Holds the current partition table. On the coordinator, it also publishes the next one."""
 
     def __init__(
         self,
@@ -92,7 +92,7 @@ class PartitionService:
             replica_count=config.replica_count,
         )
         self.lost: dict[int, int] = {}
-        """Partitions whose loss this member witnessed: every copy died; by the table's version."""
+        """Partitions that this member saw lose all replicas, with the table version of the loss."""
         self._listeners: list[TableListener] = []
         self._releaser: Releaser | None = None
         self._wake = asyncio.Event()
@@ -117,7 +117,7 @@ class PartitionService:
 
     @property
     def table(self) -> Table:
-        """The table this member goes by."""
+        """The table that this member uses."""
         return self._coordinator.table
 
     def subscribe(self, listener: TableListener) -> None:
@@ -125,27 +125,27 @@ class PartitionService:
         self._listeners.append(listener)
 
     def set_releaser(self, releaser: Releaser) -> None:
-        """Say who stops serving partitions on request, and returns those that are settled."""
+        """Set the function that stops serving partitions and returns those that are ready to move."""
         self._releaser = releaser
 
     def start(self) -> None:
-        """Begin to coordinate when it falls to this member."""
+        """Start following the coordinator, and coordinate whenever this member is elected."""
         self._membership.subscribe(self._wake.set)
         self._wake.set()
         self._scope.spawn(self._coordinate(), name="coordinate")
         self._scope.spawn(self._compare_with_coordinator(), name="compare_tables")
 
     def found(self) -> None:
-        """Own every partition, because the copies here are loaded and those of other members are not.
+        """Become the owner of every partition, because only this member has loaded the dumps.
 
-        Who joined meanwhile becomes a holder as at any later time: with a copy of what is here.
+        Members that joined during the load receive their replicas from this one, like any later member.
         """
         old = self.table
         if self._coordinator.advance([self._membership.local()]).table is not None:
             self._announce(old)
 
     async def wait_ready(self) -> None:
-        """Return once this member has a table that knows it."""
+        """Wait until this member has a table that lists it."""
         while self._me not in self.table.addresses:
             self._adopted.clear()
             try:
@@ -155,28 +155,28 @@ class PartitionService:
                 await self.refresh()
 
     def coordinator_id(self) -> MemberId:
-        """The member that makes tables, see `elect`."""
+        """Return the member that publishes tables, see `elect`."""
         elected = elect(self._membership.members())
         return self._me if elected is None else elected.id  # None once this one left.
 
     def unsettled(self) -> int:
-        """Count the partitions still to be moved, as far as this member coordinates; else 0."""
+        """Count the partitions that still have to move, or return 0 if this member is not coordinating."""
         return self._coordinator.unsettled() if self.coordinator_id() == self._me else 0
 
     # -- reports from owners -----------------------------------------------------------------
 
     async def report_caught_up(self, pairs: list[tuple[int, MemberId]]) -> None:
-        """Tell the coordinator which joining copies are complete; the caller repeats if need be."""
+        """Report complete joining replicas to the coordinator. The caller repeats a lost report."""
         told = [(partition, str(member)) for partition, member in pairs]
         await self._report(CaughtUp(id=self._table_id(), pairs=told), self._on_caught_up)
 
     async def report_unreachable(self, replica: MemberId, partitions: list[int]) -> None:
-        """Ask the coordinator to strike `replica`, so that writes need not wait for it."""
+        """Request the removal of the backup on `replica`, so that writes need not wait for it."""
         message = Unreachable(id=self._table_id(), replica=replica, partitions=partitions)
         await self._report(message, self._on_unreachable)
 
     async def report_fenced(self, partitions: list[int]) -> None:
-        """Ask the coordinator for a later epoch of partitions that this member owns by the table."""
+        """Request a later epoch for partitions that the table assigns to this member."""
         await self._report(Fenced(id=self._table_id(), partitions=partitions), self._on_fenced)
 
     async def _report(self, message: M, handler: Callable[[M, Peer], Reply]) -> None:
@@ -227,7 +227,7 @@ class PartitionService:
         return Done()
 
     def _on_fenced(self, message: Fenced, peer: Peer) -> Reply:
-        if message.id == self._table_id():  # Else it is to follow the current table first.
+        if message.id == self._table_id():  # Otherwise the sender must update its table first.
             self._coordinator.renew(self._owned_by(peer.member, message.partitions))
             self._wake.set()
         return Done()
@@ -262,7 +262,7 @@ class PartitionService:
         old = self.table
         self._coordinator.adopt(table)
         self._announce(old)
-        self._wake.set()  # If it falls to this member to coordinate, it goes on from here.
+        self._wake.set()  # If this member coordinates, it continues from this table.
 
     def _announce(self, old: Table) -> None:
         new = self.table
@@ -277,12 +277,12 @@ class PartitionService:
         self._adopted.set()
 
     def _note_losses(self, old: Table, new: Table) -> None:
-        """Report, on every member, partitions of which every copy died."""
+        """Log and count the partitions that lost all replicas. Every member does this."""
         lost = [p for p in new.changed_since(old) if new.rows[p].lost > old.rows[p].lost]
         if lost:
             self.lost.update((partition, new.rows[partition].lost) for partition in lost)
             self._partitions_lost.add(len(lost))
-            # Who left in order has reported what became of its entries: a dump may have them.
+            # A member that left gracefully has logged the fate of its entries, which may be in a dump.
             holders = dict.fromkeys(holder for p in lost for holder in old.rows[p].replicas)
             have_left = all(map(self._leaves, holders))
             level = logging.DEBUG if have_left else logging.WARNING
@@ -293,14 +293,14 @@ class PartitionService:
             )
 
     def _leaves(self, member: MemberId) -> bool:
-        """Return whether a member has left in order, or is about to: a table may come before its goodbye."""
+        """Return whether a member has left or is leaving. A table can arrive before the leave message."""
         known = self._membership.member(member)
         if known is None:
             return True  # It was gone before this member joined; those who saw it die have warned.
         return known.state is MemberState.LEFT or (known.live and known.leaving)
 
     async def refresh(self) -> None:
-        """Fetch the coordinator's table, together with everybody else who wants it now."""
+        """Fetch the coordinator's table. Concurrent callers share one request."""
         if self._refreshing is not None:
             await asyncio.shield(self._refreshing)
             return
@@ -321,10 +321,10 @@ class PartitionService:
                 self._adopt(table)
 
     async def confirm(self, timeout: float) -> bool:
-        """Ask the coordinator whether this table is the current one, and follow a newer one.
+        """Check with the coordinator that this table is current, and adopt a newer one.
 
         Returns:
-            Whether this member now goes by the table that was current at some instant during the call.
+            Whether this member now uses a table that was current at some instant during the call.
         """
         member = self._membership.member(self.coordinator_id())
         if member is None or member.id == self._me:
@@ -355,9 +355,9 @@ class PartitionService:
             return None
 
     async def revalidate(self) -> None:
-        """Ask every member for a newer table, after this member was stalled.
+        """Fetch the table of every member, after this member has stalled.
 
-        Returns when one member has answered or all count as dead, because silence proves nothing.
+        Waits until one member has responded or all count as dead, because a missing response proves nothing.
         """
         timeout = CALL_TIMEOUT
         while others := [one for one in self._membership.members() if one.id != self._me]:
@@ -374,9 +374,9 @@ class PartitionService:
         return [table for table in fetched if table is not None]
 
     def _take_in(self, tables: Sequence[Table], *, mine: int) -> None:
-        """Take in what others go by; of two branches the one that more members go by is kept.
+        """Absorb the tables of other members. Between two branches, prefer the one that more members use.
 
-        `mine` is what this member counts for itself: nothing after it stood still.
+        `mine` is the weight of this member's own vote, which is 0 after a stall.
         """
         like_mine = [table for table in tables if table.descends_from(self.table.id)]
         forks = [table for table in tables if self._is_fork(table)]
@@ -385,9 +385,9 @@ class PartitionService:
             self._wake.set()
 
     async def _compare_with_coordinator(self) -> None:
-        """Tell the coordinator from time to time which table this member goes by.
+        """Periodically send the id of this member's table to the coordinator.
 
-        A coordinator that was stalled or cut off does not know that others made tables without it.
+        A coordinator that was stalled or cut off does not know that others published tables without it.
         """
         while True:
             await asyncio.sleep(COMPARE_INTERVAL)
@@ -416,7 +416,7 @@ class PartitionService:
                 self._seen.clear()
                 self._confirmed.clear()
                 if self.table.id.coordinator != self.coordinator_id():
-                    # It took over, or came back and does not know what others made meanwhile.
+                    # The coordinator is new, or has returned and missed the tables of its substitute.
                     self._scope.spawn(self._compare(), name="compare_tables_now")
 
     async def _gather_reports(self) -> None:
@@ -446,13 +446,13 @@ class PartitionService:
                 )
 
     def _is_minority(self, members: list[Member]) -> bool:
-        """Below the quorum nothing is moved, unless the cluster is only growing towards it."""
+        """Return whether the cluster has lost members and is below its quorum. Nothing may move then."""
         live = {member.id: None for member in members}
         complete = all(member in live for member in self.table.addresses)
         return len(members) < self._config.member_quorum and not complete
 
     async def _collect(self, members: list[Member]) -> None:
-        """Learn the tables of members not heard from since this member began to coordinate."""
+        """Fetch the tables of the members that this one has not queried since it became coordinator."""
         others = [member for member in members if member.id != self._me]
         unseen = [member for member in others if member.id not in self._seen]
         tables = await self._fetch_all(unseen)
@@ -501,7 +501,7 @@ class PartitionService:
             self._pushing.pop(member.id, None)
 
     async def _push_once(self, member: Member) -> bool:
-        """Send the table: what changed, if it is known what the member has; else all of it."""
+        """Send the table to a member: only the changes if its current table is known, otherwise all."""
         table, base = self.table, self._confirmed.get(member.id)
         message = self._updates.message(table, base)
         try:
@@ -513,7 +513,7 @@ class PartitionService:
         if answer.accepted:
             self._confirmed[member.id] = table
             return True
-        if answer.table is not None:  # A branch; the next round asks everybody which one is theirs.
+        if answer.table is not None:  # A fork. The next round fetches every member's table.
             self._seen.clear()
             self._wake.set()
         self._confirmed.pop(member.id, None)

@@ -1,13 +1,13 @@
-"""Fair shares: how many copies each member should hold. Pure, exact arithmetic.
+"""Fair shares: how many replicas each member should hold. Pure, exact arithmetic.
 
-Members sit on hosts, hosts in zones. A share follows the weight, as far as placement allows: one member holds
-a partition at most once, and a zone (host) holds at most one of its copies while there are enough zones
-(hosts) for all of them, and at least one when there are not. Water-filling finds the weighted split within
-these bounds, level by level.
+Members run on hosts, and hosts are in zones. A share follows the weight, as far as placement allows. A member
+holds a partition at most once. A zone (host) holds at most one of its replicas if there are enough zones
+(hosts) for all of them, and at least one otherwise. Water-filling finds the weighted split within these
+bounds, level by level.
 
-Any set of shares found here can be met by whole copies, each member within one copy of its share: giving each
-partition the fraction share/P of a copy on each member satisfies all bounds, they are nested, and a flow with
-nested integer bounds has an integer solution.
+Whole replicas can meet these shares to within one replica per member. Proof: giving each member the fraction
+share/P of every partition satisfies all bounds, the bounds are nested, and a flow with nested integer bounds
+has an integer solution.
 
 Source: reference/membership.md §4.4, step 2.
 """
@@ -50,17 +50,17 @@ def water_fill(
 def copy_shares(
     weights: Sequence[int], zones: Sequence[int], hosts: Sequence[int], replica_count: int
 ) -> list[Fraction]:
-    """Return how many copies of an average partition each member should hold, from above 0 up to 1.
+    """Return the fraction of all partitions that each member should hold: above 0, and at most 1.
 
     Args:
-        weights: of each member, above 0.
+        weights: the weight of each member, above 0.
         zones: number of each member's zone.
         hosts: number of each member's host; a host lies in one zone.
-        replica_count: copies of a partition, at most the number of members.
+        replica_count: replicas of a partition, at most the number of members.
     """
     by_host = _group(range(len(weights)), hosts)
     by_zone = _group(list(by_host), {host: zones[group[0]] for host, group in by_host.items()})
-    crowded = replica_count >= len(by_host)  # Every host holds a copy of every partition.
+    crowded = replica_count >= len(by_host)  # Every host holds every partition.
     low = {host: int(crowded) for host in by_host}
     high = {
         host: 1 if replica_count <= len(by_host) else len(group) for host, group in by_host.items()

@@ -1,9 +1,8 @@
-"""The partition table: which members hold which partition. Immutable; checked on arrival.
+"""The partition table lists the members that hold each partition. It is immutable, and validated on arrival.
 
-A key belongs to one partition for ever; only the holders of a partition change. Tables form a tree: each
-one names the tables it descends from, so that a member can tell a newer table of its own line from one
-that was made on the other side of a split. Not here: how holders are chosen (`assignment.py`) and when
-(`coordinator.py`).
+A key always belongs to the same partition; only the holders change. Tables form a tree. Each lists its
+ancestors, so that a member can distinguish a descendant of its table from a table of the other side of a
+split. `assignment.py` chooses the holders, and `coordinator.py` decides when they change.
 """
 
 from __future__ import annotations
@@ -19,14 +18,14 @@ from cache.cluster.wire.messages import RowRecord, TableChanges, TableId, TableR
 from cache.errors import RemoteProtocolError
 
 ANCESTORS_MAX: Final = 64
-"""Ancestors a table lists; one entry vouches for all earlier tables of the same coordinator."""
+"""Maximum number of ancestors in a table. Each stands for all earlier tables of its coordinator."""
 
 EPOCH_BITS: Final = 20
 """Low bits of an epoch: a hash of the coordinator that began it."""
 
 EPOCH_MAX: Final = 2**62
 VERSION_MAX: Final = EPOCH_MAX >> EPOCH_BITS
-"""No honest cluster gets here; it keeps a hostile version from overflowing the wire's integers."""
+"""Highest accepted table version. It keeps a hostile version from overflowing the wire's integers."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -49,11 +48,11 @@ class Row:
 
     epoch: int
     replicas: tuple[MemberId, ...]
-    """Complete copies; the first is the owner."""
+    """Members with a complete replica. The first is the owner."""
     joining: tuple[MemberId, ...]
-    """Copies that are being made: they receive every write, but cannot be relied on yet."""
+    """Members whose replicas are being filled. They receive every write, but may lack older entries."""
     lost: int = 0
-    """Version of the table that found every complete copy dead, the last time; 0 for never."""
+    """Version of the last table in which the partition lost all complete replicas; 0 if it never did."""
 
     @property
     def owner(self) -> MemberId | None:
@@ -62,7 +61,7 @@ class Row:
 
     @property
     def holders(self) -> tuple[MemberId, ...]:
-        """Everybody who receives writes: complete copies first."""
+        """All members that receive writes, those with complete replicas first."""
         return self.replicas + self.joining
 
 
@@ -75,9 +74,9 @@ class Table:
     """Newest first: tables that this one descends from or has merged."""
     rows: tuple[Row, ...]
     addresses: Mapping[MemberId, Address]
-    """Where the members of this table listen; every holder is in it."""
+    """The address of each member in this table, including every holder."""
     owners: tuple[MemberId | None, ...] = field(init=False, repr=False, compare=False)
-    """The owner of each partition: what every operation looks up."""
+    """The owner of each partition, precomputed because every operation looks it up."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "owners", tuple(row.owner for row in self.rows))
@@ -110,10 +109,9 @@ class Table:
         ]
 
     def changed_since(self, other: Table) -> list[int]:
-        """Return the partitions whose rows may be others than in `other`, ascending.
+        """Return the partitions whose rows may differ from those in `other`, ascending.
 
-        Rows that did not change are the same objects in tables that follow each other, so that this takes a
-        fraction of the time of looking at each.
+        Consecutive tables share the objects of unchanged rows, so a fast identity check is enough.
         """
         pairs = zip(other.rows, self.rows, strict=True)
         return [partition for partition, (before, row) in enumerate(pairs) if before is not row]
@@ -127,7 +125,7 @@ class Table:
         return counts
 
     def copy_counts(self) -> dict[MemberId, int]:
-        """Return how many complete copies each member of the table holds, by ascending id."""
+        """Return how many complete replicas each member of the table holds, by ascending id."""
         counts = dict.fromkeys(sorted(self.addresses), 0)
         for row in self.rows:
             for member in row.replicas:
@@ -147,7 +145,7 @@ class Table:
         members = sorted(self.addresses)
         index = {member: position for position, member in enumerate(members)}
         rows = [self.rows[place] for place in places]
-        # Many rows have the same holders: to look each tuple of them up is faster than each holder.
+        # Many rows have the same holders, so each distinct tuple is converted only once.
         held = dict.fromkeys(holders for row in rows for holders in (row.replicas, row.joining))
         listed = {holders: [index[member] for member in holders] for holders in held}
         return TableRecord(
@@ -258,7 +256,7 @@ def _version_from_record(record: TableId) -> TableVersion:
 
 
 def _rows_from_records(records: list[RowRecord], members: list[MemberId]) -> tuple[Row, ...]:
-    """Return the rows. Tables come often while data moves, and many of their rows are equal."""
+    """Decode rows, sharing equal ones, because tables arrive often while data moves."""
     made: dict[tuple[int, int, tuple[int, ...], tuple[int, ...]], Row] = {}
     rows = []
     for record in records:

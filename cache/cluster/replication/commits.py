@@ -34,14 +34,14 @@ from cache.errors import (
 from cache.metrics import Metrics
 
 OVERDUE_SECONDS: Final = 0.5
-"""Seconds after its deadline when a write is failed, should what sends it to the copies not have done so."""
+"""Seconds after its deadline at which a write fails, in case the `Sender` has not failed it."""
 
 
 class Written:
-    """What became of many writes that were asked for together.
+    """The outcomes of the writes of one `Commits.put_each` call.
 
-    `alone` are those that were done, or refused, each by itself, by their places: as `put` returns. The
-    others have no other copy, or are in one of the `batches`.
+    `alone` has the writes that were committed or rejected individually, by index: the result of `put`, or
+    the error. Every other write is in one of the `batches`, or needs no confirmation.
     """
 
     __slots__ = ("alone", "batches", "count")
@@ -79,15 +79,19 @@ class Commits:
         dropping: Sequence[KeyVersion] = (),
         plain: int = 0,
     ) -> PendingWrite | None:
-        """Apply `changes` here and send them to every holder.
+        """Apply `changes` to the owner's replica and send them to every holder.
 
-        `merging` says that they are versions made earlier, by whomever: a holder's later version wins.
-        Otherwise they are writes of this moment, and a holder's later version makes them later still.
-        `dropping` are entries that make room for the new ones, here and on the holders. `plain` is the number
-        of a plain write, which has no result to be remembered.
+        Args:
+            ownership: the partition, as returned by `ReplicationService.admit`.
+            changes: the new entries.
+            operations: records that let every replica recognize a retry.
+            merging: the changes are versions created earlier, so a holder's later version wins. Otherwise
+                they are new writes, which get a new timestamp if a holder has a later one.
+            dropping: entries to evict on all replicas.
+            plain: the operation number of a plain write, which has no result to record.
 
         Returns:
-            None when no other copy is needed, else the write, which ends when enough copies have it.
+            The pending write, or None if the partition has no other holders.
         """
         self._writes.add(len(changes))
         replica = ownership.replica
@@ -102,7 +106,7 @@ class Commits:
             operations = (*operations, *replica.operations.take_untold())
         evicted = [victim for victim in dropping if replica.drop(victim)]
         if replica.memory_bytes > self._budget.share or replica.bookkeeping:
-            # Holders hear of it with the write itself.
+            # The holders receive the evictions with the write.
             made = self._budget.make(replica, [(map_name, key) for map_name, key, _ in changes])
             self._evicted.add(len(made))
             evicted += made
@@ -126,7 +130,7 @@ class Commits:
     def put(
         self, ownership: Ownership, map_name: str, key: bytes, entry: Entry, operation: int
     ) -> PendingWrite | None:
-        """Commit one entry of this moment, as `commit`; `operation` is the number of the write."""
+        """Commit one plain write with the number `operation`. This is the fast path of `commit`."""
         replica = ownership.replica
         if replica.bookkeeping or self._budget.usage.limit is not None or replica.operations.untold:
             return self.commit(ownership, [(map_name, key, entry)], plain=operation)
@@ -159,13 +163,13 @@ class Commits:
         first: int,
         over: int,
     ) -> Written:
-        """Write many keys of one map, each for itself, but for those that were written already.
+        """Commit many independent writes to one map. A retried write is not applied twice.
 
-        Those with the same holders go to them, and are confirmed by them, together. The writes are numbered
-        from `first`; see `find` for `over`.
+        Writes with the same holders are sent and confirmed as a batch. They are numbered from `first`. See
+        `ReplicationService.find` for `over`.
 
         Raises:
-            RejectedError: nothing can be written here at present.
+            RejectedError: this member accepts no writes at the moment.
         """
         replication = self._replication
         replication.check_current()
@@ -213,7 +217,7 @@ class Commits:
                     batch = batches[held_by] = PendingBatch(map_name, held_by, *common)
                     written.batches.append(batch)
                 batch.add(place, ownership, key, entry, before)
-        finally:  # What was applied is sent, whatever became of the rest.
+        finally:  # Applied writes must be sent even if a later one raises.
             self._send_batches(batches)
         self._writes.value += len(keys) - len(written.alone)
         return written
@@ -238,9 +242,9 @@ class Commits:
     def repeat(
         self, ownership: Ownership, done: OperationRecord, *keys: tuple[str, bytes]
     ) -> PendingWrite | None:
-        """Bring to every copy what an operation that was done before changed; returns as `commit`.
+        """Replicate a retried operation again without rerunning it; return the pending write, if any.
 
-        Its effect stands where it was: what the keys hold now goes to the copies, later writes included.
+        The current entries of `keys` are sent, so later writes stay in effect.
         """
         held = [(name, key, ownership.replica.entry(name, key)) for name, key in keys]
         changes = [(name, key, entry) for name, key, entry in held if entry is not None]
@@ -273,7 +277,7 @@ class Commits:
         self._replication.unconfirmed.update(dict.fromkeys(parts))
 
     def end_overdue(self, now: float) -> None:
-        """Fail writes that nobody ended in time: whoever waits for one waits no longer than was promised."""
+        """Fail writes that are past their deadline, so that no caller waits longer than promised."""
         overdue: list[PendingWrite] = []
         for one in [
             one for one in self._replication.unconfirmed if now >= one.deadline + OVERDUE_SECONDS

@@ -1,7 +1,7 @@
-"""Ceasing to serve: on request, so that another member may take over, or because copies refuse this owner.
+"""Stops serving partitions, because they move to another member or because a replica rejects this owner.
 
-Either way the question is the same: who serves the partition now? The coordinator knows, and until it has
-answered, this member serves nothing.
+In both cases only the coordinator knows the current owner. This member does not serve those partitions until
+the coordinator has responded.
 """
 
 from __future__ import annotations
@@ -14,21 +14,21 @@ from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.service import ReplicationService
 
 DRAIN_TIMEOUT: Final = 1.0
-"""Seconds for unfinished writes to settle before a hand-over, besides the way; else it is put off."""
+"""Seconds beyond the round trip for pending writes to finish. After that, the handover is postponed."""
 
 THAW_TIMEOUT: Final = 3.0
-"""Seconds that a hand-over takes at most, before its coordinator is asked what came of it."""
+"""Seconds after a release at which this member requests the outcome from the coordinator."""
 
 CONFIRM_TIMEOUT: Final = 1.0
 CONFIRM_INTERVAL: Final = 0.05
-"""Seconds for one such question, and between two."""
+"""Timeout of a request for the outcome of a handover, and the pause between two requests, in seconds."""
 
 RECLAIM_INTERVAL: Final = 0.2
 """Seconds between two requests for a later epoch."""
 
 
 class Handover:
-    """Stops serving partitions, and begins again where nobody else took over."""
+    """Stops serving partitions, and resumes those that no other member has taken over."""
 
     def __init__(self, replication: ReplicationService) -> None:
         self._replication = replication
@@ -36,7 +36,7 @@ class Handover:
         replication.partitions.set_releaser(self.release)
 
     async def release(self, partitions: Sequence[int]) -> list[int]:
-        """Stop serving `partitions`; return those whose every write is on every copy."""
+        """Stop serving `partitions`; return those whose writes have all reached every replica."""
         frozen = []
         for partition in partitions:
             ownership = self._replication.owned.get(partition)
@@ -79,7 +79,7 @@ class Handover:
             self._replication.refresh_serving(ownership.partition)
 
     def fenced(self) -> None:
-        """A copy refused this member's epoch: find out who owns those partitions, or get a later one."""
+        """Find the owner or obtain a later epoch, after a replica has rejected this member's epoch."""
         if not self._reclaiming:
             self._reclaiming = True
             self._replication.scope.spawn_if_open(self._reclaim(), name="reclaim")
@@ -92,7 +92,7 @@ class Handover:
                 fenced = [p for p, ownership in owned if ownership.fence > ownership.epoch]
                 if not fenced:
                     return
-                # By the table it is still this member.
+                # The table still lists this member as their owner.
                 await self._replication.partitions.report_fenced(fenced)
                 await asyncio.sleep(RECLAIM_INTERVAL)
         finally:

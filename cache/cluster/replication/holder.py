@@ -1,7 +1,8 @@
-"""What a member answers about the copies it holds: writes of an owner, and questions of a comparison.
+"""The replica side of replication: stores what partition owners write, and lets others compare replicas.
 
-An owner is refused when its epoch is older than one this member knows, from its table or from an owner it
-accepted: that is what makes a deposed owner harmless.
+A write carries the epoch in which its sender owns the partition. This member rejects an epoch that is older
+than the latest one it knows, from the partition table or from a request it accepted. An owner that was
+replaced and has not noticed can therefore change nothing.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ _hlc_of: Final = attrgetter("hlc")
 
 
 class Holder:
-    """Serves the copies of a `ReplicationService` to owners."""
+    """Handles the replication requests of other members."""
 
     def __init__(
         self, replication: ReplicationService, handover: Handover, metrics: Metrics
@@ -60,7 +61,7 @@ class Holder:
         self._replication = replication
         self._handover = handover
         self._fences: dict[int, int] = {}
-        """Per partition: the latest epoch a write was accepted in; older owners are refused."""
+        """Latest accepted epoch of each partition. Requests with an older epoch are rejected."""
         self._fenced = metrics.counter("replication.fenced")
         rpc = replication.rpc
         rpc.register(Replicate, self._on_replicate)
@@ -97,7 +98,7 @@ class Holder:
         now, wall = replication.clock.monotonic(), replication.clock.wall()
         refused: dict[int, Failure] = {}
         newer: list[tuple[int, Replicated]] = []
-        # A stamp that is absurd is one write's affair, and so is a time to live that has grown old.
+        # A timestamp too far ahead, or an outdated time to live, rejects that write and no other.
         if replication.stalled or not replication.hlc.observe(max(message.hlcs or (0,)), wall):
             refused = self._unfit(message, wall)
         entries = entries_of(
@@ -138,7 +139,7 @@ class Holder:
         return ReplicatedEach(sorted(refused.items()) if refused else [], newer)
 
     def _unfit(self, message: ReplicateEach, wall: float) -> dict[int, Failure]:
-        """Return why some writes are not taken whoever sends them, by their places."""
+        """Return failures by index, for writes with a timestamp too far ahead or an outdated time to live."""
         refused: dict[int, Failure] = {}
         replication, stalled = self._replication, self._replication.stalled
         ttls = for_each(message.ttls, len(message.keys))
@@ -166,7 +167,7 @@ class Holder:
         return Replicated(newer=newer, operations=replica.operations.about(newer))
 
     def _fill(self, replica: PartitionReplica, message: CopyEntries) -> list[EntryRecord]:
-        """Apply by version; return the entries held here that are later than the ones given."""
+        """Store the entries of `message`; return the later versions that this replica already has."""
         replication, now = self._replication, self._replication.clock.monotonic()
         entries = entries_of(
             message.values,
@@ -198,7 +199,11 @@ class Holder:
             )
 
     def _raise_fence(self, partition: int, epoch: int) -> None:
-        """An owner of this epoch was accepted: older ones are over, this member maybe included."""
+        """Reject requests with an epoch older than `epoch` from now on.
+
+        If this member itself owns the partition in an older epoch, it stops serving it, fails the writes that
+        are waiting for replicas, and asks the coordinator who the owner is.
+        """
         self._fences[partition] = epoch
         ownership = self._replication.owned.get(partition)
         if ownership is not None and ownership.epoch < epoch:
@@ -216,10 +221,14 @@ class Holder:
             )
 
     def _on_fetch_digests(self, message: FetchDigests, peer: Peer) -> Reply:
-        """Compare copies for an owner, and fence those before it.
+        """Return digests of the requested partitions, and reject older owners from now on.
 
-        1. After a split this member still owns what the owner of the merged table compares. 2. The copies
-        are equal: nothing is sent. 3. A client writes here. The other would count this copy as complete.
+        Without the second step, the owner could take two different replicas for equal:
+
+        1. A split ends. This member still owns the partition by its old table. The new owner requests the
+           digest.
+        2. Both replicas are equal, so the new owner sends nothing and counts this one as complete.
+        3. A client writes to this member, which accepts the write as the old owner. Now the replicas differ.
         """
         places = list(zip(message.partitions, message.epochs, strict=True))
         for partition, epoch in places:
@@ -254,7 +263,7 @@ class Holder:
 
 
 def _without(message: ReplicateEach, refused: Mapping[int, Failure]) -> Numbers:
-    """Return the numbers of the writes, 0 for those that were refused."""
+    """Return the operation numbers of the writes, with 0 for each rejected one."""
     if not refused:
         return message.operations
     numbers = [first + place for first, places in message.operations for place in places]

@@ -1,13 +1,13 @@
-"""Values that were read lately on their owner, decoded, under the caller's own keys. Pure.
+"""A cache of decoded values that were recently read on their owner, under the caller's keys. Pure.
 
-A read of a copy makes the bytes of the key, hashes them twice and follows them through tables that are seldom
-in the processor's caches; what stands here is one look-up away. Rules:
+Reading a replica encodes the key, hashes it twice and walks tables that are rarely in the processor's caches.
+A value in this cache takes one lookup. Rules:
 
-* A value is here only while the copy it was read from is served and holds that very entry. A copy has it
-  taken out *before* it puts another entry in its place (`PartitionReplica`), and everything is forgotten
-  before a partition counts as not served any more (`ReplicationService.refresh_serving`).
-* Only the node's own thread adds, in the turn in which it looked at the copy. Other threads may look.
-* Only values that nobody can change are here, so that all readers may have the same one.
+* A value stays only while its replica is served and holds the same entry. `PartitionReplica` removes the
+  value *before* it replaces the entry. `ReplicationService.refresh_serving` clears the cache before a
+  partition stops being served.
+* Only the node's thread adds values, atomically with its read of the replica. Any thread may read them.
+* Only immutable values are cached, so that all readers can share one object.
 """
 
 from __future__ import annotations
@@ -19,27 +19,28 @@ from typing import Final
 from cache.cluster.replication.entries import Entry
 
 VALUE_BYTES_MAX: Final = 4096
-"""Encoded values above are decoded at each read: that costs little compared with what they would take."""
+"""Largest encoded value to cache. For larger ones, the memory costs more than decoding does."""
 
 OVERHEAD_BYTES: Final = 260
 """Memory of a value besides its key and its bytes: objects, an instant, its share of the dictionary."""
 
 TURNS: Final = 8
-"""Once the limit was reached, one of so many reads is remembered: keys that are read once cost little, and
-do not push out those that are read often."""
+"""Once the limit has been reached, only one in this many reads is cached. Keys that are read once then cost
+little, and do not displace frequently read ones.
+"""
 
 SHARED: Final = frozenset({bytes, str, int, float, bool})
-"""Types of values that nobody can change."""
+"""Immutable types, whose values readers can share."""
 
 TEXT: Final = b"s"
 
 
 class RecentReads:
-    """What one member remembers of the keys it owns.
+    """Caches decoded values of the keys that one member owns.
 
     Args:
-        limit: bytes, about; when they are used up all is forgotten, which `forgotten` counts.
-        is_home: whether it is the node's own thread that calls.
+        limit: approximate bytes. Reaching the limit clears the cache, which `forgotten` counts.
+        is_node_thread: returns whether the caller runs in the node's thread.
     """
 
     __slots__ = ("_is_home", "_limit", "_maps", "_passed", "_turns", "forgotten", "size_bytes")
@@ -51,14 +52,14 @@ class RecentReads:
         self._passed = 0
         self._turns = 1
         self.size_bytes = 0
-        """Memory that is used, about."""
+        """Approximate memory in use."""
         self.forgotten = 0
         """How often the limit was reached."""
 
     def of(self, map_name: str) -> dict[str, object]:
-        """Return the values of a map by key, always the same dictionary; not to be changed.
+        """Return the values of a map by key, always in the same dictionary. Do not modify it.
 
-        What ends is a tuple `(value, instant)`, and to be read before that instant only.
+        A value that expires is stored as `(value, instant)`, and is valid only before that instant.
         """
         return self._maps.setdefault(map_name, {})
 
@@ -69,7 +70,7 @@ class RecentReads:
             self._maps = {name: kept for name, kept in self._maps.items() if name in map_names}
 
     def has_turn(self) -> bool:
-        """Return whether what was just read is to be remembered."""
+        """Count a read, and return whether its value should be cached."""
         self._passed += 1
         if self._passed < self._turns:
             return False
@@ -77,7 +78,10 @@ class RecentReads:
         return self._is_home()
 
     def note(self, map_name: str, key: bytes, value: object, entry: Entry) -> bool:
-        """Remember the value of an entry, which `replica` holds and serves, in this very turn."""
+        """Cache the value of an entry that is being served; return whether it was added.
+
+        Use `PartitionReplica.cache_read`, which also arranges for the value's removal.
+        """
         raw, values = entry.value, self.of(map_name)
         if raw is None or type(value) not in SHARED or len(raw) > VALUE_BYTES_MAX:
             return False
@@ -94,7 +98,7 @@ class RecentReads:
         return True
 
     def forget(self, map_name: str, key: bytes, entry: Entry) -> None:
-        """The entry of a key is about to be another, or none."""
+        """Remove the value of a key whose entry is about to be replaced or removed."""
         values, raw = self._maps.get(map_name), entry.value
         if not values or raw is None or key[:1] != TEXT:
             return
@@ -106,7 +110,7 @@ class RecentReads:
             self.size_bytes -= OVERHEAD_BYTES + len(key) + len(raw)
 
     def clear(self) -> None:
-        """Forget everything."""
+        """Remove all values."""
         for values in self._maps.values():
             values.clear()
         self.size_bytes = 0

@@ -1,9 +1,9 @@
-"""How the writes of an owner reach the holders: sent, sent again, confirmed, refused, reconciled.
+"""Sends an owner's writes to the holders, resends them, and handles confirmations and rejections.
 
-Plain writes of one tick to one holder leave as one message, with one column for each part of them. A lone
-write waits for nothing: while no other is under way, and the last message had a single write, it leaves at
-once. What comes of each write is its own affair: a holder may refuse one and take the others. Whatever else
-is sent to a holder goes after what was gathered for it, so that it hears of writes in their order.
+Plain writes to one holder in one iteration of the event loop are batched into one message of columns. A write
+is sent immediately if no other is in flight and the last message had a single write. Each write has its own
+outcome, so a holder may reject one and accept the others. Any other write flushes the holder's batch first,
+so that the holder receives writes in order.
 """
 
 from __future__ import annotations
@@ -45,31 +45,33 @@ from cache.errors import (
 from cache.metrics import Metrics
 
 CONFIRM_TIMEOUT: Final = 1.0
-"""Seconds a holder has to confirm a write, besides the way, before the owner asks for it to be struck."""
+"""Seconds beyond the round trip for a holder to confirm, before the owner reports it as unreachable."""
 
 RESEND_INTERVAL: Final = 0.05
 """Seconds before a write is sent again to a replica that did not confirm it."""
 
 UNSENDABLE: Final = (CodecError, RemoteProtocolError)
-"""Refusals of the message itself, here or by the holder: it is over a limit, or malformed. That holder is
-as good as before, and would refuse it again. Comparing copies brings it what it lacks, in parts."""
+"""Errors for a message that is too large or malformed. The holder is healthy and would reject it again.
+Anti-entropy later sends the missing entries in smaller messages.
+"""
 
 TIMEOUT_MIN: Final = 0.001
 
 TRANSIT_MAX: Final = 0.2
-"""Seconds on the way by which a copy's time to live may be too long. After a longer way it is sent again:
-the same version with less time left shortens the copy's."""
+"""Seconds of transit by which a backup's time to live may be too long. A slower write is resent, because
+the same version with less time left shortens the time to live.
+"""
 
 
 class _Batch:
-    """Plain writes to one map that are gathered for one holder."""
+    """Plain writes to one map that wait to be sent to one holder."""
 
     __slots__ = ("count", "size", "writes")
 
     def __init__(self) -> None:
         self.writes: list[Pending] = []
         self.count = 0
-        """Those of batches counted one by one."""
+        """Number of writes, counting every write of a `PendingBatch`."""
         self.size = 0
 
 
@@ -117,7 +119,7 @@ class _Columns:
 
 
 def _apart(sent: Sequence[Pending]) -> Iterator[PendingWrite]:
-    """Yield each write by itself: something happens to some of them alone."""
+    """Split all batches and yield each write, because the outcomes may differ."""
     for pending in sent:
         if isinstance(pending, PendingBatch):
             yield from pending.take_apart()
@@ -126,7 +128,7 @@ def _apart(sent: Sequence[Pending]) -> Iterator[PendingWrite]:
 
 
 class Sender:
-    """Brings the writes of a `ReplicationService` to the holders of its partitions."""
+    """Delivers the writes of this member to the other holders of its partitions."""
 
     def __init__(
         self, replication: ReplicationService, handover: Handover, metrics: Metrics
@@ -140,16 +142,16 @@ class Sender:
         self._is_due = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._under_way = 0
-        """Messages that are not answered yet."""
+        """Number of messages that await a response."""
         self._was_alone = True
         self._late: dict[MemberId, dict[PendingWrite, None]] = {}
-        """Writes that wait to be sent again, or for others to be, in order; see `_send_later`."""
+        """For each holder: writes to resend and the writes behind them, in order. See `_send_later`."""
         self._restamped = metrics.counter("replication.restamped")
         self._resent = metrics.counter("replication.resent")
         self._fenced = metrics.counter("replication.fenced")
 
     def send(self, pending: PendingWrite, *, plain: bool) -> None:
-        """Send a write to every holder it waits for; `plain`: one live entry of this moment, and no more."""
+        """Send a write to every holder it waits for. A `plain` write is one new entry and nothing else."""
         if plain and (self._is_due or self._under_way or not self._was_alone):
             self._gather(pending)
         else:
@@ -168,7 +170,7 @@ class Sender:
             self._add(pending, name, 1, size)
 
     def send_batch(self, batch: PendingBatch) -> None:
-        """Send plain writes to every holder they wait for, with what else is written in this tick."""
+        """Send plain writes to their holders, batched with the others of this loop iteration."""
         self._add(batch, batch.map, len(batch.keys), batch.size_bytes)
 
     def _add(self, pending: Pending, name: str, count: int, size: int) -> None:
@@ -197,7 +199,7 @@ class Sender:
             self._flush(holder)
 
     def _flush(self, holder: MemberId) -> None:
-        """Send what was gathered for a holder, but for what is settled already."""
+        """Send the batched writes that `holder` still has to confirm."""
         batches = self._gathered.pop(holder, None)
         if batches is None:
             return
@@ -216,7 +218,7 @@ class Sender:
                     self._send_each(holder, address, name, writes)
 
     def _wanted(self, holder: MemberId, gathered: list[Pending]) -> list[Pending]:
-        """Return what `holder` is still to be sent. A partition that was lost has no whole batch left."""
+        """Return the writes that `holder` still needs. Losing a partition splits all its batches."""
         wanted: list[Pending] = []
         for pending in gathered:
             if isinstance(pending, PendingWrite):
@@ -358,10 +360,10 @@ class Sender:
         sent: tuple[float, int],
         outcome: Replicated | BaseException,
     ) -> None:
-        """A holder answered a write, or did not; `sent`: when it was sent, and with which epoch."""
+        """Handle a holder's response or error. `sent` is the instant and the epoch of the request."""
         if isinstance(outcome, Replicated):
             if self._clock.monotonic() - sent[0] > TRANSIT_MAX and pending.may_repeat():
-                # Seconds to live were counted anew from an arrival that may have been late.
+                # The holder counted the times to live from an arrival that may have been late.
                 self._resend(holder, pending)
                 return
             if outcome.newer and self._is_owned(pending.ownership):
@@ -374,7 +376,7 @@ class Sender:
             self._missed(holder, pending, outcome)
 
     def _refused(self, holder: MemberId, pending: PendingWrite, epoch: int) -> None:
-        """A holder knows a newer epoch than the one the write was sent with."""
+        """Handle a rejection by a holder that knows a newer epoch than `epoch`."""
         ownership = pending.ownership
         if self._is_owned(ownership) and epoch < ownership.epoch:
             self._resend(holder, pending)  # The newer epoch is this member's own.
@@ -388,20 +390,20 @@ class Sender:
     def _missed(
         self, holder: MemberId, pending: PendingWrite, error: BaseException | None = None
     ) -> None:
-        """`holder` did not confirm: drop it if it is joining, else send again until struck.
+        """Handle a missing confirmation: drop a joining holder, or resend to a backup.
 
-        It is struck if it cannot be reached or does not answer, not for what this member did wrong, nor when
-        one of the two has too much to do at the moment.
+        A backup that does not respond is reported to the coordinator. It is not reported if the message was
+        invalid, or if either member is overloaded.
         """
         ownership = pending.ownership
         if holder not in pending.waiting:
             return
         if (address := self._replication.address_of(holder)) is not None:
-            # It may yet arrive, with the times to live that it had when it was sent.
+            # The write may still arrive, with outdated times to live.
             self._replication.delayed_ttls.note(ownership.partition, address, pending.mortal())
         ownership.deactivate(holder)
         if holder not in pending.waiting:
-            return  # The ownership forgets it when nobody else is waited for, and not before.
+            return  # The ownership keeps the write until no other holder is awaited.
         if isinstance(error, UNSENDABLE) or self._clock.monotonic() >= pending.deadline:
             ownership.pending.pop(pending, None)
             why = f": {error}" if isinstance(error, UNSENDABLE) else " in time"
@@ -414,11 +416,14 @@ class Sender:
         self._send_later(holder, pending)
 
     def _send_later(self, holder: MemberId, pending: PendingWrite) -> None:
-        """Send a write to a holder again in a moment, and until then nothing that came after it.
+        """Resend a write to `holder` shortly, and hold back all later writes until then.
 
-        1. A holder misses an increment. 2. It gets the next one of the key, and with that the sum of both.
-        3. The owner dies. 4. The caller repeats the first increment. The holder, which owns the key now, does
-        not know it: it would count twice.
+        Otherwise an operation could take effect twice:
+
+        1. The holder misses an increment.
+        2. It receives the next increment of the key, whose value includes both.
+        3. The owner dies, and the holder is promoted.
+        4. The caller retries the first increment. The new owner has no record of it and runs it again.
         """
         if holder not in self._late:
             self._late[holder] = {}
@@ -429,7 +434,7 @@ class Sender:
         self._late[holder][pending] = None
 
     def _send_late(self, holder: MemberId) -> None:
-        """Send what waits, but for what is overdue. Once a write is refused, the rest waits again."""
+        """Resend the backlog, except overdue writes. After a rejection, the rest is held back again."""
         now = self._clock.monotonic()
         for pending in self._late.pop(holder):
             if now >= pending.deadline:
@@ -443,7 +448,7 @@ class Sender:
             self._send(holder, pending, self._message(pending))
 
     def _complain(self, holder: MemberId) -> None:
-        """Ask the coordinator to strike a replica, at most once in `CONFIRM_TIMEOUT` each."""
+        """Report `holder` to the coordinator as unreachable, at most once per `CONFIRM_TIMEOUT`."""
         now = self._clock.monotonic()
         if now - self._complained.get(holder, -CONFIRM_TIMEOUT) < CONFIRM_TIMEOUT:
             return
@@ -455,7 +460,7 @@ class Sender:
         )
 
     def _reconcile(self, pending: PendingWrite, reply: Replicated) -> None:
-        """A holder has later versions: send all holders the ones that are to stand."""
+        """Resolve the later versions that a holder reported, and send the winners to all holders."""
         newer, ownership = reply.newer, pending.ownership
         changes: dict[tuple[str, bytes], Entry] = {
             (name, key): entry for name, key, entry in pending.changes
@@ -477,7 +482,7 @@ class Sender:
         pending.settle()
 
     def _restamp(self, ownership: Ownership, newer: Sequence[EntryRecord]) -> None:
-        """Give values just written here a later stamp than the ones a holder already has."""
+        """Give newly written values a later timestamp than the versions that a holder already has."""
         wall, stamp, origin = self._clock.wall(), self._replication.stamp, self._replication.origin
         for record in newer:
             self._replication.hlc.observe(record.hlc, wall)

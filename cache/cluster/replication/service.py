@@ -1,9 +1,8 @@
-"""Copies of each key: the owner's commit. What a holder answers stands in `holder.py`.
+"""The replicas that a member holds, and the decision whether it may serve or write a partition now.
 
-A write runs like this: the owner stamps it, applies it, sends it to every holder in parallel and resolves
-when they confirmed (`commit`). A holder refuses an owner whose epoch is older than its own table's, which is
-what makes a deposed owner harmless. A holder that has a *later* version of the key says so; the owner then
-gives its value a still later stamp, because in order of events the write it was asked for came last.
+The other parts of replication are built on this state: `commits.py` and `sending.py` write as the owner,
+`holder.py` receives writes as a backup, `handover.py` releases partitions, `repair.py` makes replicas equal,
+and `upkeep.py` expires entries.
 """
 
 from __future__ import annotations
@@ -48,15 +47,16 @@ from cache.errors import (
 from cache.metrics import Metrics
 
 STALL_LIMIT: Final = 1.0
-"""Seconds without a turn of the event loop after which ownership is checked before serving again.
-Below the shortest time in which others can declare this member dead and take over."""
+"""Seconds that the event loop may stall before the member must check its ownership again.
+This is less than the shortest time in which others can declare it dead and promote its backups.
+"""
 
 ORIGINS_MAX: Final = 1024
-"""Origins of entries that are remembered at once: members that wrote, about."""
+"""Maximum number of shared origin objects. There is approximately one origin for each writing member."""
 
 
 class ReplicationService:
-    """Holds this member's copies; commits writes of the partitions it owns."""
+    """Holds this member's replicas, follows the partition table, and admits operations."""
 
     def __init__(
         self,
@@ -88,20 +88,20 @@ class ReplicationService:
         self.copies: dict[int, PartitionReplica] = {}
         self.unsorted = Unsorted(self.callers, self.copies)
         self.comparisons = [0] * config.partition_count
-        """Per partition: how often an owner asked what this copy holds."""
+        """For each partition: how often another member has requested digests of this replica."""
         self.owned: dict[int, Ownership] = {}
         self.serving: list[PartitionReplica | None] = [None] * config.partition_count
-        """Per partition: the copy to read when this member serves it now, else None. The hot path."""
+        """For each partition: its replica if this member serves it now, otherwise None. Hot path."""
         self.validity = Validity(self.clock.monotonic() + STALL_LIMIT)
-        """Until when this member may believe its table; put off as long as its event loop runs."""
+        """The instant until which this member may trust its table. `Upkeep` extends it."""
         self.recent = RecentReads(config.limits.recent_bytes_max, self._guard.is_here)
-        """Values of what is served, as callers get them; forgotten when it is not served any more."""
+        """Decoded values of recently read keys in the served partitions."""
         self._has_quorum, self._has_retired, self.awaits_dumps = True, False, False
         self.unconfirmed: dict[Pending, None] = {}
-        """Writes that wait for other copies."""
-        self.unconfirmed_count = 0  # Those of batches one by one.
+        """Writes that wait for other replicas. `Commits` maintains them."""
+        self.unconfirmed_count = 0  # Counts every write of a batch.
         self.needs_repair: dict[int, None] = {}
-        """Partitions with a write that some copies may lack: to be compared before long."""
+        """Partitions with a write that some replicas may lack. `Repair` compares them soon."""
         self.on_repair_needed: Callable[[], None] = lambda: None
         self.on_serving: ServingHook | None = None
         self._table_hooks: list[Callable[[Table, Table], None]] = []
@@ -114,7 +114,7 @@ class ReplicationService:
         self._table_hooks.append(hook)
 
     def copy_of(self, partition: int) -> PartitionReplica:
-        """Return this member's copy of a partition, made empty on first use."""
+        """Return this member's replica of a partition, creating an empty one on first use."""
         replica = self.copies.get(partition)
         if replica is None:
             replica = self.copies[partition] = PartitionReplica(
@@ -125,7 +125,7 @@ class ReplicationService:
         return replica
 
     def drop_copy(self, partition: int) -> None:
-        """Give up this member's copy of a partition."""
+        """Discard this member's replica of a partition."""
         self.unsorted.sort()
         replica = self.copies.pop(partition, None)
         if replica is not None:
@@ -136,21 +136,21 @@ class ReplicationService:
         return self.partitions.table.addresses.get(member)
 
     def usage_of(self, map_name: str) -> MapUsage:
-        """Return what happened to the entries of a map on this member."""
+        """Return the statistics of a map on this member."""
         return self.budget.usage.of(map_name)
 
     def stamp(self) -> int:
-        """Return a version stamp later than any seen."""
+        """Return a version timestamp later than any that this member has seen."""
         return self.hlc.stamp(self.clock.wall())
 
     @property
     def has_lower_quorum(self) -> bool:
-        """Whether a write may be acknowledged that a complete copy lacks."""
+        """Whether the write quorum allows acknowledging a write that a backup lacks."""
         return self.config.write_quorum not in (None, self.config.replica_count)
 
     @property
     def stalled(self) -> bool:
-        """Whether the event loop stood still and this member has not asked yet what it missed."""
+        """Whether the event loop has stalled and this member has not checked its table since."""
         return self.clock.monotonic() > self.validity.until
 
     def set_quorum(self, *, reached: bool) -> None:
@@ -166,7 +166,7 @@ class ReplicationService:
             self._refresh_all()
 
     def retire(self) -> None:
-        """Serve nothing any more: what is held here is written down, and must not change."""
+        """Stop serving permanently, so that the replicas do not change while they are dumped."""
         self._has_retired = True
         self._refresh_all()
 
@@ -177,8 +177,7 @@ class ReplicationService:
     def check_member_quorum(self) -> None:
         """Raise `NoQuorumError` while fewer members are in view than the member quorum.
 
-        Every operation comes through here, so that one from another thread or a forked child is
-        refused here, too.
+        Every operation calls this, so it also rejects calls from another thread or a forked child.
         """
         self._guard.check()
         if not self._has_quorum:
@@ -191,7 +190,7 @@ class ReplicationService:
     # -- owner side --------------------------------------------------------------------------
 
     def check_current(self) -> None:
-        """Raise unless this member may say that nothing has changed, as `serve` does."""
+        """Raise a `RejectedError` if this member lacks the member quorum or has stalled."""
         self.check_member_quorum()
         if self.stalled:
             raise NotOwnerError(f"{self.member} was stalled and checks what it owns")
@@ -208,8 +207,8 @@ class ReplicationService:
         With `merging` the caller brings earlier entries, which are accepted while dumps are awaited.
 
         Raises:
-            NoQuorumError: too few members in view, or too few copies for the write quorum.
-            NotOwnerError: another member owns it, or it is being handed over.
+            NoQuorumError: too few members are in view.
+            NotOwnerError: another member owns the partition, or this one cannot serve it at the moment.
         """
         self.check_member_quorum()
         if self.stalled:
@@ -251,7 +250,7 @@ class ReplicationService:
             )
 
     def check_write_quorum(self, ownership: Ownership) -> None:
-        """Raise `NoQuorumError` when the table lists fewer copies than the write quorum."""
+        """Raise `NoQuorumError` if the table lists fewer replicas than the write quorum."""
         quorum = self.config.write_quorum
         if quorum is not None and len(ownership.row.replicas) < quorum:
             if len(ownership.row.holders) >= quorum:  # The caller retries.
@@ -264,12 +263,13 @@ class ReplicationService:
             )
 
     def find(self, ownership: Ownership, operation: int, over: int = 0) -> OperationRecord | None:
-        """Return an operation if it was done already; `over` is what its caller said with it.
+        """Return the record of an operation that has already run, or None.
+
+        `over` is the number below which the caller has declared its operations over.
 
         Raises:
-            IndeterminateError: its caller does not wait for it any more. This request was long on the
-                way, and what came of an earlier one is forgotten. Or it took effect, and its result was
-                dropped because entries needed the memory.
+            IndeterminateError: this request was delayed until its caller stopped waiting, so the record may
+                have been discarded. Or the operation ran, and its result was dropped to free memory.
         """
         callers, done = self.callers, ownership.replica.operations
         if over:
@@ -282,7 +282,7 @@ class ReplicationService:
         return found
 
     def remember(self, replica: PartitionReplica, operations: Sequence[OperationRecord]) -> None:
-        """Keep operations with a copy; when results take much memory, drop those that can go."""
+        """Record operations in a replica, and free results if they use too much memory."""
         for operation in operations:
             replica.operations.remember(operation)
         usage = self.budget.usage
@@ -321,11 +321,11 @@ class ReplicationService:
         ownership = Ownership(partition, row, self.copy_of(partition))
         ownership.replica.take_over(self.clock.monotonic())
         if self.has_lower_quorum and len(row.holders) > 1:
-            ownership.settled = False  # A quorum write may be on another copy only.
+            ownership.settled = False  # A quorum write may exist only on another replica.
         self.owned[partition] = ownership
 
     def refresh_serving(self, partition: int) -> None:
-        """Recompute the hot path's answer for one partition."""
+        """Recompute `serving` for one partition."""
         ownership = self.owned.get(partition)
         serves = ownership is not None and ownership.serving and self._has_quorum
         serves = serves and not self._has_retired and not self.awaits_dumps
@@ -337,10 +337,10 @@ class ReplicationService:
         if self.on_serving is not None and now is not before:
             self.on_serving(partition, before, now)
 
-    # -- copies ------------------------------------------------------------------------------
+    # -- received entries --------------------------------------------------------------------
 
     def shared_origin(self, origin: int) -> int:
-        """Return an equal number, the same object for all entries from there: they keep it alive."""
+        """Return one shared integer object for equal origins, to save memory in each entry."""
         if len(self._origins) >= ORIGINS_MAX:
             self._origins.clear()
         return self._origins.setdefault(origin, origin)
@@ -353,9 +353,9 @@ class ReplicationService:
     def apply_records(
         self, replica: PartitionReplica, records: Sequence[EntryRecord], *, observed: bool = False
     ) -> list[EntryRecord]:
-        """Apply by version; return the entries held here that are later than the ones given.
+        """Apply records by version; return the later versions that the replica already has.
 
-        `observed` says that the clock has taken note of the latest of them.
+        `observed` means that the hybrid clock has already accepted their latest timestamp.
         """
         now, wall = self.clock.monotonic(), self.clock.wall()
         newer = []

@@ -1,4 +1,4 @@
-"""Background work of a member's copies: expiring entries, noticing a stalled event loop."""
+"""Background work on a member's replicas: expires entries and detects a stalled event loop."""
 
 from __future__ import annotations
 
@@ -15,17 +15,18 @@ from cache.metrics import Metrics
 VALID_INTERVAL: Final = 0.25
 
 KEPT_SECONDS: Final = 2 * OPERATION_TIMEOUT_MAX
-"""Seconds for which an operation of a silent caller is kept at least. The caller may repeat it during the
-first half. The last request may be as long on the way, because a connection that was cut sends again after
-pauses that double."""
+"""Minimum seconds for which the operations of an inactive caller are kept. The caller may retry during the
+first half. Its last request may be in transit for as long again, because TCP retransmits with exponential
+backoff.
+"""
 
 SWEEP_INTERVAL: Final = 0.5
 SWEEP_LIMIT: Final = 512
-"""Entries expired in one turn of the event loop, about: a millisecond of work."""
+"""Approximate number of entries expired in one iteration of the event loop: a millisecond of work."""
 KEPT_WORK: Final = 16
-"""Operations looked at that are as much work as an expired entry."""
+"""Number of operation records that take as long to check as one entry takes to expire."""
 IDLE_WORK: Final = 4
-"""Expired entries that are as much work as an idle one, which every copy has to be told of."""
+"""Cost of an idle entry in expired entries. It is higher because the removal is replicated."""
 
 
 class Upkeep:
@@ -53,10 +54,10 @@ class Upkeep:
             await asyncio.sleep(VALID_INTERVAL)
 
     async def _sweep(self) -> None:
-        """Turn expired entries into tombstones and forget old ones, a bounded number at a time.
+        """Expire entries, and discard old tombstones and operation records, a bounded number at a time.
 
-        Operations are forgotten, too. Their generations are counted in rounds, not in seconds: after a
-        stall, requests that came meanwhile are answered before the next round.
+        Generations of operations are counted in rounds instead of seconds, so that requests that arrived
+        during a stall are handled before their records are discarded.
         """
         replication = self._replication
         generation = round(KEPT_SECONDS / SWEEP_INTERVAL)
@@ -84,12 +85,12 @@ class Upkeep:
                     worked += looked
                     if worked >= SWEEP_LIMIT:
                         worked = 0
-                        await asyncio.sleep(0)  # Others have waited long enough.
+                        await asyncio.sleep(0)  # Let other tasks run.
                     if looked < SWEEP_LIMIT:
                         break
 
     def _end_idle(self, partition: int, replica: PartitionReplica, now: float) -> int:
-        """End idle entries of a partition that this member serves, on all copies; return the work done."""
+        """Expire the idle entries of a served partition on all replicas; return the work done."""
         replication = self._replication
         ownership = replication.owned.get(partition)
         if ownership is None or ownership.replica is not replica:
@@ -98,7 +99,7 @@ class Upkeep:
         if replication.serving[partition] is not replica or replication.stalled:
             return 0
         ended, looked = replica.idle(now, SWEEP_LIMIT // IDLE_WORK)
-        if ended:  # Nobody waits for it; copies are told until they confirm.
+        if ended:  # No caller waits for this write. The sender resends it as usual.
             self._expired.add(len(ended))
             self._commits.commit(ownership, ended, merging=True)
         return IDLE_WORK * looked
