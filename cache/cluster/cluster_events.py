@@ -143,7 +143,7 @@ class ClusterEventSource:
         membership.subscribe(self._on_members)
         membership.on_noted = self._on_noted
         partitions.subscribe(self._on_table)
-        repair.on_merged = lambda report: self._tell(SplitMerged(report))
+        repair.on_merged = lambda report: self._publish(SplitMerged(report))
         self._on_members()
 
     def open(self, queue_max: int) -> ClusterEvents:
@@ -162,7 +162,7 @@ class ClusterEventSource:
         self._readers = [ref for ref, _ in living]
         return [reader for _, reader in living]
 
-    def _tell(self, event: ClusterEvent) -> None:
+    def _publish(self, event: ClusterEvent) -> None:
         for reader in self._living():
             reader.push(event)
 
@@ -171,15 +171,15 @@ class ClusterEventSource:
         before, self._known = self._known, live
         for member in before.values():
             if member.id not in live:
-                self._tell(MemberLeft(self._membership.member(member.id) or member))
+                self._publish(MemberLeft(self._membership.member(member.id) or member))
         for member in live.values():
             if member.id not in before:
-                self._tell(MemberJoined(member))
+                self._publish(MemberJoined(member))
 
     def _on_noted(self, event: str, member: MemberId) -> None:
         known = self._membership.member(member)
         if event == "member.suspect" and known is not None:
-            self._tell(MemberSuspect(known))
+            self._publish(MemberSuspect(known))
 
     def _on_table(self, old: Table, new: Table) -> None:
         if not self._readers or not old.id.version:
@@ -192,6 +192,6 @@ class ClusterEventSource:
             if now.lost > before.lost:
                 lost.append(partition)
         for (giver, taker), partitions in moved.items():
-            self._tell(PartitionMoved(tuple(partitions), giver, taker))
+            self._publish(PartitionMoved(tuple(partitions), giver, taker))
         if lost:
-            self._tell(PartitionLost(tuple(lost)))
+            self._publish(PartitionLost(tuple(lost)))

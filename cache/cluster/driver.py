@@ -9,16 +9,39 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, Protocol, TypeVar
 
 from cache.clock import Clock
-from cache.cluster.machine import Machine
 
 CATCH_UP_TURNS_MAX: Final = 256
 """Maximum rounds after a stall in which timers wait while the inbox keeps filling."""
 
 EventT = TypeVar("EventT")
+InputT = TypeVar("InputT", contravariant=True)
 OutputT = TypeVar("OutputT")
+
+
+class Machine(Protocol[InputT, OutputT]):
+    """A deterministic state machine: events and time go in, outputs come out.
+
+    It never reads a clock, a socket or a global random source. Its `Driver` performs the outputs in order.
+    """
+
+    def handle(self, event: InputT, now: float) -> None:
+        """Apply one event that happened at `now` (seconds of the injected monotonic clock)."""
+        ...
+
+    def tick(self, now: float) -> None:
+        """Fire every timer that is due at `now`."""
+        ...
+
+    def next_deadline(self) -> float | None:
+        """Return the instant of the next timer, or None when none is armed."""
+        ...
+
+    def take_outputs(self) -> list[OutputT]:
+        """Remove and return the outputs produced since the last call, oldest first."""
+        ...
 
 
 class Driver(Generic[EventT, OutputT]):
@@ -52,7 +75,7 @@ class Driver(Generic[EventT, OutputT]):
         self._closed = False
         self._catching_up = 0
         """Rounds that may still be spent on reading after a stall."""
-        self._heard = False
+        self._received = False
         self.dropped_count = 0
         """Events dropped because the inbox was full."""
 
@@ -69,7 +92,7 @@ class Driver(Generic[EventT, OutputT]):
             self.dropped_count += 1
             return
         self._inbox.append(event)
-        self._heard = True
+        self._received = True
         self.wake()
 
     def wake(self) -> None:
@@ -124,7 +147,7 @@ class Driver(Generic[EventT, OutputT]):
             if self._stalled is not None:
                 self._stalled(late)
             self._catching_up = CATCH_UP_TURNS_MAX
-            self._heard = True
+            self._received = True
             self._catch_up()
         else:
             self.wake()
@@ -137,8 +160,8 @@ class Driver(Generic[EventT, OutputT]):
         if self._closed:
             return
         self._catching_up -= 1
-        heard, self._heard = self._heard, False
-        if heard and self._catching_up:
+        received, self._received = self._received, False
+        if received and self._catching_up:
             loop = asyncio.get_running_loop()
             loop.call_soon(loop.call_soon, self._catch_up)
         else:

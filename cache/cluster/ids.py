@@ -1,4 +1,4 @@
-"""Identifiers of members and partitions, and network addresses.
+"""Identifiers of members, and their network addresses.
 
 A `MemberId` names one *instance* of a member. A restarted process has a new id even if it keeps its name and
 address, because its memory is empty. The text form is `name#generation`, where the generation is 16 random
@@ -15,9 +15,6 @@ MemberId = NewType("MemberId", str)
 
 Address = NewType("Address", str)
 """`host:port` (`[v6]:port` for IPv6); the same port number serves UDP packets and TCP streams."""
-
-PartitionId = NewType("PartitionId", int)
-"""0 <= id < partition_count."""
 
 PROCESS_TAG: Final = "process"
 """Member tag that names the process. A process that opens several caches runs several members."""

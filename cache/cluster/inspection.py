@@ -29,7 +29,7 @@ class NodeStats:
     members: int
     table_version: int
     table_id: str
-    """The version of the table and the coordinator that published it. The sides of a split never share one."""
+    """The version and the coordinator of the table. The sides of a split never share one."""
     coordinator: MemberId
     """The member that currently publishes partition tables."""
     owned: int

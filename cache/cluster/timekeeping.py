@@ -116,8 +116,8 @@ class Timekeeping:
         for member, ahead in wrong.items():
             if member not in self._complained:
                 logger.warning(
-                    "clock.wrong member=%s: its clock is %s those of the cluster, whose time it goes by "
-                    "until somebody sets it right, for example with NTP",
+                    "clock.wrong member=%s: its clock is %s those of the cluster; it uses the cluster's time "
+                    "until its clock is corrected, for example with NTP",
                     member,
                     distance(ahead),
                 )

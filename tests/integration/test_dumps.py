@@ -31,7 +31,7 @@ from cache.cluster import (
     StoreConfig,
 )
 from cache.cluster.dumps import file, service
-from cache.cluster.dumps.rules import Memory
+from cache.cluster.dumps.rules import DeleteHistory
 from cache.cluster.environment import Environment
 from cache.cluster.ids import Address
 from cache.cluster.membership.service import MembershipService
@@ -491,7 +491,7 @@ async def test_a_dump_of_another_user_is_left_alone_with_a_warning(
 
     [warning] = [one.getMessage() for one in caplog.records if "dumps." in one.msg]
     assert f"dumps.ignored path={theirs}" in warning
-    assert "another user made it" in warning
+    assert "another user owns it" in warning
 
 
 @pytest.mark.parametrize("place", [20, 10_000, -1], ids=["header", "entries", "end"])
@@ -775,7 +775,7 @@ async def test_a_member_that_does_not_answer_in_time_costs_no_dump(
     asked, unanswered = service.Dumps._ask, list[str]()
 
     async def ask(self: service.Dumps, address: Address) -> Reply | None:
-        if not unanswered and self._memory == Memory():
+        if not unanswered and self._history == DeleteHistory():
             unanswered.append(address)
             return None
         return await asked(self, address)
@@ -859,7 +859,7 @@ async def test_a_start_with_an_outlived_dump_is_a_warning(
     environment = replace(system_environment(), clock=Later(3 * HOUR))
     async with host(folder, ports, 1, environment) as second:
         await second.map("shop").set("new", 1)
-        second._dumps._memory = Memory(began_at=SystemClock.monotonic())
+        second._dumps._history = DeleteHistory(began_at=SystemClock.monotonic())
 
     async with host(folder, ports, 0, environment), host(folder, ports, 1, environment):
         assert 1 == caplog.text.count("dumps.stale_start")
@@ -937,7 +937,7 @@ async def test_a_host_with_a_copy_of_everything_waits_for_one_that_ran_later(
     async with host(folder, ports, 1, environment, join_timeout=0.2) as alone:
         assert 110 == await alone.map("shop").incr("count", 100)
         if forgets:
-            alone._dumps._memory = Memory(began_at=SystemClock.monotonic())
+            alone._dumps._history = DeleteHistory(began_at=SystemClock.monotonic())
 
     found = await first_looks([host(folder, ports, index, environment) for index in range(2)])
 
@@ -990,7 +990,7 @@ async def test_a_fifo_is_no_dump(folder: Path, caplog: pytest.LogCaptureFixture)
     os.mkfifo(folder / "pipe.dump")
 
     async with Node(ClusterConfig.local(dump_dir=str(folder))):
-        assert "it is no regular file" in caplog.text
+        assert "it is not a regular file" in caplog.text
 
 
 @pytest.mark.parametrize("shares_folder", [False, True])
@@ -1010,7 +1010,7 @@ async def test_a_member_that_joins_one_that_is_dumping_waits_for_that_dump(
         return await early.map("shop").incr("count")
 
     async def has_asked() -> bool:
-        return hasattr(early, "_dumps") and early._dumps._memory != Memory()
+        return hasattr(early, "_dumps") and early._dumps._history != DeleteHistory()
 
     early = host(folder, ports, 1, **settings)
     counting = asyncio.ensure_future(count())

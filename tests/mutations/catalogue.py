@@ -196,7 +196,7 @@ MUTATIONS: Final = (
     Mutation(
         "forget a write that a copy is still asked for",
         SENDING,
-        "            return  # The ownership forgets it when nobody else is waited for, and not before.\n",
+        "            return  # The ownership keeps the write until no other holder is awaited.\n",
         "            ownership.pending.pop(pending, None)\n            return\n",
         "tests/integration/test_safeguards.py",
     ),
@@ -448,7 +448,7 @@ MUTATIONS: Final = (
     Mutation(
         "send a copy later writes than one that it missed",
         SENDING,
-        "            self._late[holder][pending] = None\n            return\n",
+        "            self._backlog[holder][pending] = None\n            return\n",
         "            pass\n",
         "tests/integration/test_repeated_writes.py",
     ),
@@ -672,7 +672,7 @@ MUTATIONS: Final = (
     Mutation(
         "forget that times to live were long on the way",
         REPAIR,
-        "            or self._late.has(owned.partition, address)\n",
+        "            or self._delayed_ttls.has(owned.partition, address)\n",
         "",
         "tests/integration/test_ttl_in_transit.py",
     ),
@@ -729,7 +729,7 @@ MUTATIONS: Final = (
         "let a stalled owner confirm near copies",
         "cluster/replication/service.py",
         """        if self.stalled:
-            raise NotOwnerError(f"{self.member} was stalled and checks what it owns")
+            raise NotOwnerError(f"{self.member} was stalled and is checking its table")
 """,
         "",
         NEAR,
@@ -872,7 +872,7 @@ MUTATIONS: Final = (
     Mutation(
         "drop a stray copy that an owner counts on",
         REPAIR,
-        " and self._replication.comparisons[partition] == wanted:",
+        " and self._replication.comparisons[partition] == comparisons:",
         ":",
         "tests/integration/test_safeguards.py",
     ),
@@ -1560,7 +1560,7 @@ MUTATIONS: Final = (
     Mutation(
         "recent reads: let any thread add to them",
         RECENT,
-        "        return self._is_home()\n",
+        "        return self._is_node_thread()\n",
         "        return True\n",
         RECENT_READS,
     ),

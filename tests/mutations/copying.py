@@ -187,7 +187,7 @@ COPYING_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "copying: a message has whatever size its first entries let expect",
         CHUNKS,
-        "            if size <= 2 * room or len(present) <= 1:\n",
+        "            if size <= 2 * space or len(present) <= 1:\n",
         "            if size:\n",
         CHUNK_TESTS,
     ),
@@ -254,7 +254,7 @@ COPYING_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "copying: a chunk that was long on the way counts as taken",
         COPYING,
-        "        if seconds > away + TRANSIT_MAX:\n",
+        "        if seconds > round_trip + TRANSIT_MAX:\n",
         "        if False:\n",
         "tests/integration/test_ttl_in_transit.py",
     ),
@@ -282,15 +282,15 @@ COPYING_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "copying: every copy counts as empty",
         REPAIR,
-        "            _Unequal(owned, count == 0, away)\n",
-        "            _Unequal(owned, True, away)\n",
+        "            _Unequal(owned, count == 0, round_trip)\n",
+        "            _Unequal(owned, True, round_trip)\n",
         TESTS,
     ),
     Mutation(
         "copying: an empty copy is asked what is in it",
         REPAIR,
-        "            _Unequal(owned, count == 0, away)\n",
-        "            _Unequal(owned, False, away)\n",
+        "            _Unequal(owned, count == 0, round_trip)\n",
+        "            _Unequal(owned, False, round_trip)\n",
         TESTS,
     ),
     Mutation(
@@ -423,7 +423,7 @@ COPYING_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     Mutation(
         "tables: members are sent the table before",
-        "cluster/partitions/updates.py",
+        "cluster/partitions/service.py",
         "            self._target = table\n            self._made.clear()\n",
         "            self._target = table\n",
         FOLLOWING_TESTS,

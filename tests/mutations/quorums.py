@@ -79,8 +79,8 @@ QUORUM_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "strikes: a copy is struck for having too much to do",
         SENDING,
-        "        if not isinstance(error, OverloadedError):\n            self._complain(holder)\n",
-        "        self._complain(holder)\n",
+        "        if not isinstance(error, OverloadedError):\n            self._report_unreachable(holder)\n",
+        "        self._report_unreachable(holder)\n",
         SENT,
     ),
     Mutation(

@@ -133,8 +133,8 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "batches of writes: those of lost partitions are sent",
         SENDING,
-        "                wanted += [one for one in pending.parts if self._is_wanted(holder, one)]\n",
-        "                wanted += [one for one in _apart([pending]) if holder]\n",
+        "                awaited += [one for one in pending.parts if self._is_awaited(holder, one)]\n",
+        "                awaited += [one for one in _apart([pending]) if holder]\n",
         SENT,
     ),
     Mutation(

@@ -164,9 +164,9 @@ def claim(path: Path) -> BinaryIO | None:
     try:
         status = os.fstat(file.fileno())
         if not _is_ours(status):
-            raise PermissionError(errno.EPERM, "another user made it")
+            raise PermissionError(errno.EPERM, "another user owns it")
         if not stat.S_ISREG(status.st_mode):
-            raise OSError(errno.EINVAL, "it is no regular file")
+            raise OSError(errno.EINVAL, "it is not a regular file")
         if lock(file) and os.path.samestat(status, path.lstat()):
             return file
     except FileNotFoundError:

@@ -20,7 +20,7 @@ UNSETTLED: Final = -1
 
 
 @dataclass(frozen=True, slots=True)
-class Memory:
+class DeleteHistory:
     """The period for which the cluster has the tombstones of all deletes.
 
     Args:

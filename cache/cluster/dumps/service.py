@@ -50,7 +50,7 @@ from cache.cluster.dumps.file import (
 )
 from cache.cluster.dumps.rules import (
     UNSETTLED,
-    Memory,
+    DeleteHistory,
     StartState,
     is_merging,
     knows_last_run,
@@ -196,7 +196,7 @@ class Dumps:
         self._replication = replication
         self._repair = repair
         self._clock = clock
-        self._memory = Memory()
+        self._history = DeleteHistory()
         self._found: list[_Dump] = []
         self._ignored: set[Path] = set()
         """Files that this member cannot load. It examines each of them once."""
@@ -299,10 +299,10 @@ class Dumps:
         """
         if not knows_last_run([self._progress()]):
             return 0
-        self._memory = self._memory_of_dumps()
+        self._history = self._history_of_dumps()
         self._replication.budget.expect(self._config.partition_count)
         loaded = 0
-        for dump in self._counting():
+        for dump in self._valid_dumps():
             count = 0
             for block in dump.blocks():
                 count += self._put(block, dump.written_at)
@@ -311,21 +311,21 @@ class Dumps:
             loaded += count
         return loaded
 
-    def _memory_of_dumps(self, others: Sequence[StartProgress] = ()) -> Memory:
+    def _history_of_dumps(self, others: Sequence[StartProgress] = ()) -> DeleteHistory:
         """Return the delete history of a cluster that starts now with the dumps here and of `others`."""
         now = self._clock.monotonic()
         found = [(now - dump.written_at, dump.header.remembered) for dump in self._found]
         found += [(one.downtime, one.before - one.downtime) for one in others]
-        return Memory(now, reach_at_start(found), min(found, default=(0.0,))[0])
+        return DeleteHistory(now, reach_at_start(found), min(found, default=(0.0,))[0])
 
-    def _counting(self) -> list[_Dump]:
+    def _valid_dumps(self) -> list[_Dump]:
         """Return the found dumps that are still valid, and remove the others."""
         now = self._clock.monotonic()
-        reach = self._memory.reach(now, self._config.tombstone_lifetime)
+        reach = self._history.reach(now, self._config.tombstone_lifetime)
         for dump in [dump for dump in self._found if now - dump.written_at > reach]:
             logger.warning(
-                "dumps.outlived path=%s age=%.0f: removed unread, because the cluster went on without it, and"
-                " may have forgotten deletes since",
+                "dumps.outlived path=%s age=%.0f: removed unread, because the cluster kept running without it"
+                " and may have discarded the tombstones of later deletes",
                 *(dump.path, now - dump.written_at),
             )
             self._found.remove(dump)
@@ -382,7 +382,7 @@ class Dumps:
         self._whole = (self._whole or frozenset()).union(dump.whole)
         age = self._clock.monotonic() - dump.written_at
         logger.info("dumps.loaded path=%s entries=%d age=%.1f", dump.path, count, age)
-        if self._memory.began_stale(dump.written_at - dump.header.remembered):
+        if self._history.began_stale(dump.written_at - dump.header.remembered):
             logger.warning(
                 "dumps.stale_start path=%s: the cluster began with the much older dump of another host, so"
                 " keys that were deleted in between may be back. Clear the maps for which that matters",
@@ -445,9 +445,9 @@ class Dumps:
 
     async def _bring(self) -> None:
         """Send the entries of the found dumps to their owners, as far as the owners respond."""
-        if self._memory == Memory():
+        if self._history == DeleteHistory():
             return  # The delete history is unknown, so valid dumps could be removed as outdated.
-        for dump in self._counting():
+        for dump in self._valid_dumps():
             try:
                 self._keep(dump, await self._bring_one(dump))
             except CacheError as error:  # The next round retries the whole dump.
@@ -499,7 +499,7 @@ class Dumps:
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
         mine = self._progress()
-        memory = self._memory_of_dumps() if self._memory == Memory() else self._memory
+        history = self._history_of_dumps() if self._history == DeleteHistory() else self._history
         # A leaving member migrates its entries to a joining member that it knows. Otherwise it may dump.
         is_leaving = self._membership.local().leaving
         is_known = peer.member is not None and self._membership.member(peer.member) is not None
@@ -511,9 +511,9 @@ class Dumps:
             settled_version=mine.settled_version,
             is_leaving=is_leaving,
             whole=None if mine.is_open or mine.whole is None else sorted(mine.whole),
-            lived=self._clock.monotonic() - self._memory.began_at,
-            before=memory.before,
-            downtime=memory.downtime,
+            lived=self._clock.monotonic() - self._history.began_at,
+            before=history.before,
+            downtime=history.downtime,
             was_last=mine.was_last,
         )
 
@@ -540,14 +540,16 @@ class Dumps:
         if any(one.is_dumping for one in told):  # Await its dump, whatever the others report.
             self._saw_dumping, self._whole = True, self._whole or frozenset()
         progress = [_progress_of(answer, trusts_leaver=not self._saw_dumping) for answer in told]
-        if self._memory == Memory():
+        if self._history == DeleteHistory():
             now = self._clock.monotonic()
             if known := [answer for answer in told if answer.lived < math.inf]:
-                self._memory = Memory(now - known[0].lived, known[0].before, known[0].downtime)
+                self._history = DeleteHistory(
+                    now - known[0].lived, known[0].before, known[0].downtime
+                )
             elif len(told) == len(others) and (
                 is_late or knows_last_run([self._progress(), *progress])
             ):
-                self._memory = self._memory_of_dumps([one for one in told if one.is_loading])
+                self._history = self._history_of_dumps([one for one in told if one.is_loading])
         return progress
 
     async def _ask(self, address: Address) -> Reply | None:
@@ -676,7 +678,7 @@ class Dumps:
             boot=self._boot,
             monotonic=now,
             wall=self._clock.wall(),
-            remembered=self._memory.reach(now, self._config.tombstone_lifetime),
+            remembered=self._history.reach(now, self._config.tombstone_lifetime),
             owned=owned,
         )
         try:

@@ -20,7 +20,6 @@ from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.coordinator import Coordinator, elect
 from cache.cluster.partitions.table import Table, TableVersion
-from cache.cluster.partitions.updates import TableUpdates
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.messages import (
@@ -100,7 +99,7 @@ class PartitionService:
         self._seen: dict[MemberId, None] = {}
         self._confirmed: dict[MemberId, Table] = {}
         self._pushing: dict[MemberId, None] = {}
-        self._updates = TableUpdates()
+        self._updates = _TableUpdates()
         self._releasing: dict[MemberId, None] = {}
         self._refreshing: asyncio.Future[None] | None = None
         self._tables_adopted = metrics.counter("partitions.tables_adopted")
@@ -545,3 +544,23 @@ class PartitionService:
         answer = await self._rpc.call(member.address, message, timeout=2 * CALL_TIMEOUT)
         assert isinstance(answer, Released)
         return answer.partitions
+
+
+class _TableUpdates:
+    """Caches the messages that update members to the latest table, one for each previous table."""
+
+    def __init__(self) -> None:
+        self._target: Table | None = None
+        self._made: dict[TableVersion | None, PushTable | TableChanges] = {}
+
+    def message(self, table: Table, base: Table | None) -> PushTable | TableChanges:
+        """Return the changes from `base` to `table`, or the whole table if `base` is None."""
+        if self._target is not table:
+            self._target = table
+            self._made.clear()
+        known = None if base is None else base.id
+        message = self._made.get(known)
+        if message is None:
+            message = PushTable(table.to_record()) if base is None else table.changes_record(base)
+            self._made[known] = message
+        return message

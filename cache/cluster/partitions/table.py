@@ -184,7 +184,10 @@ class Table:
         table = Table._taken(record.table, self.rows, places)
         if not self.addresses.keys() <= table.addresses.keys():
             holders = (holder for row in table.rows for holder in row.holders)
-            _require(all(holder in table.addresses for holder in holders), "has a holder it lacks")
+            _require(
+                all(holder in table.addresses for holder in holders),
+                "has a holder without an address",
+            )
         return table
 
     @staticmethod
@@ -193,7 +196,7 @@ class Table:
         members = [MemberId(member) for member in record.members]
         _require(all(members), "has a member without an id")
         _require(len(dict.fromkeys(members)) == len(members), "lists a member twice")
-        _require(len(record.addresses) == len(members), "has not one address per member")
+        _require(len(record.addresses) == len(members), "does not have one address per member")
         taken = _rows_from_records(record.rows, members)
         if rows:
             changed = list(rows)
@@ -277,7 +280,7 @@ def _row_from_record(record: RowRecord, members: list[MemberId]) -> Row:
     if len(set(holders)) != len(holders):
         raise _refusal("lists a holder twice in a row")
     if holders and not 0 <= min(holders) <= max(holders) < len(members):
-        raise _refusal("has a holder that is no member")
+        raise _refusal("has a holder that is not a member")
     return Row(
         record.epoch,
         tuple([members[holder] for holder in record.replicas]),
@@ -300,4 +303,4 @@ def _require(condition: bool, complaint: str) -> None:
 
 
 def _refusal(complaint: str) -> RemoteProtocolError:
-    return RemoteProtocolError(f"partition table refused: it {complaint}")
+    return RemoteProtocolError(f"partition table rejected: it {complaint}")

@@ -111,12 +111,12 @@ class MapBookkeeping:
                     self._wheel.add("", key, now + self.rules.max_idle)
                 self._used[key] = now
             if self._wheel.count > REFERENCES_FACTOR * len(self._used) + REFERENCES_MIN:
-                self._refer_anew()
+                self._rebuild_wheel()
         count = len(read) + len(self._fresh)
         self._fresh.clear()
         return count
 
-    def _refer_anew(self) -> None:
+    def _rebuild_wheel(self) -> None:
         self._wheel = ExpiryWheel()
         for key, used_at in self._used.items():
             self._wheel.add("", key, used_at + self.rules.max_idle)
@@ -125,7 +125,7 @@ class MapBookkeeping:
         """Count every entry as used now, because this member has become the owner."""
         if self._is_idle_bounded:
             self._used = dict.fromkeys(live, now)
-            self._refer_anew()
+            self._rebuild_wheel()
 
     def demote(self) -> None:
         """Discard all uses, because another member owns the partition."""

@@ -64,22 +64,22 @@ class MemoryBudget:
         """Whether writes must be rejected for lack of memory."""
         return self.usage.limit is not None and self.usage.bytes > FULL_FACTOR * self.usage.limit
 
-    def make(
+    def evict(
         self, replica: PartitionReplica, written: Iterable[tuple[str, bytes]]
     ) -> list[KeyVersion]:
         """Evict a bounded number of entries if the replica is over a limit; return them.
 
         The keys in `written` are never evicted.
         """
-        kept = dict.fromkeys(written)
+        protected = dict.fromkeys(written)
         dropped: list[KeyVersion] = []
-        for name in dict.fromkeys(name for name, _ in kept):
+        for name in dict.fromkeys(name for name, _ in protected):
             books = replica.bookkeeping.get(name)
             if books is not None and books.rules.bounded:
-                self._drop(replica, kept, dropped, partial(self._crowded, name, books))
+                self._drop(replica, protected, dropped, partial(self._crowded, name, books))
         self._drop(
             replica,
-            kept,
+            protected,
             dropped,
             lambda: replica.largest_map() if replica.memory_bytes > self.share else None,
         )
@@ -90,7 +90,7 @@ class MemoryBudget:
         bounded = [
             (name, b"") for name, books in replica.bookkeeping.items() if books.rules.bounded
         ]
-        while self.make(replica, bounded):
+        while self.evict(replica, bounded):
             pass
 
     def _crowded(self, name: str, books: MapBookkeeping) -> str | None:
@@ -101,13 +101,13 @@ class MemoryBudget:
     def _drop(
         self,
         replica: PartitionReplica,
-        kept: dict[tuple[str, bytes], None],
+        protected: dict[tuple[str, bytes], None],
         dropped: list[KeyVersion],
         crowded: Callable[[], str | None],
     ) -> None:
-        most = len(dropped) + EVICTED_MAX + len(kept)
+        most = len(dropped) + EVICTED_MAX + len(protected)
         while len(dropped) < most and (name := crowded()) is not None:
-            victim = replica.victim(name, kept)
+            victim = replica.victim(name, protected)
             if victim is None:
                 break
             replica.drop(victim)

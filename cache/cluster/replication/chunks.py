@@ -107,13 +107,13 @@ class Cutter:
             [NEVER] if is_endless else [remaining(end, now) for end in ends],
         )
 
-    def _take(self, name: str, room: int) -> tuple[list[bytes], list[Entry], int]:
+    def _take(self, name: str, space: int) -> tuple[list[bytes], list[Entry], int]:
         """Take approximately `space` bytes of a map's entries; return keys, entries and their size.
 
         The entries are read in bulk and measured afterwards, because that is several times faster.
         """
         entries = self._replica.entries(name)
-        count = max(1, room // self._entry_bytes)
+        count = max(1, space // self._entry_bytes)
         while True:
             keys = present = self._keys[name][self._at : self._at + count]
             try:
@@ -123,7 +123,7 @@ class Cutter:
                 found = list(map(entries.__getitem__, present))
             size = OVERHEAD_BYTES * len(found) + sum(map(len, present))
             size += sum(map(len, filter(None, [entry.value for entry in found])))
-            if size <= 2 * room or len(present) <= 1:
+            if size <= 2 * space or len(present) <= 1:
                 break
             count = (len(keys) + 1) // 2
         self._at += len(keys)

@@ -102,12 +102,12 @@ class Commits:
             replica.operations.recent[plain] = changes[0][1]
         if operations:
             self._replication.remember(replica, operations)
-        if replica.operations.untold:
-            operations = (*operations, *replica.operations.take_untold())
+        if replica.operations.unsent:
+            operations = (*operations, *replica.operations.take_unsent())
         evicted = [victim for victim in dropping if replica.drop(victim)]
         if replica.memory_bytes > self._budget.share or replica.bookkeeping:
             # The holders receive the evictions with the write.
-            made = self._budget.make(replica, [(map_name, key) for map_name, key, _ in changes])
+            made = self._budget.evict(replica, [(map_name, key) for map_name, key, _ in changes])
             self._evicted.add(len(made))
             evicted += made
         if not ownership.holders:
@@ -132,7 +132,7 @@ class Commits:
     ) -> PendingWrite | None:
         """Commit one plain write with the number `operation`. This is the fast path of `commit`."""
         replica = ownership.replica
-        if replica.bookkeeping or self._budget.usage.limit is not None or replica.operations.untold:
+        if replica.bookkeeping or self._budget.usage.limit is not None or replica.operations.unsent:
             return self.commit(ownership, [(map_name, key, entry)], plain=operation)
         self._writes.value += 1
         before = replica.entry(map_name, key)
@@ -195,7 +195,7 @@ class Commits:
                 if (
                     (done.recent and first + place in done.recent)
                     or (done.before and first + place in done.before)
-                    or done.untold
+                    or done.unsent
                     or each_alone
                     or replica.bookkeeping
                     or len(value) >= BATCH_BYTES_MAX
@@ -285,4 +285,4 @@ class Commits:
             overdue += one.take_apart() if isinstance(one, PendingBatch) else (one,)
         for pending in overdue:
             self._overdue.add()
-            pending.fail(IndeterminateError("no copy confirmed it in time"))
+            pending.fail(IndeterminateError("the replicas did not confirm the write in time"))

@@ -62,9 +62,8 @@ class Window:
     def __init__(self, chunks: int, chunk_bytes: int) -> None:
         self.chunks = chunks
         self._chunk_bytes = chunk_bytes
-        self._full_bytes = (
-            chunks * chunk_bytes - chunk_bytes // 2
-        )
+        # A chunk may be slightly smaller than `chunk_bytes`.
+        self._full_bytes = chunks * chunk_bytes - chunk_bytes // 2
         self._bytes = 0
         self._in_flight = 0
         """Bytes in flight, with large messages counted in full."""
@@ -135,7 +134,7 @@ class Copier:
         ownership: Ownership,
         keys: Mapping[str, list[bytes]],
         address: Address,
-        away: float,
+        round_trip: float,
     ) -> None:
         """Send entries, with their times to live shortened by `round_trip` seconds.
 
@@ -149,7 +148,7 @@ class Copier:
         try:
             while keys:
                 late = {}
-                away = await self._send_once(ownership, keys, address, away, late)
+                round_trip = await self._send_once(ownership, keys, address, round_trip, late)
                 owed, keys = late, by_map(late)
         finally:
             self._replication.delayed_ttls.note(ownership.partition, address, {**owed, **late})
@@ -159,14 +158,14 @@ class Copier:
         ownership: Ownership,
         keys: Mapping[str, list[bytes]],
         address: Address,
-        away: float,
+        round_trip: float,
         late: dict[Key, None],
     ) -> float:
         """Send entries once, and return the seconds that the slowest chunk took.
 
         Keys that may expire late are added to `late`, even if the transfer fails.
         """
-        slowest = away
+        slowest = round_trip
         sent: deque[_Sent] = deque()
         window = self._window_to(address, ownership)
         cutter = Cutter(ownership.replica, keys, self._replication.config.chunk_bytes)
@@ -174,7 +173,7 @@ class Copier:
             while True:
                 await window.open()
                 now = self._clock.monotonic()
-                message = cutter.cut(ownership.partition, ownership.epoch, now + away)
+                message = cutter.cut(ownership.partition, ownership.epoch, now + round_trip)
                 if message is None:
                     window.pass_on()
                     break
@@ -185,9 +184,9 @@ class Copier:
                 sent.append((now, message, call))
                 self._keys_sent.add(len(message.keys))
                 if len(sent) >= window.chunks:
-                    slowest = max(slowest, await self._confirmed(ownership, sent, away, late))
+                    slowest = max(slowest, await self._confirmed(ownership, sent, round_trip, late))
             while sent:
-                slowest = max(slowest, await self._confirmed(ownership, sent, away, late))
+                slowest = max(slowest, await self._confirmed(ownership, sent, round_trip, late))
         finally:
             for _, message, call in sent:
                 if not call.cancel() and not call.cancelled():
@@ -222,14 +221,14 @@ class Copier:
             await call
 
     async def _confirmed(
-        self, ownership: Ownership, sent: deque[_Sent], away: float, late: dict[Key, None]
+        self, ownership: Ownership, sent: deque[_Sent], round_trip: float, late: dict[Key, None]
     ) -> float:
         """Wait for the response to the oldest chunk, and return the seconds that it took."""
         sent_at, message, call = sent[0]
         answer = await call
         assert isinstance(answer, Replicated)
         seconds = self._clock.monotonic() - sent_at
-        if seconds > away + TRANSIT_MAX:
+        if seconds > round_trip + TRANSIT_MAX:
             late.update(dict.fromkeys(mortal(message)))
         if answer.newer:
             self._on_newer(ownership, answer.newer, answer.operations, sent_at)

@@ -46,13 +46,13 @@ class Handover:
                 frozen.append(ownership)
         writes = [p.future for owned in frozen for p in owned.writes() if not p.is_over]
         if writes:
-            ways, addresses = (
+            round_trips, addresses = (
                 self._replication.round_trips,
                 self._replication.partitions.table.addresses,
             )
             holders = dict.fromkeys(holder for owned in frozen for holder in owned.holders)
-            way = max(ways.to(addresses.get(holder)) for holder in holders)
-            await asyncio.wait(writes, timeout=DRAIN_TIMEOUT + way)
+            slowest = max(round_trips.to(addresses.get(holder)) for holder in holders)
+            await asyncio.wait(writes, timeout=DRAIN_TIMEOUT + slowest)
         released = []
         for ownership in frozen:
             if any(pending.waiting for pending in ownership.pending):

@@ -46,8 +46,8 @@ from cache.errors import (
 )
 from cache.metrics import Metrics
 
-GROWN_OLD: Final = "{} was stalled: times to live may have grown old"
-DAMAGED: Final = "a version is a century ahead: no clock gave it"
+GROWN_OLD: Final = "{} was stalled, so the times to live in this request may be out of date"
+DAMAGED: Final = "a version is a century ahead of this member's clock, so it is corrupt"
 
 _hlc_of: Final = attrgetter("hlc")
 
@@ -195,7 +195,7 @@ class Holder:
             self._fenced.add()
             raise NotOwnerError(
                 f"epoch {epoch} of partition {partition} is over: "
-                f"{row.owner} owns it in epoch {row.epoch}"
+                f"the owner is {row.owner}, in epoch {row.epoch}"
             )
 
     def _raise_fence(self, partition: int, epoch: int) -> None:
@@ -210,7 +210,7 @@ class Holder:
             ownership.fence = epoch
             self._replication.refresh_serving(partition)
             ownership.abandon(
-                IndeterminateError("another member took the partition over meanwhile")
+                IndeterminateError("another member took over the partition during the write")
             )
             self._handover.fenced()
 

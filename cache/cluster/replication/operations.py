@@ -38,24 +38,24 @@ LARGE_BYTES: Final = 2 * RECORD_BYTES
 DROPPED: Final = b"\x01"
 """Replaces a result that was dropped to free memory."""
 
-Kept = bytes | OperationRecord
+Completed = bytes | OperationRecord
 """The key of a plain write, or the result of another operation."""
 
 
 class Callers:
     """Tracks which operations their callers have declared over. All replicas of a member share it."""
 
-    __slots__ = ("_heard", "over")
+    __slots__ = ("_active", "over")
 
     def __init__(self) -> None:
         self.over: dict[int, int] = {}
         """For each span: the number below which all operations are over."""
-        self._heard: dict[int, None] = {}
+        self._active: dict[int, None] = {}
 
     def advance(self, over: int) -> None:
         """Record that a caller's operations below `over` are over. Calls may arrive out of order."""
         span = over >> SPAN_BITS
-        self._heard[span] = None
+        self._active[span] = None
         if over > self.over.get(span, 0):
             self.over[span] = over
 
@@ -65,8 +65,8 @@ class Callers:
 
     def turn(self) -> None:
         """Start a generation, and discard the callers that were inactive during the last one."""
-        self.over = {span: over for span, over in self.over.items() if span in self._heard}
-        self._heard = {}
+        self.over = {span: over for span, over in self.over.items() if span in self._active}
+        self._active = {}
 
 
 class HasOperations(Protocol):
@@ -151,16 +151,16 @@ class Operations:
         unsorted: holds further plain writes of this partition.
     """
 
-    __slots__ = ("_unsorted", "_usage", "before", "recent", "size_bytes", "untold")
+    __slots__ = ("_unsorted", "_usage", "before", "recent", "size_bytes", "unsent")
 
     def __init__(self, usage: Usage, unsorted: Unsorted | None = None) -> None:
         self._usage = usage
         self._unsorted = Unsorted(Callers(), {}) if unsorted is None else unsorted
-        self.recent: dict[int, Kept] = {}
+        self.recent: dict[int, Completed] = {}
         """Operations of this generation, oldest first. Hot paths add plain writes directly."""
-        self.before: dict[int, Kept] = {}
+        self.before: dict[int, Completed] = {}
         """Operations of the previous generation."""
-        self.untold: dict[int, None] = {}
+        self.unsent: dict[int, None] = {}
         """Operations that changed nothing. They are replicated with the next write."""
         self.size_bytes = 0
         """Approximate memory of the results."""
@@ -185,12 +185,12 @@ class Operations:
         therefore replicated with the next write, see `take_unsent`.
         """
         self.remember(operation)
-        self.untold[operation.id] = None
+        self.unsent[operation.id] = None
 
-    def take_untold(self) -> list[OperationRecord]:
+    def take_unsent(self) -> list[OperationRecord]:
         """Return the records that the next write must replicate, and mark them as sent."""
-        untold, self.untold = self.untold, {}
-        return [operation for number in untold if (operation := self.get(number)) is not None]
+        unsent, self.unsent = self.unsent, {}
+        return [operation for number in unsent if (operation := self.get(number)) is not None]
 
     def forget(self, operation: int) -> None:
         """Discard the record of an operation that was rolled back, so that a retry runs it again."""
@@ -227,8 +227,8 @@ class Operations:
         self.recent = _under_way(self.recent, callers)
         self.before = _under_way(self.before, callers)
         self._measure()
-        if self.untold:
-            self.untold = {number: None for number in self.untold if self.get(number) is not None}
+        if self.unsent:
+            self.unsent = {number: None for number in self.unsent if self.get(number) is not None}
 
     def drop_results(self) -> None:
         """Drop large results to free memory. Their operations stay recorded as completed."""
@@ -293,7 +293,7 @@ def in_chunks(
         yield chunk, size
 
 
-def _under_way(generation: dict[int, Kept], callers: Callers) -> dict[int, Kept]:
+def _under_way(generation: dict[int, Completed], callers: Callers) -> dict[int, Completed]:
     if not generation:
         return generation
     first, last = min(generation), max(generation)
@@ -306,13 +306,13 @@ def _under_way(generation: dict[int, Kept], callers: Callers) -> dict[int, Kept]
     return {} if last < over else {n: kept for n, kept in generation.items() if n >= over}
 
 
-def _record(operation: int, kept: Kept) -> OperationRecord:
+def _record(operation: int, kept: Completed) -> OperationRecord:
     if isinstance(kept, bytes):
         return OperationRecord(operation, "", kept, None)
     return kept
 
 
-def _size(kept: Kept) -> int:
+def _size(kept: Completed) -> int:
     if isinstance(kept, bytes):
         return 0
     return RECORD_BYTES + len(kept.key) + len(kept.result or b"")

@@ -1,11 +1,11 @@
-"""Reads of one key on a member: what it remembers first, then its copy, then whoever owns the key.
+"""Reads one key on a member: from the cache of decoded values, else the local replica, else the owner.
 
-The most frequent calls there are; the first steps of each are all that a read of a remembered key runs. This
-module can be compiled (`cache.accelerator`), and is what runs when it was not. Both do the same because
+These are the most frequent calls, so a cached read runs only their first few lines. The module can be
+compiled (`cache.accelerator`). Two rules keep the compiled and the interpreted form equivalent:
 
-* what a caller gives is `object` to the code: compiled code raises a `TypeError` for what is not of the type
-  it is annotated with, before anything here could say what is wrong with a key;
-* the compiler sees this file alone, so that nothing of another one is compiled in.
+* Arguments from callers are annotated as `object`. Otherwise compiled code would raise a `TypeError` before
+  this code could explain what is wrong with a key.
+* The compiler sees only this file, so no code of another module is compiled in.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ D = TypeVar("D")
 
 
 class Validity:
-    """Until when what is served here may be read: a process that stood still may have been replaced."""
+    """The instant until which local reads are allowed. A stalled member may have been replaced as owner."""
 
     __slots__ = ("until",)
 
@@ -47,9 +47,9 @@ class Counts:
 
 
 class ReadSource(Protocol):
-    """What reads of one map are done with."""
+    """The access to one map that `OwnedReads` needs."""
 
-    recent: dict[str, Any]  # Any: values, or pairs of one and the instant at which it ends.
+    recent: dict[str, Any]  # Any: a value, or a pair of a value and its expiry.
     recent_bytes_max: int
     validity: Validity
     now: Callable[[], float]
@@ -58,34 +58,34 @@ class ReadSource(Protocol):
     def begin_read(
         self, key: Key, max_staleness: float | None, *, is_attempt: bool
     ) -> Entry | asyncio.Future[Any] | Awaitable[bytes | None] | None:
-        """Return the live entry of a key that is served here, None if absent; else what to await.
+        """Return the live entry of a locally served key, None if it is absent, or else an awaitable.
 
-        A future is a first attempt: what it resolves with is for `value_of`, unless it is bytes or None, and
-        if it fails, `read_again`.
+        A future is a first attempt. Pass its result to `value_of` unless it is bytes or None. Call
+        `read_again` if it fails.
         """
-        # Any: what a member answered
+        # Any: a member's response
         ...
 
     def value_of(self, answer: Any) -> bytes | None:
         """Return the encoded value that a first attempt resolved with, None if absent."""
-        # Any: what a member answered
+        # Any: a member's response
         ...
 
     async def read_again(self, key: Key, began_at: float, error: CacheError) -> bytes | None:
-        """Return what a read found whose first attempt failed with `error`, or raise it."""
+        """Retry a read whose first attempt failed with `error`, or raise that error."""
         ...
 
     def read_here(self, key: Key) -> Entry | bytes | None:
-        """Return the live entry of a key that is served here, the bytes of a near copy, or None."""
+        """Return the live entry of a locally served key, the bytes of a near cache entry, or None."""
         ...
 
     def remember(self, key: str, entry: Entry, value: object) -> None:
-        """Keep the value of an entry that was read in this turn of the loop."""
+        """Cache the value of an entry that was read in this iteration of the event loop."""
         ...
 
 
 class OwnedReads(Generic[V]):
-    """`get` of a map, awaited and not."""
+    """Implements `get` of a map, and its synchronous counterpart for local keys."""
 
     def __init__(self, access: ReadSource, counts: Counts) -> None:
         self._counts = counts
@@ -104,8 +104,9 @@ class OwnedReads(Generic[V]):
     ) -> object:
         """Return the value of `key`, or `default`. A stored None is a value: see `exists`.
 
-        `max_staleness` is by how many seconds this read may be behind the owner: less than the bound of
-        the near cache, 0 to ask the owner. It also keeps backups from answering for a silent owner.
+        `max_staleness` limits the seconds by which this read may lag behind the owner. It tightens the bound
+        of the near cache, and 0 always reads from the owner. It also keeps backups from responding in place
+        of an unresponsive owner.
         """
         if type(key) is str and (value := self._recent.get(key)) is not None:
             now = self._now()
@@ -142,7 +143,7 @@ class OwnedReads(Generic[V]):
     @overload
     def read_here(self, key: Key, missing: D) -> V | D: ...
     def read_here(self, key: object, missing: object) -> object:
-        """Return the value of `key` if this member has it, as owner or near, else `missing`; no await."""
+        """Return the value of `key` if this member owns it or has it in a near cache, else `missing`."""
         if type(key) is str and (value := self._recent.get(key)) is not None:
             now = self._now()
             if now <= self._validity.until:
@@ -159,7 +160,7 @@ class OwnedReads(Generic[V]):
         return self._value_of(key, found)
 
     def _value_of(self, key: object, found: Entry | bytes) -> object:
-        """Return the value of what was found here: an entry, which is remembered, or a near copy."""
+        """Decode an owned entry and cache its value, or decode the bytes of a near cache entry."""
         raw = found.value if isinstance(found, Entry) else found
         assert raw is not None, "an entry that was found lives"
         value: object = self._reads_from.decode(raw)

@@ -189,7 +189,7 @@ class PendingWrite:
         if not self.waiting if self.needed is None else self.needed <= 0:
             self._end(None)
         elif not self.waiting:
-            self.fail(IndeterminateError("fewer copies than write_quorum were left to confirm"))
+            self.fail(IndeterminateError("fewer replicas than write_quorum were left to confirm"))
 
     def fail(self, error: CacheError) -> None:
         """Stop waiting for confirmations, and fail with `error` unless the outcome is already known."""
@@ -319,7 +319,7 @@ class PendingBatch:
     def take_apart(self) -> Sequence[PendingWrite]:
         """Split the batch into individual writes, which replace it everywhere; return them."""
         if self.parts is None:
-            assert not self.is_over, "what has ended stands nowhere"
+            assert not self.is_over, "a finished batch cannot be split"
             self._left = len(self.keys)
             self.parts = [self._part(place) for place in range(self._left)]
             of_partition: dict[Ownership, dict[Pending, None]] = {}
@@ -371,7 +371,6 @@ class Ownership:
         "pending",
         "replica",
         "row",
-        "running",
         "settled",
     )
 
@@ -394,8 +393,6 @@ class Ownership:
         self.pending: dict[Pending, None] = {}
         """Unconfirmed writes, in the order in which they were applied."""
         replica.pending = self.pending
-        self.running: dict[bytes, asyncio.Future[None]] = {}
-        """Operation ids in flight, so that a retry waits for the first attempt."""
 
     @property
     def serving(self) -> bool:

@@ -43,11 +43,19 @@ class RecentReads:
         is_node_thread: returns whether the caller runs in the node's thread.
     """
 
-    __slots__ = ("_is_home", "_limit", "_maps", "_passed", "_turns", "forgotten", "size_bytes")
+    __slots__ = (
+        "_is_node_thread",
+        "_limit",
+        "_maps",
+        "_passed",
+        "_turns",
+        "forgotten",
+        "size_bytes",
+    )
 
-    def __init__(self, limit: int, is_home: Callable[[], bool] = lambda: True) -> None:
+    def __init__(self, limit: int, is_node_thread: Callable[[], bool] = lambda: True) -> None:
         self._limit = limit
-        self._is_home = is_home
+        self._is_node_thread = is_node_thread
         self._maps: dict[str, dict[str, object]] = {}
         self._passed = 0
         self._turns = 1
@@ -75,7 +83,7 @@ class RecentReads:
         if self._passed < self._turns:
             return False
         self._passed = 0
-        return self._is_home()
+        return self._is_node_thread()
 
     def note(self, map_name: str, key: bytes, value: object, entry: Entry) -> bool:
         """Cache the value of an entry that is being served; return whether it was added.

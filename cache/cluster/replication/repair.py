@@ -67,7 +67,7 @@ OFFER_INTERVAL: Final = 1.0
 OFFERS_AT_ONCE: Final = 16
 """Partitions that are offered concurrently. Each takes two round trips, and a leaving member has hundreds."""
 
-DOUBT_INTERVAL: Final = 1.0
+NEEDS_REPAIR_INTERVAL: Final = 1.0
 """Seconds between comparisons while some replicas may lack a write."""
 
 SETTLE_PATIENCE: Final = 10.0
@@ -96,7 +96,7 @@ class Repair:
         self._copier = Copier(replication, metrics, self._merge)
         self._bringing_up: dict[MemberId, float] = {}
         """For each joining member that this one fills: when complete replicas were last reported."""
-        self._late = replication.delayed_ttls
+        self._delayed_ttls = replication.delayed_ttls
         self._unasked: dict[Ownership, dict[MemberId, None]] = {}
         """For each partition that is not served yet: the holders that must be queried first."""
         self._table_changed = asyncio.Event()
@@ -121,7 +121,7 @@ class Repair:
         self._scope.spawn(self._offer_orphans(), name="offer_orphans")
 
     def _on_table(self, old: Table, new: Table) -> None:
-        self._late.keep(self._replication.owned)
+        self._delayed_ttls.keep(self._replication.owned)
         self._copier.keep(new.addresses.values())
         self._replication.round_trips.keep(new.addresses.values())
         self._table_changed.set()
@@ -219,15 +219,15 @@ class Repair:
         asked_at = self._clock.monotonic()
         answer = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
         assert isinstance(answer, Digests)
-        away = self._clock.monotonic() - asked_at
-        self._replication.round_trips.note(address, away)
+        round_trip = self._clock.monotonic() - asked_at
+        self._replication.round_trips.note(address, round_trip)
         theirs = {partition: (count, digest) for partition, count, digest in answer.digests}
         found = [(owned, *theirs.get(owned.partition, (0, 0))) for owned in batch]
         return [
-            _Unequal(owned, count == 0, away)
+            _Unequal(owned, count == 0, round_trip)
             for owned, count, digest in found
             if (count, digest) != (owned.replica.entry_count, owned.replica.digest())
-            or self._late.has(owned.partition, address)
+            or self._delayed_ttls.has(owned.partition, address)
         ]
 
     # -- settling ----------------------------------------------------------------------------
@@ -240,7 +240,7 @@ class Repair:
         }
         for ownership, left in list(self._unasked.items()):
             for holder in [one for one in left if one not in ownership.row.holders]:
-                self._heard(ownership, holder)
+                self._mark_queried(ownership, holder)
         for ownership in owned.values():
             if not ownership.settled and ownership not in self._unasked:
                 # A joining member may still have writes that it confirmed before it was removed.
@@ -256,7 +256,7 @@ class Repair:
         while todo := [one for one in taken if holder in self._unasked.get(one, ())]:
             if self._clock.monotonic() >= give_up_at:
                 for ownership in todo:
-                    self._heard(ownership, holder)
+                    self._mark_queried(ownership, holder)
                 return
             try:
                 for start in range(0, len(todo), DIGEST_BATCH):
@@ -273,16 +273,16 @@ class Repair:
         unequal = {one.ownership: None for one in found if not one.is_empty}
         for ownership in batch:
             if ownership not in unequal:
-                self._heard(ownership, holder)
+                self._mark_queried(ownership, holder)
         for ownership in unequal:
             partition, replica = ownership.partition, ownership.replica
             buckets = await self._differing_buckets(partition, replica, address)
             for some in batches(buckets, replica.entry_count):
                 theirs = await self._versions(partition, some, address)
                 await self._fetch(ownership, difference(replica.versions(some), theirs)[1], address)
-            self._heard(ownership, holder)
+            self._mark_queried(ownership, holder)
 
-    def _heard(self, ownership: Ownership, holder: MemberId) -> None:
+    def _mark_queried(self, ownership: Ownership, holder: MemberId) -> None:
         """Stop waiting for `holder`, and serve the partition if it was the last one."""
         left = self._unasked.get(ownership, {})
         if left.pop(holder, holder) is None and not left:
@@ -296,25 +296,25 @@ class Repair:
         """Make the replica at `address` and the local one equal."""
         self._differences.add()
         async with self._slots:
-            ownership, away = found.ownership, found.away
+            ownership, round_trip = found.ownership, found.round_trip
             partition, replica, send = ownership.partition, ownership.replica, self._copier.send
             buckets: list[int] = []
             if not found.is_empty:
                 asked_at = self._clock.monotonic()
                 buckets = await self._differing_buckets(partition, replica, address)
-                away = self._clock.monotonic() - asked_at
-            late = self._late.take(partition, address)
+                round_trip = self._clock.monotonic() - asked_at
+            late = self._delayed_ttls.take(partition, address)
             try:
-                await send(ownership, by_map(late), address, away)
+                await send(ownership, by_map(late), address, round_trip)
             except CacheError:
-                self._late.note(partition, address, late)
+                self._delayed_ttls.note(partition, address, late)
                 raise
             if found.is_empty:
-                await send(ownership, replica.everything(), address, away)
+                await send(ownership, replica.everything(), address, round_trip)
             for batch in batches(buckets, replica.entry_count):
                 theirs = await self._versions(partition, batch, address)
                 later, fetch = difference(replica.versions(batch), theirs)
-                await send(ownership, by_map(later), address, away)
+                await send(ownership, by_map(later), address, round_trip)
                 await self._fetch(ownership, fetch, address)
 
     async def _differing_buckets(
@@ -353,7 +353,7 @@ class Repair:
         ownership: Ownership,
         records: Sequence[EntryRecord],
         operations: Sequence[OperationRecord],
-        told_at: float,
+        counted_from: float,
     ) -> asyncio.Future[None] | None:
         """Commit those of `records` that are later than the owner's entries.
 
@@ -367,7 +367,7 @@ class Repair:
         for record in records:
             if not self._replication.hlc.observe(record.hlc, wall):
                 continue
-            entry = self._replication.received(record, told_at)
+            entry = self._replication.received(record, counted_from)
             held = ownership.replica.entry(record.map, record.key)
             if ownership.replica.prevails(record.map, record.key, entry):
                 changes.append((record.map, record.key, entry))
@@ -395,7 +395,7 @@ class Repair:
             await self._compare_with_replicas()
             pause = self._config.anti_entropy_interval * self._rng.uniform(0.75, 1.25)
             if self._replication.needs_repair:
-                pause = min(pause, DOUBT_INTERVAL)
+                pause = min(pause, NEEDS_REPAIR_INTERVAL)
             await _event_or_timeout(self._unsettled, pause)
 
     async def _compare_with_replicas(self) -> None:
@@ -404,14 +404,14 @@ class Repair:
             ownership = self._replication.owned[partition]
             for holder in ownership.row.replicas[1:]:
                 by_holder.setdefault(holder, []).append(ownership)
-        doubtful = list(self._replication.needs_repair)  # Later ones wait for the next round.
+        needs_repair = list(self._replication.needs_repair)  # Later ones wait for the next round.
         failed: dict[int, None] = {}
         for holder, owned in by_holder.items():
             for start in range(0, len(owned), DIGEST_BATCH):
                 batch = owned[start : start + DIGEST_BATCH]
                 if not await self._compare_with(holder, batch):
                     failed.update((ownership.partition, None) for ownership in batch)
-        for partition in doubtful:
+        for partition in needs_repair:
             if partition not in failed:
                 self._replication.needs_repair.pop(partition, None)
 
@@ -478,16 +478,16 @@ class Repair:
         if address is None or not self._strays(partition):
             return
         replica = self._replication.copies[partition]
-        wanted = self._replication.comparisons[partition]
+        comparisons = self._replication.comparisons[partition]
         asked_at = self._clock.monotonic()
         buckets = await self._differing_buckets(partition, replica, address)
-        away = self._clock.monotonic() - asked_at
+        round_trip = self._clock.monotonic() - asked_at
         for batch in batches(buckets, replica.entry_count):
             theirs = await self._versions(partition, batch, address)
             send, _ = difference(replica.versions(batch), theirs)
             chunk_bytes = self._config.chunk_bytes
             for records in chunks(
-                replica, send, chunk_bytes, lambda: self._clock.monotonic() + away
+                replica, send, chunk_bytes, lambda: self._clock.monotonic() + round_trip
             ):
                 message = Offer(
                     partition=partition,
@@ -504,7 +504,7 @@ class Repair:
             return
         current = self._replication.partitions.table.rows[partition]
         is_stray = current.owner == owner and not current.joining and self._strays(partition)
-        if is_stray and self._replication.comparisons[partition] == wanted:
+        if is_stray and self._replication.comparisons[partition] == comparisons:
             self._replication.drop_copy(partition)
 
     async def bring(
@@ -542,7 +542,7 @@ class _Unequal(NamedTuple):
     ownership: Ownership
     is_empty: bool
     """Whether the replica was empty. If so, all that it has received since came from this owner."""
-    away: float
+    round_trip: float
     """Seconds that the request for the digest took."""
 
 

@@ -7,13 +7,14 @@ tombstone of the *same* version, so that an outdated replica cannot bring it bac
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Sequence, Sized
+from collections.abc import Collection, Iterable, Mapping, Sequence, Sized
+from collections.abc import Set as AbstractSet
 from itertools import islice
+from operator import itemgetter
 from typing import Final
 
 from cache.cluster.config.maps import HIDDEN
 from cache.cluster.replication.bookkeeping import MapBookkeeping
-from cache.cluster.replication.contents import Contents
 from cache.cluster.replication.digest import BUCKET_COUNT, Digest, add_to_buckets, bucket_of
 from cache.cluster.replication.entries import (
     CHANGED,
@@ -32,6 +33,7 @@ from cache.cluster.replication.operations import Operations, Unsorted
 from cache.cluster.replication.recent import RecentReads
 from cache.cluster.replication.usage import Usage
 from cache.cluster.wire.messages import EntryRecord, KeyVersion
+from cache.codec import has_tag
 
 STALE_FACTOR: Final = 3
 STALE_MIN: Final = 64
@@ -43,13 +45,15 @@ NEAR_SHARE: Final = 0.125
 """Fraction of `max_idle` for which a near cache may serve an entry without contacting its owner."""
 
 
-class PartitionReplica(Contents):
+class PartitionReplica:
     """All entries of one partition on one member."""
 
     __slots__ = (
         "_digest",
         "_emptied",
+        "_maps",
         "_tombstone_lifetime",
+        "_tombstones",
         "_usage",
         "_views",
         "_wheel",
@@ -71,7 +75,9 @@ class PartitionReplica(Contents):
         usage: Usage | None = None,
         unsorted: Unsorted | None = None,
     ) -> None:
-        super().__init__()
+        self._maps: dict[str, dict[bytes, Entry]] = {}
+        self._tombstones: dict[str, int] = {}
+        """The number of tombstones in each map."""
         self._usage = usage or Usage()
         self.readable: dict[str, dict[bytes, Entry]] = {}
         """Entries of the maps that do not track reads. The hot path reads them directly."""
@@ -99,6 +105,11 @@ class PartitionReplica(Contents):
 
     # -- one key -----------------------------------------------------------------------------
 
+    def entry(self, map_name: str, key: bytes) -> Entry | None:
+        """Return the stored entry of a key, even a tombstone or an expired entry. This is not a use."""
+        entries = self._maps.get(map_name)
+        return None if entries is None else entries.get(key)
+
     def get(self, map_name: str, key: bytes, now: float) -> bytes | None:
         """Return the live value of a key, or None; it counts as a use of the entry."""
         entries = self.readable.get(map_name)
@@ -117,8 +128,8 @@ class PartitionReplica(Contents):
 
     def peek(self, map_name: str, key: bytes, now: float) -> bytes | None:
         """Return the live value of a key, or None, without counting a use."""
-        entry, kept = self.entry(map_name, key), self.bookkeeping.get(map_name)
-        if entry is None or (kept is not None and kept.is_idle(key, now)):
+        entry, books = self.entry(map_name, key), self.bookkeeping.get(map_name)
+        if entry is None or (books is not None and books.is_idle(key, now)):
             return None
         return entry.value if now < entry.expires_at else None
 
@@ -186,7 +197,7 @@ class PartitionReplica(Contents):
             return False
         entries[key] = entry
         if self.bookkeeping:
-            self._keep_books(map_name, key, held, entry)
+            self._update_bookkeeping(map_name, key, held, entry)
         if expires_at < NO_END:
             self._remember_expiry(map_name, key, expires_at)
         if self.listener is not None:
@@ -242,21 +253,21 @@ class PartitionReplica(Contents):
             self.readable[map_name] = entries
         return entries
 
-    def _keep_books(
+    def _update_bookkeeping(
         self, map_name: str, key: bytes, before: Entry | None, now: Entry | None
     ) -> None:
         """Update the bookkeeping for a changed entry. None means that the key has no entry."""
-        kept = self.bookkeeping.get(map_name)
-        if kept is None:
+        books = self.bookkeeping.get(map_name)
+        if books is None:
             return
         was_live = before is not None and before.value is not None
         size = weight(key, now) - weight(key, before)
         is_live = now is not None and now.value is not None
         if is_live:
-            kept.written(key, size, was_live=was_live)
+            books.written(key, size, was_live=was_live)
         else:
-            kept.ended(key, size, was_live=was_live)
-        if kept.pending is not None:
+            books.ended(key, size, was_live=was_live)
+        if books.pending is not None:
             self._usage.of(map_name).pending += is_live - was_live
 
     def _count(self, size: int, overhead: int = 0) -> None:
@@ -293,7 +304,7 @@ class PartitionReplica(Contents):
         if self.bookkeeping:
             self._sign(map_name, key, held)
             self._sign(map_name, key, entry)
-            self._keep_books(map_name, key, held, entry)
+            self._update_bookkeeping(map_name, key, held, entry)
         if self.listener is not None:
             self.listener(map_name, key, held, entry, cause)
         if self._views:
@@ -349,7 +360,7 @@ class PartitionReplica(Contents):
         sizes = {name: len(held) for name, held in self._maps.items() if name[:1] != HIDDEN}
         return max(sizes, key=sizes.__getitem__, default=None)
 
-    def victim(self, name: str, kept: Collection[tuple[str, bytes]]) -> KeyVersion | None:
+    def victim(self, name: str, protected: Collection[tuple[str, bytes]]) -> KeyVersion | None:
         """Choose the entry of a map to evict, which is never one of `protected`.
 
         The victim is the entry written longest ago. With LRU eviction, up to `SPARED_MAX` entries that were
@@ -358,8 +369,8 @@ class PartitionReplica(Contents):
         entries = self._maps[name]
         books = self.bookkeeping.get(name)
         spared = SPARED_MAX if books is not None and books.rules.lru else 0
-        for key, entry in list(islice(entries.items(), len(kept) + spared + 1)):
-            if (name, key) in kept:
+        for key, entry in list(islice(entries.items(), len(protected) + spared + 1)):
+            if (name, key) in protected:
                 continue
             if spared and books is not None and books.spare(key):
                 spared -= 1
@@ -383,10 +394,55 @@ class PartitionReplica(Contents):
         """Stop counting the memory of this replica, because it is dropped."""
         self._usage.bytes -= self.memory_bytes
         self.operations.close()
-        for map_name, kept in self.bookkeeping.items():
-            self._usage.of(map_name).pending -= len(kept.pending or ())
+        for map_name, books in self.bookkeeping.items():
+            self._usage.of(map_name).pending -= len(books.pending or ())
 
     # -- many keys ---------------------------------------------------------------------------
+
+    def map_names(self) -> list[str]:
+        """Return the names of maps with entries here, sorted."""
+        return sorted(name for name, entries in self._maps.items() if entries)
+
+    def keys(self, map_name: str, now: float) -> list[bytes]:
+        """Return the live keys of a map, sorted."""
+        entries = self._maps.get(map_name)
+        if not entries or len(entries) == self._tombstones[map_name]:
+            return []
+        return sorted(k for k, e in entries.items() if e.value is not None and now < e.expires_at)
+
+    def entries(self, map_name: str) -> Mapping[bytes, Entry]:
+        """Return all entries of a map, tombstones and expired ones included. Do not modify them."""
+        return self._maps.get(map_name, {})
+
+    def items(self, map_name: str, now: float) -> list[tuple[bytes, Entry]]:
+        """Return the live entries of a map, sorted by key."""
+        entries = self._maps.get(map_name, {})
+        live = [(k, e) for k, e in entries.items() if e.value is not None and now < e.expires_at]
+        return sorted(live, key=itemgetter(0))
+
+    def tagged(self, map_name: str, tags: AbstractSet[str], now: float) -> list[bytes]:
+        """Return the live keys of a map whose values have one of these tags, sorted."""
+        entries = self._maps.get(map_name, {})
+        return sorted(
+            k
+            for k, e in entries.items()
+            if e.value is not None and now < e.expires_at and has_tag(e.value, tags)
+        )
+
+    def live_count(self, map_name: str, now: float) -> int:
+        """Count the live keys of a map."""
+        entries = self._maps.get(map_name, {})
+        return sum(e.value is not None and now < e.expires_at for e in entries.values())
+
+    def everything(self) -> dict[str, list[bytes]]:
+        """Return the keys of each map, tombstones and expired entries included."""
+        return {name: list(entries) for name, entries in self._maps.items()}
+
+    def footprint(self, map_name: str, now: float) -> tuple[int, int]:
+        """Return how many live keys of a map there are, and the bytes of those keys and their values."""
+        entries = self._maps.get(map_name, {}).items()
+        live = [(k, e.value) for k, e in entries if e.value is not None and now < e.expires_at]
+        return len(live), sum(len(key) + len(value) for key, value in live)
 
     def records_for(self, keys: Iterable[tuple[str, bytes]], now: float) -> list[EntryRecord]:
         """Return the wire form of those of `keys` that are stored here."""
@@ -426,8 +482,8 @@ class PartitionReplica(Contents):
 
     def _origin(self, map_name: str, entry: Entry) -> int:
         """Return the origin used in comparisons, where an early tombstone beats its own live version."""
-        kept = self.bookkeeping.get(map_name)
-        is_plain = kept is None or not kept.rules.ends_early
+        books = self.bookkeeping.get(map_name)
+        is_plain = books is None or not books.rules.ends_early
         return entry.origin if is_plain else 2 * entry.origin + (entry.value is None)
 
     def _sign(self, map_name: str, key: bytes, entry: Entry) -> None:
@@ -480,14 +536,14 @@ class PartitionReplica(Contents):
 
     def readable_for(self, map_name: str) -> float:
         """Return the seconds for which a near cache may assume that an entry it read is not idle."""
-        kept = self.bookkeeping.get(map_name)
-        return math.inf if kept is None else kept.rules.max_idle * NEAR_SHARE
+        books = self.bookkeeping.get(map_name)
+        return math.inf if books is None else books.rules.max_idle * NEAR_SHARE
 
     def take_over(self, now: float) -> None:
         """Start tracking uses, because this member has become the owner."""
-        for map_name, kept in self.bookkeeping.items():
+        for map_name, books in self.bookkeeping.items():
             entries = self._maps[map_name]
-            kept.take_over([key for key in entries if entries[key].value is not None], now)
+            books.take_over([key for key in entries if entries[key].value is not None], now)
 
     def idle(self, now: float, limit: int) -> tuple[list[tuple[str, bytes, Entry]], int]:
         """Find entries that exceeded `max_idle`, at most `limit` in each map.
@@ -498,10 +554,10 @@ class PartitionReplica(Contents):
         """
         ended: list[tuple[str, bytes, Entry]] = []
         looked = 0
-        for map_name, kept in self.bookkeeping.items():
+        for map_name, books in self.bookkeeping.items():
             entries = self._maps[map_name]
-            looked += kept.settle(now, entries)
-            for key in kept.idle(now, limit):
+            looked += books.settle(now, entries)
+            for key in books.idle(now, limit):
                 entry = entries[key]
                 tombstone = Entry(None, entry.hlc, entry.origin, now + self._tombstone_lifetime)
                 ended.append((map_name, key, tombstone))
@@ -510,8 +566,8 @@ class PartitionReplica(Contents):
 
     def demote(self) -> None:
         """Discard the tracked uses, because another member owns the partition."""
-        for kept in self.bookkeeping.values():
-            kept.demote()
+        for books in self.bookkeeping.values():
+            books.demote()
 
     def _forget(self, map_name: str, key: bytes, entry: Entry) -> None:
         if self.recent is not None:
@@ -520,7 +576,7 @@ class PartitionReplica(Contents):
         self._tombstones[map_name] -= entry.value is None
         self._emptied = self._emptied or not self._maps[map_name]
         if self.bookkeeping:
-            self._keep_books(map_name, key, entry, None)
+            self._update_bookkeeping(map_name, key, entry, None)
         self._sign(map_name, key, entry)
         self.entry_count -= 1
         self._count(-len(key) - len(entry.value or b""), -ENTRY_BYTES)

@@ -137,14 +137,14 @@ class Sender:
         self._handover = handover
         self._rpc = replication.rpc
         self._clock = replication.clock
-        self._complained: dict[MemberId, float] = {}
+        self._reported_at: dict[MemberId, float] = {}
         self._gathered: dict[MemberId, dict[str, _Batch]] = {}
         self._is_due = False
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._under_way = 0
+        self._in_flight = 0
         """Number of messages that await a response."""
         self._was_alone = True
-        self._late: dict[MemberId, dict[PendingWrite, None]] = {}
+        self._backlog: dict[MemberId, dict[PendingWrite, None]] = {}
         """For each holder: writes to resend and the writes behind them, in order. See `_send_later`."""
         self._restamped = metrics.counter("replication.restamped")
         self._resent = metrics.counter("replication.resent")
@@ -152,7 +152,7 @@ class Sender:
 
     def send(self, pending: PendingWrite, *, plain: bool) -> None:
         """Send a write to every holder it waits for. A `plain` write is one new entry and nothing else."""
-        if plain and (self._is_due or self._under_way or not self._was_alone):
+        if plain and (self._is_due or self._in_flight or not self._was_alone):
             self._gather(pending)
         else:
             self._send_all(pending)
@@ -209,28 +209,28 @@ class Sender:
                 self._was_alone = False
             if address is None:
                 for pending in _apart(batch.writes):
-                    if self._is_wanted(holder, pending):
+                    if self._is_awaited(holder, pending):
                         self._missed(holder, pending)
-            elif writes := self._wanted(holder, batch.writes):
-                if holder in self._late:
-                    self._late[holder].update(dict.fromkeys(_apart(writes)))
+            elif writes := self._awaited(holder, batch.writes):
+                if holder in self._backlog:
+                    self._backlog[holder].update(dict.fromkeys(_apart(writes)))
                 else:
                     self._send_each(holder, address, name, writes)
 
-    def _wanted(self, holder: MemberId, gathered: list[Pending]) -> list[Pending]:
+    def _awaited(self, holder: MemberId, gathered: list[Pending]) -> list[Pending]:
         """Return the writes that `holder` still needs. Losing a partition splits all its batches."""
-        wanted: list[Pending] = []
+        awaited: list[Pending] = []
         for pending in gathered:
             if isinstance(pending, PendingWrite):
-                if self._is_wanted(holder, pending):
-                    wanted.append(pending)
+                if self._is_awaited(holder, pending):
+                    awaited.append(pending)
             elif pending.parts is None:
-                wanted.append(pending)
+                awaited.append(pending)
             else:
-                wanted += [one for one in pending.parts if self._is_wanted(holder, one)]
-        return wanted
+                awaited += [one for one in pending.parts if self._is_awaited(holder, one)]
+        return awaited
 
-    def _is_wanted(self, holder: MemberId, pending: PendingWrite) -> bool:
+    def _is_awaited(self, holder: MemberId, pending: PendingWrite) -> bool:
         return holder in pending.waiting and self._is_owned(pending.ownership)
 
     def _send_each(
@@ -256,7 +256,7 @@ class Sender:
         if call.done():
             for write in _apart(sent):
                 self._send_later(holder, write)
-        self._under_way += 1
+        self._in_flight += 1
         call.add_done_callback(partial(self._each_answered, holder, sent, columns.epochs, now))
 
     def _each_answered(
@@ -267,7 +267,7 @@ class Sender:
         sent_at: float,
         call: asyncio.Future[Reply],
     ) -> None:
-        self._under_way -= 1
+        self._in_flight -= 1
         if call.cancelled():
             return
         error = call.exception()
@@ -314,8 +314,8 @@ class Sender:
     def _send(self, holder: MemberId, pending: PendingWrite, message: Replicate) -> None:
         if self._gathered:
             self._flush(holder)
-        if holder in self._late:
-            self._late[holder][pending] = None
+        if holder in self._backlog:
+            self._backlog[holder][pending] = None
             return
         address = self._replication.address_of(holder)
         if address is None:
@@ -324,7 +324,7 @@ class Sender:
         call = self._rpc.call(address, message, timeout=self._timeout(pending, address))
         if call.done():
             self._send_later(holder, pending)
-        self._under_way += 1
+        self._in_flight += 1
         sent = (self._clock.monotonic(), message.epoch)
         call.add_done_callback(partial(self._answered, holder, pending, sent))
 
@@ -341,7 +341,7 @@ class Sender:
         sent: tuple[float, int],
         call: asyncio.Future[Reply],
     ) -> None:
-        self._under_way -= 1
+        self._in_flight -= 1
         if call.cancelled():
             return
         outcome: Reply | BaseException = call.exception() or call.result()
@@ -384,7 +384,9 @@ class Sender:
         self._fenced.add()
         ownership.fence = max(ownership.fence, ownership.epoch + 1)
         self._replication.refresh_serving(ownership.partition)
-        ownership.abandon(IndeterminateError("another member took the partition over meanwhile"))
+        ownership.abandon(
+            IndeterminateError("another member took over the partition during the write")
+        )
         self._handover.fenced()
 
     def _missed(
@@ -407,12 +409,12 @@ class Sender:
         if isinstance(error, UNSENDABLE) or self._clock.monotonic() >= pending.deadline:
             ownership.pending.pop(pending, None)
             why = f": {error}" if isinstance(error, UNSENDABLE) else " in time"
-            pending.fail(IndeterminateError(f"copy on {holder} did not confirm{why}"))
+            pending.fail(IndeterminateError(f"the replica on {holder} did not confirm{why}"))
             self._replication.needs_repair[ownership.partition] = None
             self._replication.on_repair_needed()
             return
         if not isinstance(error, OverloadedError):
-            self._complain(holder)
+            self._report_unreachable(holder)
         self._send_later(holder, pending)
 
     def _send_later(self, holder: MemberId, pending: PendingWrite) -> None:
@@ -425,18 +427,18 @@ class Sender:
         3. The owner dies, and the holder is promoted.
         4. The caller retries the first increment. The new owner has no record of it and runs it again.
         """
-        if holder not in self._late:
-            self._late[holder] = {}
+        if holder not in self._backlog:
+            self._backlog[holder] = {}
             delay = max(
                 TIMEOUT_MIN, min(RESEND_INTERVAL, pending.deadline - self._clock.monotonic())
             )
-            asyncio.get_running_loop().call_later(delay, self._send_late, holder)
-        self._late[holder][pending] = None
+            asyncio.get_running_loop().call_later(delay, self._send_backlog, holder)
+        self._backlog[holder][pending] = None
 
-    def _send_late(self, holder: MemberId) -> None:
+    def _send_backlog(self, holder: MemberId) -> None:
         """Resend the backlog, except overdue writes. After a rejection, the rest is held back again."""
         now = self._clock.monotonic()
-        for pending in self._late.pop(holder):
+        for pending in self._backlog.pop(holder):
             if now >= pending.deadline:
                 self._missed(holder, pending)
             else:
@@ -447,12 +449,12 @@ class Sender:
             self._resent.add()
             self._send(holder, pending, self._message(pending))
 
-    def _complain(self, holder: MemberId) -> None:
+    def _report_unreachable(self, holder: MemberId) -> None:
         """Report `holder` to the coordinator as unreachable, at most once per `CONFIRM_TIMEOUT`."""
         now = self._clock.monotonic()
-        if now - self._complained.get(holder, -CONFIRM_TIMEOUT) < CONFIRM_TIMEOUT:
+        if now - self._reported_at.get(holder, -CONFIRM_TIMEOUT) < CONFIRM_TIMEOUT:
             return
-        self._complained[holder] = now
+        self._reported_at[holder] = now
         owned, table = self._replication.owned, self._replication.partitions
         partitions = [p for p, ownership in owned.items() if holder in ownership.row.replicas]
         self._replication.scope.spawn_if_open(

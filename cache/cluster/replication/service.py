@@ -193,7 +193,7 @@ class ReplicationService:
         """Raise a `RejectedError` if this member lacks the member quorum or has stalled."""
         self.check_member_quorum()
         if self.stalled:
-            raise NotOwnerError(f"{self.member} was stalled and checks what it owns")
+            raise NotOwnerError(f"{self.member} was stalled and is checking its table")
 
     def serves(self, ownership: Ownership) -> bool:
         """Return whether `serve` would return this ownership; for callers that have awaited since."""
@@ -212,7 +212,7 @@ class ReplicationService:
         """
         self.check_member_quorum()
         if self.stalled:
-            raise NotOwnerError(f"{self.member} was stalled and checks what it still owns")
+            raise NotOwnerError(f"{self.member} was stalled and is checking its table")
         ownership = self.owned.get(partition)
         if ownership is None or not ownership.serving or self._has_retired:
             raise NotOwnerError(f"partition {partition} is not served by {self.member}")
@@ -245,7 +245,7 @@ class ReplicationService:
             )
         if self.unconfirmed_count >= self.config.limits.pending_writes_max:
             raise OverloadedError(
-                f"{self.unconfirmed_count} writes of {self.member} wait for other copies "
+                f"{self.unconfirmed_count} writes of {self.member} wait for other replicas "
                 "(limits.pending_writes_max)"
             )
 
@@ -259,7 +259,7 @@ class ReplicationService:
                 )
             raise NoQuorumError(
                 f"partition {ownership.partition} has {len(ownership.row.replicas)} of "
-                f"write_quorum={quorum} copies; add members or lower write_quorum"
+                f"write_quorum={quorum} replicas; add members or lower write_quorum"
             )
 
     def find(self, ownership: Ownership, operation: int, over: int = 0) -> OperationRecord | None:
@@ -275,10 +275,12 @@ class ReplicationService:
         if over:
             callers.advance(over)
         if operation < callers.over.get(operation >> SPAN_BITS, 0):
-            raise IndeterminateError("an operation that is over was asked for again")
+            raise IndeterminateError("the request arrived after its caller had stopped waiting")
         found = done.get(operation)
         if found is not None and found.result == DROPPED:
-            raise IndeterminateError("it took effect, but its large result is not kept any more")
+            raise IndeterminateError(
+                "the operation took effect, but its large result was discarded"
+            )
         return found
 
     def remember(self, replica: PartitionReplica, operations: Sequence[OperationRecord]) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from cache.cluster.dumps.rules import (
     UNSETTLED,
-    Memory,
+    DeleteHistory,
     StartState,
     is_merging,
     may_open,
@@ -29,22 +29,22 @@ def loaded(*partitions: int) -> StartState:
 
 def test_a_cluster_that_began_with_nothing_forgot_nothing_until_deletes_expire() -> None:
     """Then it remembers those of the last `tombstone_lifetime`."""
-    memory = Memory(began_at=100.0, before=reach_at_start([]))
+    history = DeleteHistory(began_at=100.0, before=reach_at_start([]))
 
-    assert math.inf == memory.reach(100.0 + LIFETIME - 1, LIFETIME)
-    assert LIFETIME == memory.reach(100.0 + LIFETIME, LIFETIME)
+    assert math.inf == history.reach(100.0 + LIFETIME - 1, LIFETIME)
+    assert LIFETIME == history.reach(100.0 + LIFETIME, LIFETIME)
 
 
 def test_members_that_know_nothing_of_the_start_count_on_the_lifetime_of_deletes() -> None:
     """As in a cluster that has run for long."""
-    assert LIFETIME == Memory().reach(5.0, LIFETIME)
+    assert LIFETIME == DeleteHistory().reach(5.0, LIFETIME)
 
 
 def test_after_a_long_stop_the_dumps_of_all_hosts_count() -> None:
     """The second host starts a minute after the first one, five hours after both stopped."""
-    memory = Memory(began_at=0.0, before=reach_at_start([(5 * HOUR, LIFETIME)]))
+    history = DeleteHistory(began_at=0.0, before=reach_at_start([(5 * HOUR, LIFETIME)]))
 
-    assert 5 * HOUR + 60 + 2 <= memory.reach(60.0, LIFETIME)
+    assert 5 * HOUR + 60 + 2 <= history.reach(60.0, LIFETIME)
 
 
 def test_a_dump_does_not_count_if_the_cluster_went_on_for_long() -> None:
@@ -57,7 +57,7 @@ def test_a_dump_does_not_count_if_the_cluster_went_on_for_long() -> None:
 def test_what_a_short_run_leaves_behind_does_not_outdate_what_it_loaded() -> None:
     """A member loads a dump of yesterday and is stopped within seconds; both dumps count."""
     before = reach_at_start([(20 * HOUR, LIFETIME)])
-    remembered = Memory(began_at=0.0, before=before).reach(5.0, LIFETIME)
+    remembered = DeleteHistory(began_at=0.0, before=before).reach(5.0, LIFETIME)
 
     assert 20 * HOUR + 5 + 1 <= reach_at_start([(1.0, remembered), (20 * HOUR + 6, LIFETIME)])
 

@@ -219,7 +219,7 @@ def test_changes_that_leave_out_a_holder_are_refused() -> None:
     addresses = {A: ADDRESSES[A], C: ADDRESSES[C]}
     following = Table(TableVersion(6, A), (), TABLE.rows, addresses)
 
-    with pytest.raises(RemoteProtocolError, match="a holder it lacks"):
+    with pytest.raises(RemoteProtocolError, match="a holder without an address"):
         TABLE.with_changes(following.changes_record(TABLE))
 
 

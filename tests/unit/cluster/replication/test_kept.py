@@ -112,7 +112,7 @@ def test_idle_ends_are_those_of_a_dumb_twin(steps: Sequence[tuple[int, bool, int
 
 def full(copy: PartitionReplica, written: bytes) -> list[bytes]:
     room = MemoryBudget(None)
-    return [victim.key for victim in room.make(copy, [("m", written)])]
+    return [victim.key for victim in room.evict(copy, [("m", written)])]
 
 
 def test_entries_written_longest_ago_make_room() -> None:
