@@ -44,7 +44,7 @@ async def held_up(longest: list[float], done: asyncio.Event) -> None:
 
 async def measure(node: Node, name: str, count: int, ttl: float | None) -> list[str]:
     """Return a row: seconds until all values were given back, longest turn, bytes given back."""
-    usage = node._replication.budget.usage
+    usage = node._services.replication.budget.usage
     before = usage.bytes
     ends_at = await fill(node, name, count, ttl)
     full = usage.bytes

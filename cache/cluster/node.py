@@ -1,34 +1,35 @@
-"""One member of the cluster, inside the application's process: builds the services and starts and stops them.
+"""A cluster member inside the application's process. It starts and stops the services of `services.py`.
 
-Order of start: store, network, groups of consensus, membership, dumps, table, copies, then the node counts
-as ready.
-Order of stop: hand everything over, say goodbye, end tasks, close network and store. `services` constructs
-the services.
+Order of start: store, network, consensus groups, membership, dumps, partition table, replicas.
+Order of stop: migrate the data, leave the cluster, cancel the tasks, close the network and the store.
 """
 
 from __future__ import annotations
 
 import asyncio
 import errno
+import importlib
 import logging
 import math
 from dataclasses import asdict
+from enum import StrEnum, auto
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import Any, Final, Literal, Self, overload
 
+from cache.cluster.cluster_events import ClusterEvents
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.checks import port_choices
 from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.discovery.standbys import Standbys
 from cache.cluster.environment import Environment, member_name, store_of
+from cache.cluster.feed import COUNT_MAX
 from cache.cluster.ids import Address, MemberId, format_address, new_member_id, parse_address
 from cache.cluster.inspection import NodeStats
 from cache.cluster.leaving import DrainReceipt
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.maps.map import DistributedMap
 from cache.cluster.membership.members import Member
-from cache.cluster.messaging import Messaging
 from cache.cluster.near.settings import NearCache
 from cache.cluster.owner.builtin import BUILTIN
 from cache.cluster.owner.processors import Processor, Processors
@@ -39,10 +40,13 @@ from cache.cluster.resp.port import GAUGE, SharedPort
 from cache.cluster.resp.processors import PROCESSORS
 from cache.cluster.resp.server import RespServer
 from cache.cluster.scope import Scope
-from cache.cluster.services import NodeContext, build_services
-from cache.cluster.setup import run_setup
+from cache.cluster.services import NodeContext, Services, build_services
 from cache.cluster.system import system_environment
 from cache.cluster.takeover import Takeover, require_free
+from cache.cluster.topics.caller import CAPACITY, CAPACITY_BYTES, ReliableTopic
+from cache.cluster.topics.service import TopicCounts
+from cache.cluster.topics.topic import Topic, TopicPattern
+from cache.cluster.transport.base import Transport
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.durations import DEFAULT
 from cache.errors import ClosedError, ConfigError
@@ -55,22 +59,32 @@ from cache.serializers import Serializer
 logger = logging.getLogger(__name__)
 
 FAREWELL_INTERVAL: Final = 0.25
-"""Seconds for the receipt of a remote drain to reach its caller before the node closes."""
+"""Seconds for the result of a remote drain to reach its caller before the node closes."""
 
 
-class Node(Messaging):
+class _State(StrEnum):
+    NEW = auto()
+    STARTING = auto()
+    SERVING = auto()
+    CLOSED = auto()
+    FORKED = auto()
+    """This process is a child of the one that runs the node."""
+
+
+class Node:
     """An embedded cluster member. Use as `async with Node(config) as node:`.
 
-    Entering returns only when the node can serve, or raises: `JoinRefusedError` when a peer refuses it,
-    `OSError` when the address cannot be bound, `ConfigError` when a TLS file is bad. With a `data_dir` and no
-    `name`, making one reads its name there, and raises `StorageError` when it cannot. Leaving drains: the
-    data moves to the other members first, within `config.leave_timeout`.
+    Entering waits until the node can serve; `start` lists its errors. Leaving drains the node, which moves
+    its data to the other members within `config.leave_timeout`.
 
     Args:
-        config: its settings; `ClusterConfig.local()` by default.
-        environment: where clock, randomness and network come from; the real world by default.
+        config: the node's settings; `ClusterConfig.local()` by default.
+        environment: the source of time, randomness and network; the real ones by default.
         host_member: settings of a second member, which one process of this host runs at a time. This node
             runs it as soon as its port is free.
+
+    Raises:
+        StorageError: `config` has a `data_dir` and no `name`, and the name cannot be read from there.
     """
 
     def __init__(
@@ -106,7 +120,10 @@ class Node(Messaging):
         self._scope = Scope(self._name)
         self._metrics.gauge("node.tasks", lambda: self._scope.task_count)
         self._farewell = Scope(f"{self._name}.farewell")
-        self._state = "new"
+        self._state = _State.NEW
+        self._transport: Transport | None = None
+        self._built: Services | None = None
+        """The services. They are built during `start`, once the address is known."""
         self._closed = asyncio.Event()
         self._draining: asyncio.Future[DrainReceipt] | None = None
         self._storage = store_of(own, environment, self._name)
@@ -115,7 +132,7 @@ class Node(Messaging):
         self._resp_port: Takeover[Address] | None = None
         self._host_settings = host_member
         self._is_beside_port = host_member is not None
-        """Such a node never begins a cluster, because every worker would begin one of its own."""
+        """Such a node never forms a cluster, because every worker would form its own."""
         self._host_member: Takeover[Node] | None = None
         self._host_seen_at = math.inf
 
@@ -128,23 +145,23 @@ class Node(Messaging):
 
     @property
     def id(self) -> MemberId:
-        """Id of this life of the member."""
+        """Id of this instance of the member. It changes with every restart."""
         return self._id
 
     @property
     def address(self) -> Address:
-        """Where other members reach this node; usable as a peer once started."""
+        """The address at which other members reach this node; usable as a peer once started."""
         return self._address
 
     @property
     def resp_address(self) -> Address | None:
-        """Where Redis clients reach this node; None if nothing is configured, or a sibling has the port."""
+        """The address for Redis clients; None if none is configured, or another worker has the port."""
         return None if self._resp_port is None else self._resp_port.held
 
     def __repr__(self) -> str:
         return f"<Node {self._name} at {self._address} {self._state}>"
 
-    # -- life --------------------------------------------------------------------------------
+    # -- start and stop ----------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -159,65 +176,64 @@ class Node(Messaging):
         await self.close()
 
     async def start(self) -> None:
-        """Bind, join and get ready to serve.
+        """Bind the address, join the cluster and wait until the node can serve.
 
         Raises:
-            JoinRefusedError: a peer refused this node; both sides log the reason.
-            UnavailableError: members run, but none let this node in within `join_timeout`.
+            JoinRefusedError: a peer rejected this node; both sides log the reason.
+            UnavailableError: members are running, but none accepted this node within `join_timeout`.
             OSError: the address cannot be bound.
-            ConfigError: a file of `config.tls` cannot be read or used; names the field. Or
-                `config.discovery` or `config.setup` cannot be used, or no dump can be written to
-                `config.dump_dir`.
+            ConfigError: a file of `config.tls`, `config.discovery` or `config.setup` cannot be used, or
+                `config.dump_dir` is not writable. The message names the field.
             StorageError: `config.data_dir` is another member's or a copy of it, in use, damaged, or
                 cannot be written.
         """
-        if self._state != "new":
-            raise ClosedError(f"node {self._name} was started before; make a new one")
-        self._state = "starting"
-        self._home = LoopGuard(self._name)
+        if self._state is not _State.NEW:
+            raise ClosedError(f"node {self._name} was started before; create a new one")
+        self._state = _State.STARTING
+        self._guard = LoopGuard(self._name)
         watch(self, Node._forked)
         try:
             if self.config.setup is not None:
-                run_setup(self.config.setup, self)
+                _run_setup(self.config.setup, self)
             if self._storage is not None:
                 await self._storage.open()
             self.config = await self._finder.enter(self.config)
-            await self._listen()
-            await self._stand_for_host()
-            self._build()
+            transport = await self._listen()
+            await self._open_host_member()
+            services = self._build(transport)
             await self._finder.listening(self._address)
-            await self._consensus.open()
-            self._dumps.prepare()
-            self._membership.may_begin = not self._is_beside_port
-            # Whoever loads dumps may stand still for a moment, and serves what is in them.
-            patience = self.config.leave_timeout if self._dumps.others_load() else 0.0
-            has_begun = await self._membership.join(self.config.join_timeout + patience)
-            self._consensus.start()
+            await services.consensus.open()
+            services.dumps.prepare()
+            services.membership.may_begin = not self._is_beside_port
+            # A member that loads dumps may stall briefly. Wait for it, because it has the data.
+            patience = self.config.leave_timeout if services.dumps.others_load() else 0.0
+            has_begun = await services.membership.join(self.config.join_timeout + patience)
+            services.consensus.start()
             await self._finder.announce()
             if self._is_beside_port and self._standbys is not None:
                 self._standbys.add(self._address)
-            await self._timekeeping.start()
-            if has_begun and await self._dumps.load():
-                self._partitions.found()
-            self._partitions.start()
-            self._services.upkeep.start()
-            self._repair.start()
-            self._structures.start()
-            await self._partitions.wait_ready()
-            await self._dumps.open()
-            await self._open_front_door()
-            self._dumps.discard_copied()
+            await services.timekeeping.start()
+            if has_begun and await services.dumps.load():
+                services.partitions.found()
+            services.partitions.start()
+            services.upkeep.start()
+            services.repair.start()
+            services.structures.start()
+            await services.partitions.wait_ready()
+            await services.dumps.open()
+            await self._open_resp_port()
+            services.dumps.discard_copied()
         except BaseException:
             await self.abort()
             raise
-        self._state = "serving"
+        self._state = _State.SERVING
         logger.info("node.serving name=%s address=%s", self._name, self._address)
 
-    async def _listen(self) -> None:
+    async def _listen(self) -> Transport:
         environment = self._environment
-        self._transport = environment.transport(self.config.bind)
+        transport = environment.transport(self.config.bind)
         self._rpc = RpcEndpoint(
-            transport=self._transport,
+            transport=transport,
             config=self.config,
             member=self._id,
             clock=environment.clock,
@@ -225,15 +241,17 @@ class Node(Messaging):
             metrics=self._metrics,
             scope=self._scope,
         )
-        self._rpc.home = self._home
-        bound = await self._transport.listen(self._on_packet, self._rpc.accept)
+        self._rpc.home = self._guard
+        self._transport = transport
+        bound = await transport.listen(self._on_packet, self._rpc.accept)
         self._address = _reachable(bound, self.config.advertise)
         self._rpc.address = self._address
+        return transport
 
-    async def _stand_for_host(self) -> None:
-        """Run the member that stands for this host, if there is to be one, or take it over later.
+    async def _open_host_member(self) -> None:
+        """Run the member that represents this host, if one is configured, or take it over later.
 
-        It comes first, so that hosts that start together are one cluster from the beginning.
+        It starts before this node joins, so that hosts that start together form a single cluster.
         """
         self._host_settings = self._finder.host_member or self._host_settings
         if self._host_settings is None:
@@ -242,11 +260,11 @@ class Node(Messaging):
         await self._open_or_wait(self._host_member)
 
     async def _start_host_member(self) -> Node:
-        """Start that member.
+        """Start the member that represents this host.
 
         Raises:
             OSError: another process has its port.
-            ConfigError: that process is no member of this cluster.
+            ConfigError: that process is not a member of this cluster.
         """
         config = self._host_settings
         assert config is not None, "or there is nothing to take over"
@@ -255,17 +273,17 @@ class Node(Messaging):
         except OSError as error:
             if error.errno == errno.EADDRINUSE and self._is_host_missing(config):
                 raise ConfigError(
-                    f"another program has {config.bind}, where other hosts look for this one; end it, or"
+                    f"another program has {config.bind}, where other hosts look for this one; stop it, or"
                     " choose another port for this host, on all hosts"
                 ) from error
             raise
-        # Once this node has joined, other hosts need not be asked, nor waited for.
-        joined = self._state == "serving"
+        # Once this node has joined, the host member can join through it without waiting for other hosts.
+        joined = self._state is _State.SERVING
         peers = (self._address,) if joined else await self._finder.find()
         node = Node(config.with_changes(peers=peers), environment=self._given_environment)
         await node.start()
         if self._is_beside_port and self._draining is not None:
-            node._membership.announce_leaving()
+            node._services.membership.announce_leaving()
         return node
 
     def _is_host_missing(self, config: ClusterConfig) -> bool:
@@ -274,7 +292,9 @@ class Node(Messaging):
             self._environment.clock.monotonic(),
             _reachable(config.bind, config.advertise),
         )
-        if self._state != "serving" or any(one.address == address for one in self.members()):
+        if self._state is not _State.SERVING or any(
+            one.address == address for one in self.members()
+        ):
             self._host_seen_at = now
         return now - self._host_seen_at > config.join_timeout
 
@@ -284,22 +304,22 @@ class Node(Messaging):
         self._scope.spawn(port.keep(), name=port.name)
 
     def _on_packet(self, source: Address, payload: bytes) -> None:
-        if hasattr(self, "_membership"):
-            self._membership.receive_packet(source, payload)
+        if self._built is not None:
+            self._services.membership.receive_packet(source, payload)
 
-    def _build(self) -> None:
-        services = self._services = build_services(
+    def _build(self, transport: Transport) -> Services:
+        services = self._built = build_services(
             NodeContext(
                 config=self.config,
                 environment=self._environment,
                 metrics=self._metrics,
                 scope=self._scope,
-                home=self._home,
+                guard=self._guard,
                 finder=self._finder,
                 storage=self._storage,
                 member=self._id,
                 address=self._address,
-                transport=self._transport,
+                transport=transport,
                 rpc=self._rpc,
                 processors=self._processors,
                 map_of=self.map,
@@ -307,37 +327,25 @@ class Node(Messaging):
                 drain=self._drain_remotely,
             )
         )
-        self._membership = services.membership
-        self._partitions = services.partitions
-        self._timekeeping = services.timekeeping
-        self._replication = services.replication
-        self._repair = services.repair
-        self._structures = services.structures
-        self._consensus = services.consensus
-        self._consistent = services.consistent
-        self._maps = services.maps
-        self._messaging = services.messaging
-        self._dumps = services.dumps
-        self._leaving = services.leaving
-        self._inspection = services.inspection
-        self._rpc.on_refused = self._membership.report_refused
-        self._rpc.on_lost = self._membership.report_lost
-        self._membership.subscribe(self._on_members)
-        self._partitions.subscribe(lambda old, new: self._give_up_the_dead())
+        self._rpc.on_refused = services.membership.report_refused
+        self._rpc.on_lost = services.membership.report_lost
+        services.membership.subscribe(self._on_members)
+        services.partitions.subscribe(lambda old, new: self._fail_calls_to_dead())
         self._on_members()
+        return services
 
-    async def _open_front_door(self) -> None:
-        """Serve Redis clients, where that is asked for."""
+    async def _open_resp_port(self) -> None:
+        """Serve Redis clients if `resp_bind` is configured."""
         if self.config.resp_bind is None:
             return
-        self._state = "serving"  # Clients are let in at once.
+        self._state = _State.SERVING  # Clients may connect immediately.
         shared = Shared(
             config=self.config,
             clock=self._environment.clock,
             metrics=self._metrics,
             map_of=self.map,
             stats=self.stats,
-            topics=self._messaging.topics,
+            topics=self._services.topics,
         )
         self._resp = RespServer(shared)
         bind, patience = self.config.resp_bind, self.config.join_timeout
@@ -351,26 +359,26 @@ class Node(Messaging):
 
     def _members_of_host(self) -> list[Member]:
         """Return the other members that run on this host."""
-        local = self._membership.local()
-        others = [member for member in self._membership.members() if member.id != local.id]
+        local = self._services.membership.local()
+        others = [member for member in self._services.membership.members() if member.id != local.id]
         return [member for member in others if member.host == local.host]
 
     def _on_members(self) -> None:
-        """Follow membership: give up calls to members that are gone, and watch the member quorum."""
-        self._give_up_the_dead()
-        count = len(self._membership.members())
-        self._replication.set_quorum(reached=count >= self.config.member_quorum)
+        """Fail the calls to members that are gone, and update the member quorum."""
+        self._fail_calls_to_dead()
+        count = len(self._services.membership.members())
+        self._services.replication.set_quorum(reached=count >= self.config.member_quorum)
 
-    def _give_up_the_dead(self) -> None:
-        """Wake whoever waits for a member that is gone, and let nobody wait for it again."""
-        listed = self._partitions.table.addresses
-        self._rpc.set_dead(self._membership.dead_addresses(listed))
+    def _fail_calls_to_dead(self) -> None:
+        """Fail pending and future calls to members that are gone."""
+        listed = self._services.partitions.table.addresses
+        self._rpc.set_dead(self._services.membership.dead_addresses(listed))
 
     async def drain(self) -> DrainReceipt:
-        """Hand every copy over to other members, leave the cluster and close.
+        """Migrate all replicas to other members, leave the cluster and close.
 
-        Returns within `config.leave_timeout` and a little; operations go on meanwhile. Calling it again
-        gives the same receipt.
+        Takes at most slightly longer than `config.leave_timeout`. Operations continue during the migration.
+        A second call returns the same result.
 
         Raises:
             ClosedError: the node is not running.
@@ -381,36 +389,37 @@ class Node(Messaging):
 
     async def close(self) -> None:
         """Drain, then stop; idempotent."""
-        if self._state == "serving":
+        if self._state is _State.SERVING:
             await self.drain()
         else:
             await self.abort()
 
     async def abort(self) -> None:
-        """Stop at once, without handing anything over or saying goodbye; idempotent."""
-        if self._state in ("closed", "forked"):
+        """Stop immediately, without migrating data or sending a leave message; idempotent."""
+        if self._state in (_State.CLOSED, _State.FORKED):
             return
-        if hasattr(self, "_home"):
-            self._home.check()
-        self._state = "closed"
+        if self._state is not _State.NEW:
+            self._guard.check()
+        self._state = _State.CLOSED
         if self._resp is not None:
             await self._resp.close()
-        if hasattr(self, "_maps"):
-            self._membership.close()
-            self._consensus.stop()
-            self._maps.stop()
-            self._messaging.close()
-            self._replication.retire()
-            self._replication.set_quorum(reached=False)
-            await self._maps.close()
+        if self._built is not None:
+            self._services.membership.close()
+            self._services.consensus.stop()
+            self._services.maps.stop()
+            self._services.topics.close()
+            self._services.events.close()
+            self._services.replication.retire()
+            self._services.replication.set_quorum(reached=False)
+            await self._services.maps.close()
         await self._finder.withdraw()
         await self._scope.close()
         if self._host_member is not None and self._host_member.held is not None:
-            # Without a goodbye: the host stays a member, which another process runs in a moment.
+            # It sends no leave message, because another process is about to run the host's member.
             await self._host_member.held.abort()
-        if hasattr(self, "_dumps"):
-            self._dumps.close()
-        if hasattr(self, "_rpc"):
+        if self._built is not None:
+            self._services.dumps.close()
+        if self._transport is not None:
             await self._rpc.close()
             await self._transport.close()
         if self._storage is not None:
@@ -420,20 +429,20 @@ class Node(Messaging):
         logger.info("node.closed name=%s", self._name)
 
     def _forked(self) -> None:
-        """Refuse everything: this process is a child, and the member is its parent.
+        """Reject all further use in a forked child, because the member stays with the parent.
 
-        The transport has let go of its sockets by itself.
+        The transport releases its sockets by itself.
         """
-        if self._state == "closed":
+        if self._state is _State.CLOSED:
             return
-        self._state = "forked"
-        self._home.forked()
-        if hasattr(self, "_maps"):
-            self._membership.close()
-            self._maps.near.close()
-            # Nobody follows a child, nor has it a loop to tell.
-            self._replication.on_serving = None
-            self._replication.set_quorum(reached=False)
+        self._state = _State.FORKED
+        self._guard.forked()
+        if self._built is not None:
+            self._services.membership.close()
+            self._services.maps.near.close()
+            # A child has no event loop on which to notify listeners.
+            self._services.replication.on_serving = None
+            self._services.replication.set_quorum(reached=False)
 
     async def wait_closed(self) -> None:
         """Return when the node has closed, for whatever reason (for example a remote drain)."""
@@ -443,12 +452,12 @@ class Node(Messaging):
         if self._draining is not None:
             return await asyncio.shield(self._draining)
         self._require_serving()
-        self._home.check()
+        self._guard.check()
         draining = self._draining = asyncio.get_running_loop().create_future()
         if self._is_beside_port and self._host_member and self._host_member.held:
-            self._host_member.held._membership.announce_leaving()  # It ends with this node.
+            self._host_member.held._services.membership.announce_leaving()  # It ends with this node.
         try:
-            receipt = await self._leaving.hand_over()
+            receipt = await self._services.leaving.hand_over()
             draining.set_result(receipt)
         finally:
             if not draining.done():
@@ -462,7 +471,7 @@ class Node(Messaging):
         return asdict(receipt)
 
     def _close_soon(self) -> None:
-        if self._state == "serving":
+        if self._state is _State.SERVING:
             self._farewell.spawn(self.abort(), name="abort")
 
     # -- use ---------------------------------------------------------------------------------
@@ -475,90 +484,158 @@ class Node(Messaging):
         serializer: Serializer | None = None,
         near_cache: NearCache | None = None,
     ) -> DistributedMap[Any]:
-        """Return the cluster's map of that name; the options are those of this handle.
+        """Return a handle of the cluster's map with that name. The options apply to this handle only.
 
         Args:
-            name: the same on every member.
-            ttl: default for writes.
-            serializer: how values become bytes; MessagePack by default, see `SignedPickle`.
-            near_cache: keep copies of entries that other members own, see `NearCache`; handles of one
-                map on this node share them.
+            name: the name of the map, the same on every member.
+            ttl: the default time to live of writes.
+            serializer: converts values to bytes; MessagePack by default, see `SignedPickle`.
+            near_cache: caches entries that other members own, see `NearCache`. The handles of one map on
+                this node share the near cache.
 
         Raises:
             ClosedError: the node is not running.
-            ConfigError: the name is empty or over 128 characters, or `near_cache` cannot be had.
+            ConfigError: the name is empty or over 128 characters, or `near_cache` cannot be used.
         """
         # Any: the caller annotates the value type, `users: DistributedMap[User] = node.map("users")`.
         self._require_serving()
-        return self._maps.open(name, ttl=ttl, serializer=serializer, near_cache=near_cache)
+        return self._services.maps.open(name, ttl=ttl, serializer=serializer, near_cache=near_cache)
 
     @property
     def consistent(self) -> Consistent:
-        """Structures that stay consistent whatever fails, see `Consistent`.
+        """The structures that use Raft to stay consistent through failures, see `Consistent`.
 
         Raises:
             ClosedError: the node is not running.
         """
         self._require_serving()
-        return self._consistent
+        return self._services.consistent
+
+    @overload
+    def topic(self, name: str, *, reliable: Literal[False] = False) -> Topic: ...
+    @overload
+    def topic(
+        self,
+        name: str,
+        *,
+        reliable: Literal[True],
+        capacity: int = CAPACITY,
+        capacity_bytes: int = CAPACITY_BYTES,
+    ) -> ReliableTopic: ...
+    def topic(
+        self,
+        name: str,
+        *,
+        reliable: bool = False,
+        capacity: int = CAPACITY,
+        capacity_bytes: int = CAPACITY_BYTES,
+    ) -> Topic | ReliableTopic:
+        """Return the cluster's topic with that name. Reliable and plain topics have separate names.
+
+        Args:
+            name: 1 to 256 characters, the same on every member.
+            reliable: store messages on `replica_count` members, so that readers can resume (`ReliableTopic`).
+                Otherwise current subscribers receive each message at most once (`Topic`).
+            capacity: how many messages a reliable topic keeps. It applies from this handle's next publish.
+            capacity_bytes: how many bytes of values a reliable topic keeps.
+
+        Raises:
+            ClosedError: the node is not running.
+            ConfigError: the name or a capacity is invalid.
+        """
+        self._require_serving()
+        services = self._services
+        if not reliable:
+            limit = self.config.limits.value_bytes_max
+            return Topic(name, services.topics, value_limit=limit)
+        return ReliableTopic(
+            name,
+            services.router,
+            capacity=capacity,
+            capacity_bytes=capacity_bytes,
+        )
+
+    def topics(self, pattern: str = "*") -> TopicPattern:
+        """Return the topics that match a pattern with `*`, `?`, `[a-z]`, `[^a-z]` and backslash escapes."""
+        self._require_serving()
+        return TopicPattern(pattern, self._services.topics)
+
+    def topic_counts(self) -> TopicCounts:
+        """Return the subscriber counts of the cluster's topics and patterns, as known to this member."""
+        self._require_serving()
+        return self._services.topics.counts()
+
+    def events(self, *, queue_max: int = COUNT_MAX) -> ClusterEvents:
+        """Return an async iterator over the cluster events that this member sees from now on.
+
+        Args:
+            queue_max: the limit of unread events. Beyond it, the oldest are replaced by `EventsMissed`.
+        """
+        self._require_serving()
+        return self._services.events.open(queue_max)
 
     def register_processor(self, name: str, function: Processor) -> None:
         """Let `DistributedMap.execute` run `function` on keys that this member owns.
 
-        Register the same functions on every member, before it starts: any of them may come to own a key.
+        Register the same functions on every member before it starts, because any member may own a key.
 
         Args:
-            name: by which `execute` calls it.
-            function: called with a `MutableEntry` and the arguments of `execute`, in the node's event loop:
-                quick, without input or output, and it must not await.
+            name: the name that callers pass to `execute`.
+            function: receives a `MutableEntry` and the arguments of `execute`. It runs in the node's event
+                loop, so it must be fast, and must neither do I/O nor await.
 
         Raises:
-            ConfigError: a bad name, one that another function has, or an async function.
+            ConfigError: the name is invalid or belongs to another function, or the function is async.
         """
         self._processors.register(name, function)
 
     def members(self) -> list[Member]:
         """Return the live members, oldest first, this one included."""
         self._require_serving()
-        return self._membership.members()
+        return self._services.membership.members()
 
     def partition_table(self) -> Table:
-        """Return the partition table this member goes by."""
+        """Return the partition table that this member uses."""
         self._require_serving()
-        return self._partitions.table
+        return self._services.partitions.table
 
     def stats(self) -> NodeStats:
         """Return a snapshot of this node."""
         self._require_serving()
-        return self._inspection.stats()
+        return self._services.inspection.stats()
 
     def merge_reports(self) -> list[MergeReport]:
-        """Return what this member, as owner, merged after splits; the latest 16, oldest first."""
+        """Return the latest 16 reports of merges after splits in this member's partitions, oldest first."""
         self._require_serving()
-        return self._repair.merges.reports()
+        return self._services.repair.merges.reports()
 
     def inspect(self, what: str) -> Any:  # Any: MessagePack values
-        """Answer a question about this node.
+        """Return a diagnostic report on this node.
 
         `what` is one of "status", "members", "table", "stats", "digests", "lost" (partitions), "merges",
         "consensus", "consensus:states" (digests), "consensus:members" (voters), "copies:<map>:<hex key>",
         "keys:<map>".
         """
         self._require_serving()
-        return self._inspection.answer(what)
+        return self._services.inspection.answer(what)
+
+    @property
+    def _services(self) -> Services:
+        assert self._built is not None, "the node has not been started"
+        return self._built
 
     def _require_serving(self) -> None:
-        if self._state == "forked":
-            self._home.check()
-        if self._state != "serving":
-            raise ClosedError(f"node {self._name} is {self._state}; start it (or make a new one)")
+        if self._state is _State.FORKED:
+            self._guard.check()
+        if self._state is not _State.SERVING:
+            raise ClosedError(f"node {self._name} is {self._state}; start it (or create a new one)")
 
 
 def _reachable(bound: Address, advertised: Address | None) -> Address:
-    """Return where others reach a bound address.
+    """Return the address at which other members reach a bound address.
 
     Raises:
-        ConfigError: it is a wildcard, which nobody can connect to.
+        ConfigError: the address is a wildcard, and no address is advertised.
     """
     host, port = parse_address(bound)
     if advertised is not None:
@@ -567,3 +644,20 @@ def _reachable(bound: Address, advertised: Address | None) -> Address:
     if host in ("0.0.0.0", "::"):  # noqa: S104  (compared, not bound)
         raise ConfigError(f"bind={bound!r}: set advertise, others cannot reach a wildcard address")
     return bound
+
+
+def _run_setup(where: str, node: Node) -> None:
+    """Call the function at "module:function" with the node.
+
+    Raises:
+        ConfigError: it cannot be imported or called, or is async.
+    """
+    module_name, _, function_name = where.partition(":")
+    try:
+        function = getattr(importlib.import_module(module_name), function_name)
+    except (ImportError, AttributeError) as error:
+        raise ConfigError(f"setup={where!r}: {error}") from error
+    if not callable(function):
+        raise ConfigError(f"setup={where!r}: cannot be called; give a function that takes the node")
+    if function(node) is not None:
+        raise ConfigError(f"setup={where!r}: must be a plain function that returns nothing")

@@ -1,4 +1,4 @@
-"""The services of one node, and how they are put together: the only place that constructs them."""
+"""Constructs and connects the services of one node. No other module constructs them."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from cache.clock import Clock
 from cache.cluster.agreed_time import AgreedClock
+from cache.cluster.cluster_events import ClusterEventSource
 from cache.cluster.config import ClusterConfig
 from cache.cluster.consensus import ConsensusService
 from cache.cluster.consistent.consistent import Consistent
@@ -29,7 +30,6 @@ from cache.cluster.maps.open_maps import OpenMaps
 from cache.cluster.maps.owner import MapOwner
 from cache.cluster.maps.removals import Removals
 from cache.cluster.membership.service import MembershipService
-from cache.cluster.messaging import MessagingService
 from cache.cluster.near.caller import NearReader
 from cache.cluster.near.owner import NearOwner
 from cache.cluster.owner.changes import ChangeFeed
@@ -52,6 +52,8 @@ from cache.cluster.stores.loading import Loading
 from cache.cluster.stores.stores import Stores
 from cache.cluster.stores.through import WriteThrough
 from cache.cluster.timekeeping import Timekeeping
+from cache.cluster.topics.owner import TopicOwner
+from cache.cluster.topics.service import TopicService
 from cache.cluster.transport.base import Transport
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.messages import ClearEntries, InvalidateTags
@@ -63,16 +65,16 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeContext:
-    """What a node gives to its services."""
+    """The resources and callbacks that a node provides to its services."""
 
     config: ClusterConfig
     environment: Environment
     metrics: Metrics
     scope: Scope
-    home: LoopGuard
+    guard: LoopGuard
     finder: Finder
     storage: Storage | None
-    """Where logs are kept; None: in memory."""
+    """The store for consensus logs; None keeps them in memory."""
     member: MemberId
     address: Address
     transport: Transport
@@ -85,7 +87,7 @@ class NodeContext:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Services:
-    """What a node is made of."""
+    """The services of one node."""
 
     membership: MembershipService
     partitions: PartitionService
@@ -99,24 +101,26 @@ class Services:
     consensus: ConsensusService
     consistent: Consistent
     maps: OpenMaps
-    messaging: MessagingService
+    router: Router
+    topics: TopicService
+    events: ClusterEventSource
     dumps: Dumps
     leaving: Leaving
     inspection: Inspection
 
 
-def build_services(around: NodeContext) -> Services:
+def build_services(context: NodeContext) -> Services:
     """Construct the services of one node; none of them runs yet."""
-    config, rpc, metrics, scope = around.config, around.rpc, around.metrics, around.scope
-    clock, seed = around.environment.clock, around.environment.seed
+    config, rpc, metrics, scope = context.config, context.rpc, context.metrics, context.scope
+    clock, seed = context.environment.clock, context.environment.seed
     membership = MembershipService(
         config=config,
-        finder=around.finder,
-        member=around.member,
-        address=around.address,
+        finder=context.finder,
+        member=context.member,
+        address=context.address,
         clock=clock,
         rng=seed("membership"),
-        transport=around.transport,
+        transport=context.transport,
         rpc=rpc,
         metrics=metrics,
         scope=scope,
@@ -125,19 +129,19 @@ def build_services(around: NodeContext) -> Services:
         config=config, membership=membership, rpc=rpc, metrics=metrics, scope=scope
     )
     agreed = AgreedClock(clock)
-    timekeeping = _timekeeping(around, agreed, membership, partitions)
-    replicating = _replicating(around, partitions, agreed)
+    timekeeping = _timekeeping(context, agreed, membership, partitions)
+    replicating = _replicating(context, partitions, agreed)
     replication, repair = replicating.service, replicating.repair
     consensus = ConsensusService(
         config=config,
-        environment=replace(around.environment, clock=agreed),  # Tokens begin at its time.
-        storage=around.storage,
+        environment=replace(context.environment, clock=agreed),  # For fencing tokens.
+        storage=context.storage,
         membership=membership,
         rpc=rpc,
         metrics=metrics,
         scope=scope,
         make_machine=ConsistentMachine,
-        log_folder=None if config.peers else around.finder.log_folder,
+        log_folder=None if config.peers else context.finder.log_folder,
     )
     inspection = Inspection(
         config=config,
@@ -149,7 +153,7 @@ def build_services(around: NodeContext) -> Services:
         metrics=metrics,
     )
     return _build_structures(
-        around, membership, partitions, timekeeping, replicating, consensus, inspection
+        context, membership, partitions, timekeeping, replicating, consensus, inspection
     )
 
 
@@ -161,17 +165,17 @@ class _Replicating(NamedTuple):
     repair: Repair
 
 
-def _replicating(around: NodeContext, partitions: PartitionService, clock: Clock) -> _Replicating:
-    metrics, rng = around.metrics, around.environment.seed("repair")
+def _replicating(context: NodeContext, partitions: PartitionService, clock: Clock) -> _Replicating:
+    metrics, rng = context.metrics, context.environment.seed("repair")
     service = ReplicationService(
-        config=around.config,
-        member=around.member,
+        config=context.config,
+        member=context.member,
         partitions=partitions,
-        rpc=around.rpc,
+        rpc=context.rpc,
         clock=clock,
         metrics=metrics,
-        scope=around.scope,
-        guard=around.home,
+        scope=context.scope,
+        guard=context.guard,
     )
     handover = Handover(service)
     commits = Commits(service, Sender(service, handover, metrics), metrics)
@@ -181,7 +185,7 @@ def _replicating(around: NodeContext, partitions: PartitionService, clock: Clock
 
 
 def _build_structures(
-    around: NodeContext,
+    context: NodeContext,
     membership: MembershipService,
     partitions: PartitionService,
     timekeeping: Timekeeping,
@@ -189,14 +193,14 @@ def _build_structures(
     consensus: ConsensusService,
     inspection: Inspection,
 ) -> Services:
-    seed, metrics, scope = around.environment.seed, around.metrics, around.scope
-    clock = around.environment.clock
+    seed, metrics, scope = context.environment.seed, context.metrics, context.scope
+    clock = context.environment.clock
     replication, commits, handover, upkeep, repair = replicating
-    structures = _structures(around, replication, commits)
-    dumps = _dumps(around, membership, replication, repair)
-    leaving = Leaving(membership, replication, repair, around.finder, structures, consensus, dumps)
+    structures = _structures(context, replication, commits)
+    dumps = _dumps(context, membership, replication, repair)
+    leaving = Leaving(membership, replication, repair, context.finder, structures, consensus, dumps)
     router = Router(
-        config=around.config,
+        config=context.config,
         tables=partitions,
         site=replication,
         dispatch=structures.dispatch,
@@ -204,18 +208,10 @@ def _build_structures(
         clock=clock,
         metrics=metrics,
     )
-    messaging = MessagingService(
-        membership=membership,
-        partitions=partitions,
-        repair=repair,
-        replication=replication,
-        commits=commits,
-        router=router,
-        structures=structures,
-        scope=scope,
-        metrics=metrics,
-    )
-    _serve_clients(around, partitions, replication)
+    topics = TopicService(membership=membership, rpc=context.rpc, scope=scope, metrics=metrics)
+    structures.serve(TopicOwner(replication, commits, structures.changes, metrics).handlers)
+    events = ClusterEventSource(membership, partitions, repair)
+    _serve_clients(context, partitions, replication)
     return Services(
         membership=membership,
         partitions=partitions,
@@ -229,15 +225,19 @@ def _build_structures(
         consensus=consensus,
         consistent=_consistent(consensus, clock, scope),
         maps=OpenMaps(router, NearReader(router, scope, metrics)),
-        messaging=messaging,
+        router=router,
+        topics=topics,
+        events=events,
         dumps=dumps,
         leaving=leaving,
         inspection=inspection,
     )
 
 
-def _structures(around: NodeContext, replication: ReplicationService, commits: Commits) -> MapOwner:
-    metrics, rng = around.metrics, around.environment.seed("journal")
+def _structures(
+    context: NodeContext, replication: ReplicationService, commits: Commits
+) -> MapOwner:
+    metrics, rng = context.metrics, context.environment.seed("journal")
     writes = Writes(replication, commits)
     loads = LoadService(replication, writes, metrics)
     changes = ChangeFeed(replication)
@@ -250,7 +250,7 @@ def _structures(around: NodeContext, replication: ReplicationService, commits: C
     return MapOwner(
         replication=replication,
         commits=commits,
-        processors=around.processors,
+        processors=context.processors,
         writes=writes,
         leases=loads.leases,
         changes=changes,
@@ -272,52 +272,52 @@ def _structures(around: NodeContext, replication: ReplicationService, commits: C
 
 
 def _dumps(
-    around: NodeContext,
+    context: NodeContext,
     membership: MembershipService,
     replication: ReplicationService,
     repair: Repair,
 ) -> Dumps:
     return Dumps(
-        config=around.config,
-        folder=dump_folder(around.config, around.environment, around.finder),
-        siblings=around.finder.stream_paths,
+        config=context.config,
+        folder=dump_folder(context.config, context.environment, context.finder),
+        siblings=context.finder.stream_paths,
         boot=host_label(),
-        clock=around.environment.clock,
+        clock=context.environment.clock,
         membership=membership,
         replication=replication,
         repair=repair,
-        metrics=around.metrics,
+        metrics=context.metrics,
     )
 
 
 def _timekeeping(
-    around: NodeContext,
+    context: NodeContext,
     clock: AgreedClock,
     membership: MembershipService,
     partitions: PartitionService,
 ) -> Timekeeping:
     return Timekeeping(
-        member=around.member,
+        member=context.member,
         clock=clock,
         membership=membership,
         partitions=partitions,
-        rpc=around.rpc,
-        metrics=around.metrics,
-        scope=around.scope,
+        rpc=context.rpc,
+        metrics=context.metrics,
+        scope=context.scope,
     )
 
 
 def _serve_clients(
-    around: NodeContext, partitions: PartitionService, replication: ReplicationService
+    context: NodeContext, partitions: PartitionService, replication: ReplicationService
 ) -> None:
     Gateway(
-        config=around.config,
+        config=context.config,
         partitions=partitions,
         site=replication,
-        rpc=around.rpc,
-        map_of=around.map_of,
-        inspect=around.inspect,
-        drain=around.drain,
+        rpc=context.rpc,
+        map_of=context.map_of,
+        inspect=context.inspect,
+        drain=context.drain,
     )
 
 

@@ -40,7 +40,7 @@ class Counter:
 
     @property
     def group(self) -> Group:
-        return self.node._consensus.group("hits")
+        return self.node._services.consensus.group("hits")
 
     async def run(self, call: Any) -> Any:  # Any: a function, and what it gives
         """Run something on the member's loop."""

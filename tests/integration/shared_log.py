@@ -102,7 +102,7 @@ async def hosted(member: MemberHandle) -> GroupReplica:
     """Return the group on a member, to look inside."""
 
     async def look(node: Node) -> GroupReplica:
-        return node._consensus.host.groups[GroupId("main")]
+        return node._services.consensus.host.groups[GroupId("main")]
 
     return await member.run(look)
 
@@ -112,7 +112,7 @@ async def held(member: MemberHandle) -> list[Any]:
 
     async def look(node: Node) -> list[Any]:  # Any: records
         access = log_of(node)._access
-        machine = node._consensus.host.groups[GroupId("main")]._machine
+        machine = node._services.consensus.host.groups[GroupId("main")]._machine
         assert machine is not None, f"{node!r} has no replica"
         answer = machine.query(encode(LogRead(access.name, 0, 1000, until_some=False)))
         assert answer is not None, "it is not to be held"

@@ -125,7 +125,7 @@ async def test_a_reader_that_is_slow_is_told_what_it_missed(cluster: TestCluster
     assert first.count > 0
     assert isinstance(second, PartitionMoved)
     del abandoned
-    assert 1 == len(node._messaging.events._living())
+    assert 1 == len(node._services.events._living())
 
 
 async def _two(reader: Any) -> tuple[Any, Any]:

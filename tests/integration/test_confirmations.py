@@ -55,7 +55,7 @@ async def test_removing_many_is_not_acknowledged_before_the_copies_did_it(
     partition, owner, (holder,) = await placed(cluster)
     caller = 3 - owner - holder
     users = node_of(cluster, caller).map("users")
-    copy = node_of(cluster, holder)._replication.copies[partition]
+    copy = node_of(cluster, holder)._services.replication.copies[partition]
     cluster.link(owner, holder, latency=0.05)  # What the caller asks of others is answered before.
 
     async def left_after(remove: Callable[[], Awaitable[int]]) -> bytes | None:
@@ -75,7 +75,7 @@ async def test_a_retry_is_not_acknowledged_before_the_copies_have_the_first_atte
 ) -> None:
     """What was done already is no news for the owner, but it may be for the next one."""
     partition, owner, (holder,) = await placed(cluster)
-    structures, request = node_of(cluster, owner)._structures, increment(partition)
+    structures, request = node_of(cluster, owner)._services.structures, increment(partition)
     cluster.cut(owner, holder)
 
     async def ask() -> Any:  # Any: a reply
@@ -121,7 +121,7 @@ async def test_a_holder_refuses_gathered_writes_of_whoever_is_not_the_owner(
     row = node.partition_table().rows[partition]
 
     async def refused(epoch: int, sender: MemberId) -> bool:
-        key, value, stamp = encode_key(KEY), encode_value(2), node._replication.stamp()
+        key, value, stamp = encode_key(KEY), encode_value(2), node._services.replication.stamp()
         message = ReplicateEach(
             "users", 1, [partition], [epoch], [key], [value], [stamp], [(7, [0])], [NEVER]
         )
@@ -132,7 +132,7 @@ async def test_a_holder_refuses_gathered_writes_of_whoever_is_not_the_owner(
 
     assert await refused(row.epoch, other.id)  # The other side of a split gave it this epoch, too.
 
-    await run_on(cluster, owner, lambda: former._partitions.report_fenced([partition]))
+    await run_on(cluster, owner, lambda: former._services.partitions.report_fenced([partition]))
 
     async def renewed() -> bool:
         return node.partition_table().rows[partition].epoch > row.epoch
@@ -160,9 +160,11 @@ async def test_only_the_owner_reports_that_a_copy_is_complete(cluster: TestClust
             version = TableId(version=table.id.version, coordinator=table.id.coordinator)
             handler = coordinator._rpc._handlers[CaughtUp]
             handler(CaughtUp(id=version, pairs=[(partition, member)]), Peer(member, None))
-            reported.append((partition, member) in coordinator._partitions._coordinator._caught_up)
+            reported.append(
+                (partition, member) in coordinator._services.partitions._coordinator._caught_up
+            )
 
-    coordinator._partitions.subscribe(report)
+    coordinator._services.partitions.subscribe(report)
     await cluster.kill(holder)
     await cluster.wait_for_convergence()
 
@@ -173,13 +175,13 @@ async def test_only_the_owner_reports_that_a_copy_is_complete(cluster: TestClust
 async def test_a_new_copy_has_the_results_that_make_retries_safe(cluster: TestCluster) -> None:
     """It may own the partition when the caller asks again."""
     partition, owner, (holder,) = await placed(cluster)
-    request, structures = increment(partition), node_of(cluster, owner)._structures
+    request, structures = increment(partition), node_of(cluster, owner)._services.structures
     await run_on(cluster, owner, lambda: structures.dispatch(request))
 
     await cluster.kill(holder)
     await cluster.wait_for_convergence()
 
-    copy = node_of(cluster, 3 - owner - holder)._replication.copies[partition]
+    copy = node_of(cluster, 3 - owner - holder)._services.replication.copies[partition]
     assert copy.operations.get(request.operation) is not None
 
 
@@ -191,16 +193,20 @@ async def test_a_stray_copy_stays_until_the_coordinator_has_said_that_nobody_nee
     partition, owner, (holder,) = await placed(cluster)
     stray = next(i for i in (1, 2, 3) if i not in (owner, holder))
     node = node_of(cluster, stray)
-    held = node_of(cluster, owner)._replication.copies[partition].entry("users", encode_key(KEY))
+    held = (
+        node_of(cluster, owner)
+        ._services.replication.copies[partition]
+        .entry("users", encode_key(KEY))
+    )
     assert held is not None
     cluster.cut(stray, 0)
     later = Entry(encode_value(2), held.hlc + 1, 7, FOR_EVER)
-    node._replication.copy_of(partition).apply("users", encode_key(KEY), later)
+    node._services.replication.copy_of(partition).apply("users", encode_key(KEY), later)
 
-    await run_on(cluster, stray, lambda: node._repair._offer(partition))
+    await run_on(cluster, stray, lambda: node._services.repair._offer(partition))
 
     assert 2 == await cluster.member(owner).map("users").get(KEY)
-    assert partition in node._replication.copies
+    assert partition in node._services.replication.copies
     assert cluster.heal() > 0
 
 
@@ -238,7 +244,7 @@ WRITES: dict[str, Callable[[DistributedMap[Any], int], Awaitable[object]]] = {
 @cluster_test("simulated", size=3, partition_count=8)
 async def test_no_call_sees_a_write_before_the_backups_have_it(cluster: TestCluster) -> None:
     partition, owner, (holder,) = await placed(cluster)
-    copy = node_of(cluster, holder)._replication.copies[partition]
+    copy = node_of(cluster, holder)._services.replication.copies[partition]
     cluster.link(owner, holder, latency=0.05)
 
     async def backup_after(caller: int, write: str, look: str, value: int) -> bytes | None:

@@ -46,9 +46,9 @@ async def copied(
     `epoch` is added to the present one, `hlc` to a new stamp.
     """
     owner, holder = node_of(cluster, OWNER), node_of(cluster, HOLDER)
-    partition = min(owner._replication.owned) if partition < 0 else partition
+    partition = min(owner._services.replication.owned) if partition < 0 else partition
     row = owner.partition_table().rows[min(partition, len(owner.partition_table().rows) - 1)]
-    stamp = owner._replication.stamp() + hlc
+    stamp = owner._services.replication.stamp() + hlc
     message = CopyEntries(
         partition, row.epoch + epoch, ["users"], [3], KEYS, [VALUE] * 3, [stamp] * 3, [1], [ttl]
     )
@@ -60,8 +60,8 @@ async def copied(
 
 def held(cluster: TestCluster) -> dict[bytes, Entry]:
     """Return what the holder's copy has."""
-    partition = min(node_of(cluster, OWNER)._replication.owned)
-    return dict(node_of(cluster, HOLDER)._replication.copy_of(partition).entries("users"))
+    partition = min(node_of(cluster, OWNER)._services.replication.owned)
+    return dict(node_of(cluster, HOLDER)._services.replication.copy_of(partition).entries("users"))
 
 
 @cluster_test("simulated", size=2, replica_count=2, partition_count=8)
@@ -101,7 +101,7 @@ async def test_a_later_epoch_fences_the_owner_before(cluster: TestCluster) -> No
 @cluster_test("simulated", size=2, replica_count=2, partition_count=8)
 async def test_a_stalled_holder_takes_nothing_that_ends(cluster: TestCluster) -> None:
     """Invariant 3: it does not know how long they waited for it."""
-    replication = node_of(cluster, HOLDER)._replication
+    replication = node_of(cluster, HOLDER)._services.replication
     replication.validity.until = 0.0
     with pytest.raises(OverloadedError, match="was stalled"):
         await copied(cluster, ttl=60.0)
@@ -116,8 +116,8 @@ async def test_a_stalled_holder_takes_nothing_that_ends(cluster: TestCluster) ->
 @cluster_test("simulated", size=2, replica_count=2, partition_count=8)
 async def test_what_is_later_here_comes_back_with_its_operations(cluster: TestCluster) -> None:
     """The owner has to learn of it, and that a retry of that operation had its effect."""
-    replication = node_of(cluster, HOLDER)._replication
-    replica = replication.copy_of(min(node_of(cluster, OWNER)._replication.owned))
+    replication = node_of(cluster, HOLDER)._services.replication
+    replica = replication.copy_of(min(node_of(cluster, OWNER)._services.replication.owned))
     later = Entry(b"later", replication.stamp() + (1000 << 16), 7, 1e9)
     replica.apply("users", KEYS[1], later)
     done = OperationRecord(7, "users", KEYS[1], b"result")
@@ -152,7 +152,7 @@ async def test_a_joining_member_is_brought_up_by_columns(cluster: TestCluster) -
     assert served > len(brought)
     for partition in brought:
         owner = node_of(cluster, await cluster.owner_of(partition))
-        mine, theirs = (n._replication.copies[partition] for n in (joined, owner))
+        mine, theirs = (n._services.replication.copies[partition] for n in (joined, owner))
         assert mine.digest() == theirs.digest()
         assert mine.entry_count == theirs.entry_count
         assert {name: dict(mine.entries(name)).keys() for name in mine.map_names()} == {
@@ -246,7 +246,10 @@ async def test_an_empty_copy_is_asked_nothing_more(cluster: TestCluster) -> None
 @cluster_test("simulated", size=2, replica_count=2, partition_count=8, anti_entropy_interval=1.0)
 async def test_what_only_another_copy_has_is_fetched(cluster: TestCluster) -> None:
     """A copy that is not empty is asked what is in it; only an empty one is sent everything."""
-    owner, holder = node_of(cluster, OWNER)._replication, node_of(cluster, HOLDER)._replication
+    owner, holder = (
+        node_of(cluster, OWNER)._services.replication,
+        node_of(cluster, HOLDER)._services.replication,
+    )
     partition = min(owner.owned)
     entry = Entry(VALUE, owner.stamp(), 7, math.inf)
     holder.copy_of(partition).apply("users", KEYS[0], entry)
@@ -260,7 +263,7 @@ async def test_what_only_another_copy_has_is_fetched(cluster: TestCluster) -> No
 @cluster_test("simulated", size=2, replica_count=2, partition_count=8)
 async def test_a_member_with_another_table_is_sent_all_of_it(cluster: TestCluster) -> None:
     """Changes are refused by whoever has not what they change; then the whole table comes at once."""
-    coordinator, other = node_of(cluster, 0)._partitions, node_of(cluster, 1)
+    coordinator, other = node_of(cluster, 0)._services.partitions, node_of(cluster, 1)
     table = coordinator.table
     coordinator._confirmed[other.id] = replace(table, id=TableVersion(1, MemberId("x#1")))
     coordinator._coordinator.table = replace(
@@ -275,7 +278,7 @@ async def test_a_member_with_another_table_is_sent_all_of_it(cluster: TestCluste
 @cluster_test("simulated", size=2, replica_count=2, partition_count=8)
 async def test_a_released_partition_whose_row_stays_is_served_again(cluster: TestCluster) -> None:
     """A hand-over that the next table does not make is over with that table."""
-    replication = node_of(cluster, OWNER)._replication
+    replication = node_of(cluster, OWNER)._services.replication
     partition, table = min(replication.owned), replication.partitions.table
     released = await run_on(
         cluster, OWNER, lambda: node_of(cluster, OWNER)._services.handover.release([partition])
@@ -291,7 +294,7 @@ async def test_a_released_partition_whose_row_stays_is_served_again(cluster: Tes
 async def test_a_hand_over_waits_for_writes_that_have_a_long_way(cluster: TestCluster) -> None:
     """It would be put off for as long as somebody writes."""
     owner = node_of(cluster, OWNER)
-    replication, users = owner._replication, owner.map("users")
+    replication, users = owner._services.replication, owner.map("users")
     partition = min(replication.owned)
     key = next(key for key in map(str, range(1000)) if users.partition_of(key) == partition)
     address = replication.address_of(node_of(cluster, HOLDER).id)

@@ -99,7 +99,7 @@ async def test_writes_that_wait_for_an_owner_go_on_with_the_next_table(
 ) -> None:
     """A table that comes late is not slept through: its news is what they wait for."""
     members = [node_of(cluster, index) for index in range(3)]
-    coordinator = members[0]._partitions.coordinator_id()
+    coordinator = members[0]._services.partitions.coordinator_id()
     waiting, victim = (i for i, node in enumerate(members) if node.id != coordinator)
     first = 3 - waiting - victim
     users = members[waiting].map("users")
@@ -119,7 +119,7 @@ async def test_writes_that_wait_for_an_owner_go_on_with_the_next_table(
     async def write_all() -> None:
         await asyncio.gather(*map(write, keys))
 
-    members[waiting]._replication.on_table(take)
+    members[waiting]._services.replication.on_table(take)
     cluster.link(first, waiting, latency=0.075)
     await cluster.kill(victim)
     killed_at = cluster.now()

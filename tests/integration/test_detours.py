@@ -42,13 +42,13 @@ async def test_a_member_that_cannot_reach_another_uses_its_keys(cluster: TestClu
     await cluster.wait_for_convergence()
     node = node_of(cluster, index)
     counts = node.map("counts")
-    owners = node._partitions.table.owners
+    owners = node._services.partitions.table.owners
     forwarded = node._metrics.counter("router.forwarded")
     cluster.partition([index], [2])
 
     assert USED == await run_on(cluster, index, lambda: _use(counts))
 
-    assert owners == node._partitions.table.owners
+    assert owners == node._services.partitions.table.owners
     assert forwarded.value
     cluster.heal()
     await cluster.sleep(2 * CONNECT_INTERVAL)

@@ -141,7 +141,7 @@ async def test_no_write_is_acknowledged_that_is_not_in_the_dump(folder: Path) ->
 
 
 def operations(node: Node) -> dict[int, OperationRecord]:
-    copies = node._replication.copies.values()
+    copies = node._services.replication.copies.values()
     return {one.id: one for copy in copies for one in copy.operations.all()}
 
 
@@ -237,7 +237,7 @@ async def test_hosts_that_were_all_off_for_hours_wait_for_each_others_entries(
         return await one.map("shop").get_many(KEYS) == KEYS
 
     async def owns() -> bool:
-        return hasattr(after[0], "_replication") and bool(after[0]._replication.owned)
+        return after[0]._built is not None and bool(after[0]._services.replication.owned)
 
     early = asyncio.ensure_future(first_look(after[0]))
     await eventually(owns, within=20, what="the first table")
@@ -467,7 +467,7 @@ async def test_a_dump_whose_first_line_is_damaged_is_left_alone_with_a_warning(
     damaged.write_bytes(content)
 
     async with worker(folder) as after:
-        after._dumps.find()
+        after._services.dumps.find()
         assert 0 == await after.map("shop").size()
 
     [warning] = [one.getMessage() for one in caplog.records if "dumps." in one.msg]
@@ -486,7 +486,7 @@ async def test_a_dump_of_another_user_is_left_alone_with_a_warning(
     monkeypatch.setattr(file, "_is_ours", lambda status: False)
 
     async with worker(folder, dump_dir=str(folder / "dumps")) as after:
-        after._dumps.find()
+        after._services.dumps.find()
         assert 0 == await after.map("shop").size()
 
     [warning] = [one.getMessage() for one in caplog.records if "dumps." in one.msg]
@@ -811,7 +811,7 @@ async def test_a_table_that_comes_before_a_goodbye_is_no_alarm(
     """Another host may hear first that the last members left, and say that nobody has their entries."""
     async with worker(folder, replica_count=1) as first, worker(folder, replica_count=1) as last:
         if leaves:
-            last._membership.announce_leaving()
+            last._services.membership.announce_leaving()
 
         async def is_known() -> bool:
             return any(one.id == last.id and one.leaving == leaves for one in first.members())
@@ -821,7 +821,7 @@ async def test_a_table_that_comes_before_a_goodbye_is_no_alarm(
         row = Row(9, (last.id,), ())
         before = replace(table, rows=(row, *table.rows[1:]))
         after = replace(table, rows=(Row(9, (), (), lost=9), *table.rows[1:]))
-        first._partitions._note_losses(before, after)
+        first._services.partitions._note_losses(before, after)
 
     warnings = [one for one in caplog.records if "partitions.lost" in one.msg]
     assert [logging.WARNING] * (not leaves) == [one.levelno for one in warnings]
@@ -837,7 +837,7 @@ async def test_a_client_is_not_served_before_all_dumps_are_loaded(
     starting = asyncio.ensure_future(first.start())
 
     async def owns() -> bool:
-        return hasattr(first, "_replication") and bool(first._replication.owned)
+        return first._built is not None and bool(first._services.replication.owned)
 
     await eventually(owns, within=20, what="the first table")
     async with ClusterClient([first.address], operation_timeout=30.0) as client:
@@ -859,7 +859,7 @@ async def test_a_start_with_an_outlived_dump_is_a_warning(
     environment = replace(system_environment(), clock=Later(3 * HOUR))
     async with host(folder, ports, 1, environment) as second:
         await second.map("shop").set("new", 1)
-        second._dumps._history = DeleteHistory(began_at=SystemClock.monotonic())
+        second._services.dumps._history = DeleteHistory(began_at=SystemClock.monotonic())
 
     async with host(folder, ports, 0, environment), host(folder, ports, 1, environment):
         assert 1 == caplog.text.count("dumps.stale_start")
@@ -931,13 +931,13 @@ async def test_a_host_with_a_copy_of_everything_waits_for_one_that_ran_later(
 
     await eventually(are_settled, within=20, what="two copies of everything")
     for node in hosts:
-        await node._dumps.write()
+        await node._services.dumps.write()
     await asyncio.gather(*(node.abort() for node in hosts))
     environment = replace(system_environment(), clock=Later(3 * HOUR))
     async with host(folder, ports, 1, environment, join_timeout=0.2) as alone:
         assert 110 == await alone.map("shop").incr("count", 100)
         if forgets:
-            alone._dumps._history = DeleteHistory(began_at=SystemClock.monotonic())
+            alone._services.dumps._history = DeleteHistory(began_at=SystemClock.monotonic())
 
     found = await first_looks([host(folder, ports, index, environment) for index in range(2)])
 
@@ -976,7 +976,7 @@ async def test_a_load_ages_entries_renews_deletes_and_advances_the_clock(
             await stack.enter_async_context(later(folder, HOUR, data=False))
         after = await stack.enter_async_context(later(folder, HOUR))
         shop = after.map("shop")
-        copy = after._replication.copies[shop.partition_of("deleted")]
+        copy = after._services.replication.copies[shop.partition_of("deleted")]
         delete = copy.entries("shop")[encode_key("deleted")]
 
         assert delete.expires_at > Later(HOUR).monotonic()
@@ -1002,21 +1002,21 @@ async def test_a_member_that_joins_one_that_is_dumping_waits_for_that_dump(
         {"dump_dir": str(folder)} if shares_folder else {}
     )  # Any: field values
     (last,) = await filled([host(folder, ports, 0, **settings)])
-    last._membership.announce_leaving()
-    await last._dumps.write()
+    last._services.membership.announce_leaving()
+    await last._services.dumps.write()
 
     async def count() -> int:
         await early.start()
         return await early.map("shop").incr("count")
 
     async def has_asked() -> bool:
-        return hasattr(early, "_dumps") and early._dumps._history != DeleteHistory()
+        return early._built is not None and early._services.dumps._history != DeleteHistory()
 
     early = host(folder, ports, 1, **settings)
     counting = asyncio.ensure_future(count())
     await eventually(has_asked, within=20, what="the question of the next member")
-    assert early._replication.awaits_dumps
-    await last._membership.leave()
+    assert early._services.replication.awaits_dumps
+    await last._services.membership.leave()
     await last.abort()
 
     async with host(folder, ports, 0, **settings):
@@ -1057,7 +1057,7 @@ async def test_a_host_that_waits_for_dumps_serves_only_after_a_merge(
         starting = asyncio.ensure_future(stack.enter_async_context(first))
 
         async def owns() -> bool:
-            return hasattr(first, "_replication") and bool(first._replication.owned)
+            return first._built is not None and bool(first._services.replication.owned)
 
         await eventually(owns, within=20, what="the first table")
         await stack.enter_async_context(host(folder, ports, 1, peers=(), name="z"))
@@ -1073,9 +1073,9 @@ async def test_a_worker_does_not_join_the_last_holder_of_its_port(
     config = ClusterConfig.local(bind=f"127.0.0.1:{ports[0]}")
     last, shop = Node(config), ClusterCache[int](config, "shop")
     await last.start()
-    last._membership.announce_leaving()
+    last._services.membership.announce_leaving()
     if has_left:
-        last._membership._swim.leave(SystemClock.monotonic())
+        last._services.membership._swim.leave(SystemClock.monotonic())
     opening = asyncio.ensure_future(shop.open())
 
     async def was_asked() -> bool:

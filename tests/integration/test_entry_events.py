@@ -200,10 +200,10 @@ async def test_what_a_stalled_owner_hears_of_others_is_a_gap(cluster: TestCluste
     encoded, partition = users._access.locate("key")
 
     def hear_of_another_write() -> bool:
-        replica = node._replication.copy_of(partition)
+        replica = node._services.replication.copy_of(partition)
         held = replica.entry("users", encoded)
         assert held is not None
-        node._replication.validity.until = -math.inf
+        node._services.replication.validity.until = -math.inf
         return replica.apply("users", encoded, msgspec.structs.replace(held, hlc=held.hlc + 1))
 
     assert await run_on(cluster, 0, hear_of_another_write)
@@ -264,7 +264,7 @@ async def test_a_reader_goes_on_where_another_stopped(cluster: TestCluster) -> N
 async def test_nothing_is_noted_when_nobody_listens(cluster: TestCluster) -> None:
     """Writes without listeners cost nothing; those who left are forgotten after a minute."""
     node = node_of(cluster, 0)
-    replicas = [replica for replica in node._replication.serving if replica is not None]
+    replicas = [replica for replica in node._services.replication.serving if replica is not None]
     assert all(replica.listener is None for replica in replicas)
 
     async def scenario() -> None:

@@ -17,14 +17,14 @@ class Follower:
         self.node = node
         self.first = node.partition_table()
         self.heard: list[tuple[Table, Table]] = []
-        node._partitions.subscribe(lambda old, new: self.heard.append((old, new)))
+        node._services.partitions.subscribe(lambda old, new: self.heard.append((old, new)))
 
     def check(self) -> None:
         """Tables came in turn, and the node holds what the last one says as if it had been the first."""
         assert self.heard
         assert [self.first, *(new for _, new in self.heard)][:-1] == [old for old, _ in self.heard]
         node, table = self.node, self.node.partition_table()
-        replication = node._replication
+        replication = node._services.replication
         assert table is self.heard[-1][1]
         assert table.owned_by(node.id) == sorted(replication.owned)
         assert [ownership.row for ownership in replication.owned.values()] == [

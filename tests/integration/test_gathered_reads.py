@@ -95,9 +95,9 @@ async def test_a_crowd_without_a_quorum_is_refused(cluster: TestCluster) -> None
     elsewhere = [key for key in KEYS if users.owner_of(key) == cluster.member(1).id]
     await get_together(cluster, 0)
 
-    node._replication.set_quorum(reached=False)
+    node._services.replication.set_quorum(reached=False)
     refused = await get_together(cluster, 0, elsewhere)
-    node._replication.set_quorum(reached=True)
+    node._services.replication.set_quorum(reached=True)
 
     assert {NoQuorumError} == set(map(type, refused.values()))
 

@@ -51,7 +51,7 @@ async def set_together(
 def held_by(node: Node, key: str) -> object:
     """Return what a member's own copy has for a key."""
     users = node.map("users")
-    replica = node._replication.copies.get(users.partition_of(key))
+    replica = node._services.replication.copies.get(users.partition_of(key))
     entry = None if replica is None else replica.entry("users", encode_key(key))
     return None if entry is None else entry.value
 
@@ -78,7 +78,7 @@ async def test_entries_of_one_origin_share_its_number(cluster: TestCluster) -> N
         assert await cluster.member(0).map("users").add(key, 1)
 
     for member in cluster.members:
-        copies = node_of(cluster, member.index)._replication.copies.values()
+        copies = node_of(cluster, member.index)._services.replication.copies.values()
         origins = [entry.origin for copy in copies for entry in copy.entries("users").values()]
         assert (COUNT, 2, 2) == (len(origins), len(set(origins)), len(set(map(id, origins))))
 
@@ -129,18 +129,18 @@ async def test_a_batch_says_which_of_its_writes_were_refused(cluster: TestCluste
     """What the owner does not serve is refused; the keys around it are written."""
     await cluster.member(0).map("users").set("warm", 1)
     node = node_of(cluster, 0)
-    owned = sorted(node._replication.owned)
-    node._replication.owned[owned[1]].frozen = True
-    node._replication.refresh_serving(owned[1])
+    owned = sorted(node._services.replication.owned)
+    node._services.replication.owned[owned[1]].frozen = True
+    node._services.replication.refresh_serving(owned[1])
     partitions = [owned[0], owned[1], 999, -1, owned[2]]
     keys = [encode_key(number) for number in range(5)]
     batch = SetMany("users", partitions, keys, [encode_value(7)] * 5, NEVER, 7)
 
-    reply = await run_on(cluster, 0, lambda: node._structures.dispatch(batch))
+    reply = await run_on(cluster, 0, lambda: node._services.structures.dispatch(batch))
 
     assert isinstance(reply, Outcomes)
     assert [True, False, False, False, True] == [code > 0 for code in reply.codes]
-    copies = node_of(cluster, 1)._replication.copies
+    copies = node_of(cluster, 1)._services.replication.copies
     stored = [copies[owned[place]].entry("users", keys[4 * (place == 2)]) for place in (0, 2)]
     assert all(entry is not None and entry.value == encode_value(7) for entry in stored)
 
@@ -182,8 +182,8 @@ async def test_a_holder_refuses_those_of_an_older_epoch_and_takes_the_others(
     await cluster.member(0).map("users").set("warm", 1)
     node = node_of(cluster, 1)
     rows = node.partition_table().rows
-    owned = sorted(node_of(cluster, 0)._replication.owned)[:2]
-    wall = node_of(cluster, 0)._replication.stamp()
+    owned = sorted(node_of(cluster, 0)._services.replication.owned)[:2]
+    wall = node_of(cluster, 0)._services.replication.stamp()
 
     reply = await replicate_each(
         cluster,
@@ -199,11 +199,11 @@ async def test_a_holder_refuses_those_of_an_older_epoch_and_takes_the_others(
         next(word for word in ("is over", "a century ahead", "is outside") if word in failure.text)
         for _, failure in reply.refused
     ]
-    held = node._replication.copies[owned[0]].entry("users", encode_key(0))
+    held = node._services.replication.copies[owned[0]].entry("users", encode_key(0))
     assert held is not None
     assert encode_value(5) == held.value
-    assert node._replication.copy_of(owned[1]).entry("users", encode_key(1)) is None
-    assert node._replication.copies[owned[0]].entry("users", encode_key(2)) is None
+    assert node._services.replication.copy_of(owned[1]).entry("users", encode_key(1)) is None
+    assert node._services.replication.copies[owned[0]].entry("users", encode_key(2)) is None
 
 
 @cluster_test("simulated", size=3, replica_count=3, partition_count=8)
@@ -213,9 +213,9 @@ async def test_a_holder_that_took_writes_of_an_epoch_takes_them_from_its_owner_o
     """And not any more once its table has another."""
     await cluster.member(0).map("users").set("warm", 1)
     node = node_of(cluster, 1)
-    partition = min(node_of(cluster, 0)._replication.owned)
+    partition = min(node_of(cluster, 0)._services.replication.owned)
     rows = node.partition_table().rows
-    stamp = node_of(cluster, 0)._replication.stamp()
+    stamp = node_of(cluster, 0)._services.replication.stamp()
 
     async def replicate(sender: int) -> list[str]:
         reply = await replicate_each(
@@ -276,10 +276,12 @@ async def test_gathered_writes_beat_later_versions_left_on_a_copy(cluster: TestC
     values = {f"key-{number}": number for number in range(20)}
     await set_together(cluster, 0, dict.fromkeys(values, 0))
     node, other = node_of(cluster, 0), node_of(cluster, 1)
-    ahead = node._replication.stamp() + (3_600_000 << 16)  # An hour, as from a wrong clock.
+    ahead = node._services.replication.stamp() + (
+        3_600_000 << 16
+    )  # An hour, as from a wrong clock.
     mine = [key for key in values if node.map("users").owner_of(key) == node.id]
     for key in mine[:3]:
-        replica = other._replication.copies[node.map("users").partition_of(key)]
+        replica = other._services.replication.copies[node.map("users").partition_of(key)]
         replica.apply("users", encode_key(key), Entry(encode_value(99), ahead, 7, math.inf))
 
     outcomes = await set_together(cluster, 0, values)

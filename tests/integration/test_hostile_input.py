@@ -117,7 +117,7 @@ def count(node: Node, name: str) -> float:
 
 def state_of(node: Node) -> object:
     """Return everything that input may change: members, table and copies."""
-    copies = {p: copy.digest() for p, copy in node._replication.copies.items()}
+    copies = {p: copy.digest() for p, copy in node._services.replication.copies.items()}
     return node.members(), node.partition_table(), copies
 
 
@@ -461,7 +461,7 @@ async def test_recorded_packets_of_a_dead_member_change_nothing(node: Node, spoo
     await other.abort()
     await eventually(lambda: len(node.members()) == 1, within=15.0)
     spoofer = await spoof(node.address)
-    members, known = node.members(), node._membership.member(other.id)
+    members, known = node.members(), node._services.membership.member(other.id)
     drops = dropped(node, "replayed")
 
     for payload in recorded * 2:
@@ -469,20 +469,20 @@ async def test_recorded_packets_of_a_dead_member_change_nothing(node: Node, spoo
     await eventually(lambda: dropped(node, "replayed") == drops + 2 * len(recorded))
 
     assert members == node.members()
-    assert known == node._membership.member(other.id)
+    assert known == node._services.membership.member(other.id)
     assert not spoofer.received
 
 
 def _record_packets(node: Node) -> list[bytes]:
     """Listen to what a node sends from now on."""
     recorded: list[bytes] = []
-    send = node._transport.send_packet
+    send = node._rpc._transport.send_packet
 
     def record(to: Address, payload: bytes) -> None:
         recorded.append(payload)
         send(to, payload)
 
-    node._transport.send_packet = record  # type: ignore[method-assign]  # a wire tap
+    node._rpc._transport.send_packet = record  # type: ignore[method-assign]  # a wire tap
     return recorded
 
 

@@ -71,7 +71,7 @@ def test_copies_outlive_a_member_that_takes_everything_and_hangs(tmp_path: Path,
             if all(row.owner == heir and not row.joining for row in new.rows):
                 is_taken.set()
 
-        node_of(cluster, 0)._partitions.subscribe(follow)
+        node_of(cluster, 0)._services.partitions.subscribe(follow)
 
         async def hang() -> None:
             await is_taken.wait()

@@ -275,9 +275,9 @@ async def test_a_version_that_was_merged_meanwhile_stays(cluster: TestCluster) -
     caller = _get(cluster, first, loads)
     await _begun(cluster, loads)
     node = node_of(cluster, owner)
-    merged = Entry(encode_value("merged"), node._replication.stamp(), 7, math.inf)
+    merged = Entry(encode_value("merged"), node._services.replication.stamp(), 7, math.inf)
 
-    node._replication.copies[partition].apply("users", encode_key(KEY), merged)
+    node._services.replication.copies[partition].apply("users", encode_key(KEY), merged)
     loads.released.set()
 
     assert "old" == await caller

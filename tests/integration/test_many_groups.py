@@ -94,7 +94,7 @@ async def test_a_group_without_a_majority_stops_alone(cluster: TestCluster) -> N
 
 
 async def _host(node: Node) -> RaftHost:
-    return node._consensus.host
+    return node._services.consensus.host
 
 
 @consensus_test("simulated", size=4, consistent=TOO_SMALL)

@@ -58,11 +58,16 @@ async def test_writes_to_a_stopped_copy_do_not_pile_up(cluster: TestCluster) -> 
     async with asyncio.TaskGroup() as group:
         writes = [group.create_task(users.set(number, VALUE)) for number in owned]
         await cluster.sleep(0.5)
-        waiting, done = len(node._replication.unconfirmed), [write.done() for write in writes]
+        waiting, done = (
+            len(node._services.replication.unconfirmed),
+            [write.done() for write in writes],
+        )
 
     assert 30 == len(owned)
     assert (10, 0) == (waiting, sum(done))
-    assert not node._replication.unconfirmed  # The copy was struck meanwhile, all were written.
+    assert (
+        not node._services.replication.unconfirmed
+    )  # The copy was struck meanwhile, all were written.
     assert 30 == len(await users.get_many(owned))
     await cluster.resume(1)
 
@@ -71,17 +76,17 @@ async def test_writes_to_a_stopped_copy_do_not_pile_up(cluster: TestCluster) -> 
 async def test_batches_to_a_stopped_copy_do_not_pile_up(cluster: TestCluster) -> None:
     """Each of their writes counts: where ten wait, the next batch is refused until they are done."""
     node = _node(cluster, 0)
-    partition = next(iter(node._replication.owned))
+    partition = next(iter(node._services.replication.owned))
     keys = [encode_key(number) for number in range(10)]
     batch = SetMany("users", [partition] * 10, keys, [VALUE] * 10, NEVER, 7)
     await cluster.pause(1)
 
     async def write() -> object:
-        waiting: Any = node._structures.dispatch(batch)  # Any: here it has to be awaited
+        waiting: Any = node._services.structures.dispatch(batch)  # Any: here it has to be awaited
         with pytest.raises(OverloadedError, match="10 writes"):
-            node._structures.dispatch(batch)
+            node._services.structures.dispatch(batch)
         await waiting  # The copy is struck meanwhile.
-        return node._structures.dispatch(batch)
+        return node._services.structures.dispatch(batch)
 
     assert Outcomes([1] * 10) == await run_on(cluster, 0, write)
     await cluster.resume(1)
@@ -93,7 +98,7 @@ async def test_many_expiries_at_once_are_spread_over_turns(cluster: TestCluster)
     node = _node(cluster, 0)
     await cluster.member(0).map("users").set_many(dict.fromkeys(range(20000), 1), ttl=2)
     sweeps: list[int] = []
-    for replica in node._replication.copies.values():
+    for replica in node._services.replication.copies.values():
         _spy(replica, sweeps)
 
     await cluster.sleep(4.0)
@@ -164,5 +169,5 @@ async def test_large_results_under_way_leave_room_for_writes(cluster: TestCluste
         await counts.set(number, number)
 
     for index in range(3):
-        usage = _node(cluster, index)._replication.budget.usage
+        usage = _node(cluster, index)._services.replication.budget.usage
         assert usage.result_bytes <= 2 * usage.result_bytes_max

@@ -74,7 +74,7 @@ async def _placed(cluster: TestCluster) -> tuple[int, int, list[int]]:
 
 
 def _owner_side(cluster: TestCluster, index: int) -> Any:
-    return node_of(cluster, index)._structures.near  # Any: looked into
+    return node_of(cluster, index)._services.structures.near  # Any: looked into
 
 
 @cluster_test("simulated", size=3, partition_count=8)
@@ -190,7 +190,7 @@ async def test_an_owner_that_was_stalled_confirms_nothing(cluster: TestCluster) 
 
     async def stall() -> Any:  # Any: what became of the poll
         kept = near.handlers[NearPoll](poll, Peer(node_of(cluster, first).id, None))
-        node._replication.validity.until = 0.0
+        node._services.replication.validity.until = 0.0
         near._wake_soon()
         ((waiting, _),) = near._waiting.values()
         waiting.respond()
@@ -209,7 +209,7 @@ async def test_an_owner_below_the_member_quorum_confirms_nothing(cluster: TestCl
     """As it serves no reads."""
     partition, owner, _ = await _placed(cluster)
     near = _owner_side(cluster, owner)
-    node_of(cluster, owner)._replication.set_quorum(reached=False)
+    node_of(cluster, owner)._services.replication.set_quorum(reached=False)
 
     for message in (NearPoll(1, 0, 1.0), GetNear("users", partition, encode_key(KEY))):
         with pytest.raises(NoQuorumError):
@@ -233,7 +233,7 @@ async def test_a_value_that_comes_from_a_former_owner_is_not_kept(cluster: TestC
     """It may be returned, as any direct read; its former owner will not say when it changes."""
     _, _, (first, second) = await _placed(cluster)
     reader = Reader(cluster, first)
-    router = node_of(cluster, first)._maps.router
+    router = node_of(cluster, first)._services.maps.router
     real, moved = router.owner, node_of(cluster, second).id
 
     async def read_while_it_moves() -> Any:  # Any: the value
@@ -254,7 +254,7 @@ async def test_what_comes_in_during_a_write_is_from_before_it(cluster: TestClust
     """A read that began after the write did, and overtook it on the way to the owner."""
     _, _, (first, _) = await _placed(cluster)
     reader = Reader(cluster, first)
-    sets = node_of(cluster, first)._maps.router._sets
+    sets = node_of(cluster, first)._services.maps.router._sets
     real = sets.set
     found = []
 
@@ -276,7 +276,7 @@ async def test_what_comes_in_during_a_write_with_a_condition_is_from_before_it(
     """Such a write goes alone."""
     _, _, (first, _) = await _placed(cluster)
     reader = Reader(cluster, first)
-    router = node_of(cluster, first)._maps.router
+    router = node_of(cluster, first)._services.maps.router
     real = router._ask
     found = []
 
@@ -313,7 +313,7 @@ async def test_what_other_members_clear_invalidate_or_evict_goes_here_too(
     """Each is a change of its keys at their owners."""
     partition, owner, (first, second) = await _placed(cluster)
     reader, users = Reader(cluster, first), node_of(cluster, second).map("users")
-    replica = node_of(cluster, owner)._replication.copies[partition]
+    replica = node_of(cluster, owner)._services.replication.copies[partition]
 
     async def evict() -> None:
         victim = replica.victim("users", {})

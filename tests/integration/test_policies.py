@@ -40,7 +40,7 @@ async def _held(cluster: TestCluster, name: str) -> list[tuple[int, int]]:
     """Return (live entries, memory) of a map on each member."""
     held = []
     for member in cluster.members:
-        copies = node_of(cluster, member.index)._replication.copies.values()
+        copies = node_of(cluster, member.index)._services.replication.copies.values()
         books = [copy.bookkeeping[name] for copy in copies if name in copy.bookkeeping]
         held.append((sum(b.live for b in books), sum(b.size_bytes for b in books)))
     return held
@@ -184,12 +184,12 @@ async def test_a_hundred_thousand_ends_free_their_memory_within_two_seconds(
     for start in range(0, 100_000, 10_000):
         await users.set_many(dict.fromkeys(range(start, start + 10000), VALUE[:100]), ttl=20)
     written_at = cluster.now()
-    held = node._replication.budget.usage.bytes
+    held = node._services.replication.budget.usage.bytes
     assert written_at - started_at < 20
 
     await cluster.sleep(20 + SWEEP_BOUND)
 
-    freed = held - node._replication.budget.usage.bytes
+    freed = held - node._services.replication.budget.usage.bytes
     assert 100_000 * 100 <= freed
     assert 0 == await users.size()
     assert 100_000 == node.map("users").stats().expired

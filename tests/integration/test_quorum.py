@@ -166,10 +166,10 @@ async def test_what_a_quorum_acknowledged_is_on_a_copy_that_was_struck_since(
 async def strike(cluster: TestCluster, index: int, by: int) -> None:
     """Let an owner report that it cannot reach a member, and wait until all follow."""
     struck, owner = cluster.member(index).id, node_of(cluster, by)
-    owned = sorted(owner._replication.owned)
-    await run_on(cluster, by, lambda: owner._partitions.report_unreachable(struck, owned))
+    owned = sorted(owner._services.replication.owned)
+    await run_on(cluster, by, lambda: owner._services.partitions.report_unreachable(struck, owned))
     for member in cluster.members:
-        table = node_of(cluster, member.index)._partitions
+        table = node_of(cluster, member.index)._services.partitions
         while member.index != index and any(struck in table.table.rows[p].replicas for p in owned):
             await cluster.sleep(0.001)
 
@@ -202,7 +202,7 @@ async def test_a_copy_that_cannot_be_asked_holds_up_only_its_own_partitions(
     await cluster.kill(4)
 
     async def are_others_served() -> bool:
-        owned = [node_of(cluster, index)._replication.owned for index in (0, 1, 3)]
+        owned = [node_of(cluster, index)._services.replication.owned for index in (0, 1, 3)]
         taken = [one for by_partition in owned for p, one in by_partition.items() if p in lost]
         is_held_up = [silent in ownership.row.holders for ownership in taken]
         return len({*is_held_up}) == 2 and is_held_up == [not one.settled for one in taken]

@@ -47,7 +47,7 @@ class Owner:
         return await self.do(lambda: self.users.get(KEY))
 
     def remembered(self) -> Any:  # Any: a value, None for none
-        return self.node._replication.recent.of("users").get(KEY)
+        return self.node._services.replication.recent.of("users").get(KEY)
 
 
 async def _owner(cluster: TestCluster) -> Owner:
@@ -127,13 +127,13 @@ async def test_a_stalled_owner_reads_nothing_from_memory(cluster: TestCluster) -
 
     def read_after_a_stall() -> tuple[object, object]:
         current = owner.users.read_here(KEY, "elsewhere")
-        owner.node._replication.validity.until = -math.inf
+        owner.node._services.replication.validity.until = -math.inf
         return current, owner.users.read_here(KEY, "elsewhere")
 
     assert (1, "elsewhere") == await owner.do(read_after_a_stall)
 
     def begins_to_wait() -> bool:
-        owner.node._replication.validity.until = -math.inf
+        owner.node._services.replication.validity.until = -math.inf
         reading = owner.users.get(KEY)
         waits_for = reading.send(None)
         reading.close()
@@ -153,7 +153,7 @@ async def test_a_life_ends_on_time(cluster: TestCluster) -> None:
 
     await cluster.sleep(0.7)
     assert 1 == await owner.get()
-    clock = owner.node._replication.clock
+    clock = owner.node._services.replication.clock
     await cluster.sleep(ends_at - clock.monotonic())
 
     assert await owner.get() is None
@@ -169,7 +169,7 @@ async def test_a_map_that_counts_reads_remembers_none(cluster: TestCluster) -> N
     await run_on(cluster, 0, lambda: idle.set(KEY, 1))
     assert 1 == await run_on(cluster, 0, lambda: idle.get(KEY))
 
-    assert {} == node._replication.recent.of("idle")
+    assert {} == node._services.replication.recent.of("idle")
 
 
 @cluster_test("simulated", size=1, partition_count=8)
@@ -242,7 +242,7 @@ async def test_another_thread_reads_what_is_current(cluster: TestCluster) -> Non
     node = cluster.member(0).node
     users: DistributedMap[Any] = node.map("users")
     blocking = SyncCache(users)
-    recent = node._replication.recent.of("users")
+    recent = node._services.replication.recent.of("users")
     await users.set(KEY, 1)
 
     assert 1 == await asyncio.to_thread(blocking.get, KEY)

@@ -62,7 +62,7 @@ async def owner_of(cluster: TestCluster) -> int:
 def held(cluster: TestCluster, index: int) -> int:
     """How many messages a member holds."""
     node = node_of(cluster, index)
-    replica = node._replication.copies.get(topic_of(node).partition)
+    replica = node._services.replication.copies.get(topic_of(node).partition)
     keys = [] if replica is None else replica.keys(map_of(TOPIC), 0.0)
     return sum(key.startswith(b"m") for key in keys)
 
@@ -345,7 +345,7 @@ async def test_a_retry_adds_nothing(cluster: TestCluster) -> None:
         return await run_on(
             cluster,
             index,
-            lambda: node_of(cluster, index)._maps.router.call_owner(partition, request),
+            lambda: node_of(cluster, index)._services.maps.router.call_owner(partition, request),
         )
 
     first = await send(owner)

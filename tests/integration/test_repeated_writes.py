@@ -151,7 +151,7 @@ async def test_a_copy_that_missed_a_write_gets_no_later_one_first(cluster: TestC
     await cluster.sleep(0.01)
     last = asyncio.ensure_future(other.map("users").incr(KEY))
     await cluster.sleep(0.01)
-    assert node_of(cluster, owner)._replication.unconfirmed
+    assert node_of(cluster, owner)._services.replication.unconfirmed
     await cluster.kill(owner)
 
     assert list(range(1, 10)) == sorted([*await first, await last])
@@ -164,7 +164,10 @@ async def test_a_copy_that_missed_a_write_gets_no_later_one_first(cluster: TestC
 @cluster_test("simulated", size=2, replica_count=2, partition_count=8, operation_timeout=2.0)
 async def test_results_are_kept_only_while_they_can_be_asked_for(cluster: TestCluster) -> None:
     """Large ones go as their caller goes on; the last ones with time, on all copies."""
-    value, usages = bytes(300_000), [node_of(cluster, n)._replication.budget.usage for n in (0, 1)]
+    value, usages = (
+        bytes(300_000),
+        [node_of(cluster, n)._services.replication.budget.usage for n in (0, 1)],
+    )
 
     async def pop(node: Node) -> None:
         for number in range(20):
@@ -176,7 +179,11 @@ async def test_results_are_kept_only_while_they_can_be_asked_for(cluster: TestCl
 
     await cluster.sleep(2 * KEPT_SECONDS + SWEEP_INTERVAL)
     assert [0, 0] == [usage.result_bytes for usage in usages]
-    kept = [c.operations for n in (0, 1) for c in node_of(cluster, n)._replication.copies.values()]
+    kept = [
+        c.operations
+        for n in (0, 1)
+        for c in node_of(cluster, n)._services.replication.copies.values()
+    ]
     assert 0 == sum(map(len, kept))
 
 
@@ -199,7 +206,7 @@ async def test_a_new_copy_counts_only_with_the_operations(cluster: TestCluster) 
 
 
 def _owns(cluster: TestCluster, index: int) -> bool:
-    return partition_of(cluster) in node_of(cluster, index)._replication.owned
+    return partition_of(cluster) in node_of(cluster, index)._services.replication.owned
 
 
 # -- pipelines -------------------------------------------------------------------------------

@@ -90,7 +90,7 @@ async def test_a_repeated_operation_takes_effect_once(cluster: TestCluster) -> N
         NEVER,
         1,
     )
-    structures = node_of(cluster, owner)._structures
+    structures = node_of(cluster, owner)._services.structures
 
     answers = [await run_on(cluster, owner, lambda: structures.dispatch(request)) for _ in range(3)]
 
@@ -112,13 +112,13 @@ async def test_a_promoted_copy_remembers_operations(cluster: TestCluster) -> Non
         NEVER,
         1,
     )
-    structures = node_of(cluster, owner)._structures
+    structures = node_of(cluster, owner)._services.structures
     first = await run_on(cluster, owner, lambda: structures.dispatch(request))
     await cluster.kill(owner)
     await cluster.wait_for_convergence()
     promoted = await cluster.owner_of(partition) if cluster.members[0].index == 0 else holder
 
-    successor = node_of(cluster, promoted)._structures
+    successor = node_of(cluster, promoted)._services.structures
     again = await run_on(cluster, promoted, lambda: successor.dispatch(request))
 
     assert first == again
@@ -134,8 +134,8 @@ async def test_a_write_that_everybody_forgot_ends_nevertheless(cluster: TestClus
     started_at = cluster.now()
 
     async def write() -> None:
-        answer: Any = node._structures.dispatch(request)  # Any: here it has to be awaited
-        for pending in node._replication.owned[partition].pending:
+        answer: Any = node._services.structures.dispatch(request)  # Any: here it has to be awaited
+        for pending in node._services.replication.owned[partition].pending:
             pending.waiting.clear()  # Whoever was asked: nothing is made of the answer.
         await answer
 
@@ -144,7 +144,7 @@ async def test_a_write_that_everybody_forgot_ends_nevertheless(cluster: TestClus
 
     assert cluster.now() - started_at < 3.5
     assert 1 == node.stats().readings["replication.overdue"]
-    assert not node._replication.unconfirmed
+    assert not node._services.replication.unconfirmed
 
 
 @cluster_test("simulated", size=2, partition_count=8, operation_timeout=2.0)
@@ -156,8 +156,8 @@ async def test_a_batch_that_everybody_forgot_ends_nevertheless(cluster: TestClus
     request = SetMany("users", [partition] * 3, keys, values, NEVER, 7)
 
     async def write() -> object:
-        answer: Any = node._structures.dispatch(request)  # Any: here it has to be awaited
-        for pending in node._replication.owned[partition].pending:
+        answer: Any = node._services.structures.dispatch(request)  # Any: here it has to be awaited
+        for pending in node._services.replication.owned[partition].pending:
             pending.waiting.clear()  # Whoever was asked: nothing is made of the answer.
         return await answer
 
@@ -165,14 +165,14 @@ async def test_a_batch_that_everybody_forgot_ends_nevertheless(cluster: TestClus
 
     assert Outcomes([-CODE_INDETERMINATE] * 3) == reply
     assert 3 == node.stats().readings["replication.overdue"]
-    assert not node._replication.unconfirmed
+    assert not node._services.replication.unconfirmed
 
 
 @cluster_test("simulated", size=3, partition_count=8)
 async def test_a_write_that_one_copy_missed_ends_with_the_ownership(cluster: TestCluster) -> None:
     """The joining copy is given up; the other one is still asked when the partition moves."""
     partition, owner, holder = await _placed(cluster)
-    replication = node_of(cluster, owner)._replication
+    replication = node_of(cluster, owner)._services.replication
     ownership = replication.owned[partition]
     joining = cluster.member(3 - owner - holder).id
 
@@ -199,7 +199,7 @@ async def test_a_write_that_one_copy_missed_ends_with_the_ownership(cluster: Tes
 async def test_a_write_beats_a_later_version_left_on_a_copy(cluster: TestCluster) -> None:
     """Writes are in the order of events: what a copy has from before comes before."""
     partition, owner, holder = await _placed(cluster)
-    replica = node_of(cluster, holder)._replication.copies[partition]
+    replica = node_of(cluster, holder)._services.replication.copies[partition]
     held = replica.entry("users", encode_key(KEY))
     assert held is not None
     ahead = held.hlc + (3_600_000 << 16)  # An hour ahead, as from a member whose clock was wrong.
@@ -220,7 +220,7 @@ NEVER_EXPIRES = float("inf")
 async def test_a_write_is_not_acknowledged_before_its_copy_has_it(cluster: TestCluster) -> None:
     """Invariant 1: the owner may die in the very next moment."""
     partition, owner, holder = await _placed(cluster)
-    copy = node_of(cluster, holder)._replication.copies[partition]
+    copy = node_of(cluster, holder)._services.replication.copies[partition]
     users = node_of(cluster, owner).map("users")
 
     async def write() -> bytes | None:
@@ -336,7 +336,7 @@ async def test_a_deposed_owner_takes_back_what_it_could_not_confirm(cluster: Tes
     async def write_and_lose() -> bytes | None:
         writing = asyncio.ensure_future(node.map("users").set(KEY, 2))
         await asyncio.sleep(0)
-        ownership: Ownership = node._replication.owned[partition]
+        ownership: Ownership = node._services.replication.owned[partition]
         assert encode_value(2) == ownership.replica.get("users", encode_key(KEY), 0.0)
         ownership.abandon(IndeterminateError("deposed"))
         writing.cancel()
@@ -356,7 +356,7 @@ async def test_an_operation_that_was_taken_back_is_not_remembered_as_done(
     cluster.partition([owner], [holder])
 
     async def increment_and_lose() -> tuple[int, int]:
-        ownership: Ownership = node._replication.owned[partition]
+        ownership: Ownership = node._services.replication.owned[partition]
         before = len(ownership.replica.operations)
         incrementing = asyncio.ensure_future(node.map("users").incr(KEY))
         await asyncio.sleep(0)
@@ -377,13 +377,17 @@ async def test_a_write_that_reached_a_former_copy_late_is_offered_to_the_owner(
     partition, owner, holder = await _placed(cluster)
     stray = ({0, 1, 2} - {owner, holder}).pop()
     table = node_of(cluster, stray).partition_table()
-    replica = node_of(cluster, stray)._replication.copy_of(partition)
-    held = node_of(cluster, owner)._replication.copies[partition].entry("users", encode_key(KEY))
+    replica = node_of(cluster, stray)._services.replication.copy_of(partition)
+    held = (
+        node_of(cluster, owner)
+        ._services.replication.copies[partition]
+        .entry("users", encode_key(KEY))
+    )
     assert held is not None
     replica.apply("users", encode_key(KEY), Entry(encode_value(2), held.hlc + 1, 7, NEVER_EXPIRES))
 
     async def gone() -> bool:
-        return partition not in node_of(cluster, stray)._replication.copies
+        return partition not in node_of(cluster, stray)._services.replication.copies
 
     await cluster.eventually(gone, within=10.0, what="the stray copy's end")
 
@@ -395,7 +399,7 @@ async def test_a_write_that_reached_a_former_copy_late_is_offered_to_the_owner(
 async def test_a_joining_copy_that_missed_a_write_is_not_complete(cluster: TestCluster) -> None:
     """It leaves the holders, so that its bring-up starts again."""
     partition, owner, _ = await _placed(cluster)
-    ownership: Ownership = node_of(cluster, owner)._replication.owned[partition]
+    ownership: Ownership = node_of(cluster, owner)._services.replication.owned[partition]
     joining = node_of(cluster, owner).id  # Anybody who is no replica's backup.
     ownership.row = ownership.row.__class__(ownership.row.epoch, (), (joining,))
     ownership.activate(joining)
@@ -459,10 +463,10 @@ async def test_a_merged_version_keeps_its_age(cluster: TestCluster) -> None:
     """It was written on the other side of a split, before what a copy on this side has."""
     partition, owner, holder = await _placed(cluster)
     key = encode_key(KEY)
-    held = node_of(cluster, owner)._replication.copies[partition].entry("users", key)
+    held = node_of(cluster, owner)._services.replication.copies[partition].entry("users", key)
     assert held is not None
     later = Entry(encode_value("later"), held.hlc + 200, 7, NEVER_EXPIRES)
-    node_of(cluster, holder)._replication.copies[partition].apply("users", key, later)
+    node_of(cluster, holder)._services.replication.copies[partition].apply("users", key, later)
     record = EntryRecord("users", key, encode_value("earlier"), held.hlc + 100, 7, NEVER)
     node = node_of(cluster, owner)
     handler = node._rpc._handlers[Offer]
@@ -481,8 +485,8 @@ async def test_a_resumed_coordinator_follows_those_who_went_on(cluster: TestClus
     node = node_of(cluster, 0)
 
     async def make_a_table() -> None:
-        node._partitions._coordinator.renew([0])
-        assert node._partitions._coordinator.advance(node.members()).table is not None
+        node._services.partitions._coordinator.renew([0])
+        assert node._services.partitions._coordinator.advance(node.members()).table is not None
 
     await run_on(cluster, 0, make_a_table)
     await cluster.pause(0)
@@ -507,17 +511,21 @@ async def test_a_stray_copy_that_an_owner_asked_for_stays(cluster: TestCluster) 
     partition, owner, holder = await _placed(cluster)
     stray = ({0, 1, 2} - {owner, holder}).pop()
     node = node_of(cluster, stray)
-    held = node_of(cluster, owner)._replication.copies[partition].entry("users", encode_key(KEY))
+    held = (
+        node_of(cluster, owner)
+        ._services.replication.copies[partition]
+        .entry("users", encode_key(KEY))
+    )
     assert held is not None
     asked = node._rpc._handlers[FetchDigests]
 
     async def offer_while_asked() -> bool:
-        node._replication.copy_of(partition).apply("users", encode_key(KEY), held)
-        offering = asyncio.ensure_future(node._repair._offer(partition))
+        node._services.replication.copy_of(partition).apply("users", encode_key(KEY), held)
+        offering = asyncio.ensure_future(node._services.repair._offer(partition))
         await asyncio.sleep(0)
         epoch = node.partition_table().rows[partition].epoch
         asked(FetchDigests([partition], [epoch]), Peer(node_of(cluster, owner).id, None))
         await offering
-        return partition in node._replication.copies
+        return partition in node._services.replication.copies
 
     assert await run_on(cluster, stray, offer_while_asked)

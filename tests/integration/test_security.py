@@ -295,7 +295,7 @@ async def test_packet_of_a_member_is_taken_in_once() -> None:
             await _until(lambda: len(first.members()) == 2)
             ghost = _record("ghost#0123456789abcdef", "127.0.0.1:9")
             packet = Packet(second.id, [MemberUpdate(record=ghost, accuser=second.id)])
-            payload = second._membership._codec.seal(packet)
+            payload = second._services.membership._codec.seal(packet)
 
             _send(first, payload)
             await _until(lambda: _reading(first, "member.joined") == 2)

@@ -50,7 +50,7 @@ async def _answered_after(
         if users.owner_of(KEY) != owner.id and not named_at:
             named_at.append(cluster.now())
 
-    node._partitions.subscribe(follow)
+    node._services.partitions.subscribe(follow)
     await cluster.pause(owner.index)
     await call()
     answered_at = cluster.now()
@@ -92,7 +92,7 @@ def test_a_call_to_a_member_that_hangs_after_a_hand_over_goes_to_the_next_owner(
             if users.owner_of(KEY) != leaver.id:
                 has_moved.set()
 
-        node_of(cluster, caller)._partitions.subscribe(follow)
+        node_of(cluster, caller)._services.partitions.subscribe(follow)
         async with asyncio.TaskGroup() as group:
             group.create_task(cluster.remove_member(leaver.index))
             await has_moved.wait()

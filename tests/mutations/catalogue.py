@@ -665,7 +665,7 @@ MUTATIONS: Final = (
     Mutation(
         "do not take the way off a time to live",
         "cluster/replication/copying.py",
-        "cutter.cut(ownership.partition, ownership.epoch, now + away)",
+        "cutter.cut(ownership.partition, ownership.epoch, now + round_trip)",
         "cutter.cut(ownership.partition, ownership.epoch, now)",
         "tests/integration/test_ttl_in_transit.py",
     ),
@@ -1295,7 +1295,7 @@ MUTATIONS: Final = (
     Mutation(
         "let near copies hide that an entry is read",
         REPLICA,
-        "        return math.inf if kept is None else kept.rules.max_idle * NEAR_SHARE\n",
+        "        return math.inf if books is None else books.rules.max_idle * NEAR_SHARE\n",
         "        return math.inf\n",
         "tests/integration/test_policies.py",
     ),
@@ -1581,13 +1581,13 @@ MUTATIONS: Final = (
     Mutation(
         "recent reads: read from memory after a stall",
         OWNED_READS,
-        '''silent owner.
+        '''unresponsive owner.
         """
         if type(key) is str and (value := self._recent.get(key)) is not None:
             now = self._now()
             if now <= self._validity.until:
 ''',
-        '''silent owner.
+        '''unresponsive owner.
         """
         if type(key) is str and (value := self._recent.get(key)) is not None:
             now = self._now()
@@ -1598,12 +1598,12 @@ MUTATIONS: Final = (
     Mutation(
         "recent reads: read from memory after a stall, in another thread",
         OWNED_READS,
-        '''else `missing`; no await."""
+        '''else `missing`."""
         if type(key) is str and (value := self._recent.get(key)) is not None:
             now = self._now()
             if now <= self._validity.until:
 ''',
-        '''else `missing`; no await."""
+        '''else `missing`."""
         if type(key) is str and (value := self._recent.get(key)) is not None:
             now = self._now()
             if True:
@@ -1631,10 +1631,10 @@ MUTATIONS: Final = (
     Mutation(
         "recent reads: take a subclass of text for its value",
         OWNED_READS,
-        '''silent owner.
+        '''unresponsive owner.
         """
         if type(key) is str and (''',
-        '''silent owner.
+        '''unresponsive owner.
         """
         if isinstance(key, str) and (''',
         RECENT_READS,

@@ -268,7 +268,7 @@ COPYING_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "copying: a hand-over waits no longer for writes that have a long way",
         "cluster/replication/handover.py",
-        "timeout=DRAIN_TIMEOUT + way)",
+        "timeout=DRAIN_TIMEOUT + slowest)",
         "timeout=DRAIN_TIMEOUT)",
         TESTS,
     ),

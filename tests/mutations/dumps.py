@@ -33,7 +33,7 @@ DUMP_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "dumps: who joins during the load is a complete copy",
         "cluster/node.py",
-        "                self._partitions.found()\n",
+        "                services.partitions.found()\n",
         "                pass\n",
         _restart("test_workers_that_start_at_once_miss_nothing"),
     ),

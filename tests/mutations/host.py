@@ -86,10 +86,10 @@ HOST_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "founding: a node founds before it has joined",
         "cluster/node.py",
-        "            has_begun = await self._membership.join(self.config.join_timeout + patience)\n"
-        "            self._consensus.start()\n",
-        "            self._consensus.start()\n"
-        "            has_begun = await self._membership.join(self.config.join_timeout + patience)\n",
+        "            has_begun = await services.membership.join(self.config.join_timeout + patience)\n"
+        "            services.consensus.start()\n",
+        "            services.consensus.start()\n"
+        "            has_begun = await services.membership.join(self.config.join_timeout + patience)\n",
         _nodes("test_a_lone_founder_gets_two_more_voters"),
     ),
     Mutation(

@@ -212,7 +212,7 @@ class ReplicationService:
         """
         self.check_member_quorum()
         if self.stalled:
-            raise NotOwnerError(f"{self.member} was stalled and is checking its table")
+            raise NotOwnerError(f"{self.member} was stalled and is checking its ownership")
         ownership = self.owned.get(partition)
         if ownership is None or not ownership.serving or self._has_retired:
             raise NotOwnerError(f"partition {partition} is not served by {self.member}")
