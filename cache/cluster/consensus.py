@@ -1,4 +1,4 @@
-"""What a node has of consensus: its groups, how it calls them, and where its logs are kept."""
+"""The consensus service of a node: its groups, their callers and the storage of their logs."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 
 
 class ConsensusService:
-    """The groups of one node, from inside and from outside.
+    """Hosts and calls the groups of one node.
 
-    Raft replicates them, unless all members are processes of this host: those share a log, in
+    Raft replicates the groups, unless all members are processes of this host. Those share a log in
     `log_folder`.
     """
 
@@ -80,7 +80,7 @@ class ConsensusService:
         }
 
     async def open(self) -> None:
-        """Take up what is kept, and answer others.
+        """Load the stored logs and start handling requests.
 
         Raises:
             StorageError: the store cannot be read.
@@ -90,22 +90,22 @@ class ConsensusService:
         self._giving_up.listen()
 
     def start(self) -> None:
-        """Take part, once this member has joined."""
+        """Start maintaining the groups. Call it after this member has joined."""
         if not self._shared:
             self.host.start()
 
     def stop(self) -> None:
-        """Take part no longer; calls under way end."""
+        """Stop all replicas and fail the calls in progress."""
         for caller in self._callers.values():
             caller.stop()
         self.host.close()
 
     def group(self, name: str) -> Group:
-        """Return the group that has the object of that name."""
+        """Return the group that holds the object `name`."""
         return self._callers[group_of(name, list(self.host.groups))]
 
     def _look_for_other_hosts(self) -> None:
-        """Refuse calls while another host has members: they do not see the log, and grant other locks."""
+        """Reject calls while another host has members, because those cannot see the log or its locks."""
         members = self._membership.members()
         others = (one.name for one in members if one.holds_data and one.host != self._own_host)
         remote = next(others, None)
@@ -120,12 +120,12 @@ class ConsensusService:
     # -- leaving ---------------------------------------------------------------------------------
 
     async def close_sessions(self, timeout: float) -> None:
-        """Give this node's sessions back, so that nobody waits for what they hold."""
+        """Close this node's sessions, which releases their locks at once."""
         for caller in self._callers.values():
             await caller.close(timeout)
 
     def voting(self, *, with_state: bool = False) -> list[str]:
-        """Return the groups in which this node still has a vote; `with_state`: and state in memory."""
+        """Return the groups in which this node votes; `with_state`: only those with state in memory."""
         return self.host.voting(with_state=with_state)
 
     # -- for operators ---------------------------------------------------------------------------
@@ -138,7 +138,7 @@ class ConsensusService:
             await self._giving_up.give_up(group, uuid)
 
     def info(self) -> dict[str, GroupInfo]:
-        """Return what this node has and knows of each group, by name."""
+        """Return this node's view of each group, by name."""
         if self._shared:
             return {name: group.info() for name, group in self._shared.items()}
         return info(self.host)
@@ -150,7 +150,7 @@ class ConsensusService:
         return digests(self.host)
 
     def members(self) -> dict[str, list[Any]]:
-        """Return `[replica, voters, outgoing]` as each replica here has them, by group."""
+        """Return `[replica, voters, outgoing]` of each local replica, by group."""
         # Any: a name, and two lists of names
         return members(self.host)
 

@@ -1,4 +1,4 @@
-"""Bytes that outlive a process: replicated logs, snapshots, and keys with values."""
+"""Durable storage for replicated logs, snapshots and key-value pairs."""
 
 from cache.storage.base import (
     Append,

@@ -1,16 +1,15 @@
-"""The seam to what persists: what a replicated log needs, and keys with values for everything else.
+"""The interface of durable storage: replicated logs, and key-value pairs for everything else.
 
-A store holds *groups*, each with a hard state (term and vote, always together), a log of entries with
-consecutive indexes, and at most one finished snapshot; and *namespaces* of keys with values.
-Everything is plain bytes and numbers: a store knows nothing of what they mean.
+A store holds *groups* and *namespaces*. A group has a hard state (term and vote, always together), a log with
+consecutive indexes, and at most one finished snapshot. A namespace has keys with values. The store does not
+interpret any of these bytes.
 
-There is one way to change it: `commit(*writes)`. All of them are stored or none, also across a crash,
-and they are durable before the future is done. Commits become durable in the order of the calls. What
-a store cannot promise (the device failed, the disk is full) ends it: the commits under way and all
-later calls raise the same error until the store is opened again.
+Only `commit(*writes)` changes a store. A commit is atomic, even across a crash, and durable before its future
+is done. Commits become durable in call order. A failed device or a full disk stops the store: pending commits
+and all later calls raise the same error until it is reopened.
 
-Implementations: `memory`, `sqlite`, and for tests `cache.testing.sim.disk`. They share `records`,
-which says how all of this becomes checked records by position; an implementation stores records.
+The implementations are `memory`, `sqlite`, and for tests `cache.testing.sim.disk`. Each stores the
+checksummed records that `records` defines.
 """
 
 from __future__ import annotations
@@ -22,18 +21,18 @@ from enum import Enum
 from typing import Final, Protocol
 
 FORMAT: Final = 1
-"""Version of the layout of records; a store of a later one is refused."""
+"""Version of the record layout. A store with a later version is rejected."""
 
 PENDING_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Bytes of commits that are not durable yet, unless a store is told otherwise."""
+"""Default limit of committed bytes that are not durable yet."""
 
 READ_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Bytes of entries that one call returns, unless told otherwise."""
+"""Default limit of the bytes that one call of `entries` returns."""
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Whose data it is."""
+    """The cluster and node that a store belongs to."""
 
     cluster: str
     node: str
@@ -41,11 +40,11 @@ class Identity:
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """What a replica may not forget before it answers."""
+    """The term and vote, which a replica must store before it replies."""
 
     term: int = 0
     vote: str = ""
-    """For whom it voted in that term; empty for nobody."""
+    """The candidate that got the vote in `term`; empty if there is none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +52,7 @@ class Entry:
     """One entry of a log."""
 
     index: int
-    """From 1."""
+    """Position in the log, starting at 1."""
     term: int
     data: bytes
 
@@ -66,16 +65,16 @@ class Snapshot:
     term: int
     chunk_count: int
     data: bytes = b""
-    """Whatever belongs to it and is small, such as the voters then."""
+    """Small metadata, such as the voters at `index`."""
 
 
 @dataclass(frozen=True, slots=True)
 class GroupState:
-    """All about a group but its entries and chunks."""
+    """The stored state of a group, without its entries and chunks."""
 
     hard_state: HardState = HardState()
     base_index: int = 0
-    """The log begins after this entry: 0, or what it was last compacted to."""
+    """The index before the first entry: 0, or that of the last compaction."""
     base_term: int = 0
     last_index: int = 0
     """Index of the last entry; `base_index` when the log is empty."""
@@ -93,7 +92,7 @@ class SetHardState:
 
 @dataclass(frozen=True, slots=True)
 class Append:
-    """Add entries; the first follows the last one that is there."""
+    """Append entries. The first must directly follow the log's last entry."""
 
     group: str
     entries: Sequence[Entry]
@@ -110,7 +109,7 @@ class Truncate:
 
 @dataclass(frozen=True, slots=True)
 class Compact:
-    """Remove the entries up to `index`, of term `term`. Beyond the end of the log: it begins anew there."""
+    """Remove the entries up to `index`, which has `term`. An index past the end restarts the log there."""
 
     group: str
     index: int
@@ -119,7 +118,7 @@ class Compact:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotChunk:
-    """Store a part of a snapshot that is being made or received; numbers go up from 0, and 0 begins anew."""
+    """Store a part of an unfinished snapshot. Numbers count from 0, and chunk 0 restarts the snapshot."""
 
     group: str
     index: int
@@ -130,7 +129,7 @@ class SnapshotChunk:
 
 @dataclass(frozen=True, slots=True)
 class FinishSnapshot:
-    """Make a snapshot, all chunks of which were stored, the group's only one. The log stays as it is."""
+    """Replace the group's snapshot with one whose chunks are all stored. The log is unchanged."""
 
     group: str
     snapshot: Snapshot
@@ -138,7 +137,7 @@ class FinishSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class Forget:
-    """Remove all of a group, as a replica that is to be fetched anew needs it."""
+    """Remove all records of a group, for example before its replica is fetched again."""
 
     group: str
 
@@ -174,69 +173,69 @@ Write = (
 
 
 class StorageState(Enum):
-    """How a store is."""
+    """The lifecycle state of a store."""
 
     NEW = "new"
     OPEN = "open"
     STOPPED = "stopped"
-    """It failed; `failure` says how. It has to be opened again."""
+    """The store failed and must be reopened; `failure` has the error."""
     CLOSED = "closed"
 
 
 class Storage(Protocol):
-    """A store. It lives on the event loop that opened it.
+    """A durable store, bound to the event loop that opened it.
 
-    Raises, besides what is said at each method:
-        ClosedError: it is not open.
-        StorageError: it has stopped; the error with which it did.
+    Raises, in addition to the errors of each method:
+        ClosedError: the store is not open.
+        StorageError: the store has stopped with this error.
     """
 
     @property
     def state(self) -> StorageState:
-        """Whether it can be used."""
+        """The lifecycle state of the store."""
         ...
 
     @property
     def failure(self) -> Exception | None:
-        """Why it stopped."""
+        """The error that stopped the store, or None."""
         ...
 
     async def open(self) -> None:
-        """Make it usable; after a crash, with all that was acknowledged.
+        """Open the store. After a crash it contains every acknowledged commit.
 
         Raises:
-            StorageMismatchError: it is another cluster's, another node's, or of a newer format.
-            StorageInUseError: somebody else has it open.
-            CorruptStorageError: it cannot be read at all.
+            StorageMismatchError: the store belongs to another cluster or node, or has a newer format.
+            StorageInUseError: the store is already open elsewhere.
+            CorruptStorageError: the store cannot be read at all.
         """
         ...
 
     async def close(self) -> None:
-        """Finish the commits under way and let go of it; idempotent."""
+        """Finish the pending commits and close the store; idempotent."""
         ...
 
     def groups(self) -> list[str]:
-        """Return the names of all groups, sorted, those included whose state is corrupt."""
+        """Return the sorted names of all groups, including damaged ones."""
         ...
 
     def group(self, name: str) -> GroupState:
-        """Return the state of a group after all commits so far; one that is new has the initial state.
+        """Return a group's state after all commits so far; the initial state for an unknown group.
 
         Raises:
-            CorruptStorageError: its record is damaged. `Forget` makes the group usable again.
+            CorruptStorageError: the group's record is damaged. `Forget` makes the group usable again.
         """
         ...
 
     def commit(self, *writes: Write) -> asyncio.Future[None]:
-        """Store all of `writes` or none; the future is done when they are durable.
+        """Store `writes` atomically; return a future that is done when they are durable.
 
-        Cancelling the future does not take them back.
+        Cancelling the future does not undo them. If the call itself raises, nothing is stored.
 
         Raises:
-            ValueError: a write does not fit what is there (a gap in the log, a missing chunk); nothing
-            is stored. CorruptStorageError: a group it is about is damaged; nothing is stored.
-            OverloadedError: too much is under way; nothing is stored.
-            StorageFullError: from the future; there is no room.
+            ValueError: a write does not fit the stored state (a gap in the log, a missing chunk).
+            CorruptStorageError: a write concerns a damaged group.
+            OverloadedError: too many bytes are pending.
+            StorageFullError: from the future; the disk is full.
             StorageFailedError: from the future; the device failed.
         """
         ...
@@ -244,38 +243,38 @@ class Storage(Protocol):
     async def entries(
         self, group: str, first: int, last: int, *, size_bytes_max: int = READ_BYTES_MAX
     ) -> list[Entry]:
-        """Return the entries `first` to `last`, both included: fewer if they are too large, but at least one.
+        """Return the entries `first` to `last`, inclusive, up to `size_bytes_max` but at least one.
 
         Raises:
-            ValueError: the log does not have them.
-            CorruptStorageError: one is damaged or missing.
+            ValueError: the range is outside the log.
+            CorruptStorageError: an entry is damaged or missing.
         """
         ...
 
     async def chunk(self, group: str, number: int) -> bytes:
-        """Return a part of the finished snapshot.
+        """Return a chunk of the finished snapshot.
 
         Raises:
-            ValueError: there is no such part.
-            CorruptStorageError: it is damaged or missing.
+            ValueError: there is no such chunk.
+            CorruptStorageError: the chunk is damaged or missing.
         """
         ...
 
     async def get(self, namespace: str, key: bytes) -> bytes | None:
-        """Return a value, or None.
+        """Return the value of `key`, or None.
 
         Raises:
-            CorruptStorageError: it is damaged.
+            CorruptStorageError: the record is damaged.
         """
         ...
 
     async def scan(
         self, namespace: str, *, prefix: bytes = b"", after: bytes | None = None, limit: int = 1000
     ) -> list[tuple[bytes, bytes]]:
-        """Return keys with their values, in order: those with the prefix, beyond `after`, at most `limit`.
+        """Return up to `limit` key-value pairs, in order, whose keys have `prefix` and follow `after`.
 
         Raises:
-            CorruptStorageError: one is damaged.
+            CorruptStorageError: a record is damaged.
         """
         ...
 

@@ -1,6 +1,6 @@
-"""A store in memory: what a process forgets, with all that a store checks.
+"""An in-memory store with the same checks as a durable one.
 
-Its `content` can be given to the next store, as a disk is: tests restart replicas that way.
+Tests restart a replica by passing the store's `content` to the next store, like a disk.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class SortedRecords:
         self.content: SortedDict[bytes, bytes] = SortedDict()
 
     def apply(self, changes: Iterable[Change]) -> None:
-        """Carry out changes."""
+        """Apply `changes` in order."""
         for change in changes:
             if isinstance(change, Cut):
                 for position in list(self._between(change.first, change.end)):
@@ -39,7 +39,7 @@ class SortedRecords:
         return self.content.irange(first, end, (True, False))
 
     def find(self, position: bytes) -> bytes | None:
-        """Return what is stored there."""
+        """Return the record at `position`, or None."""
         return self.content.get(position)
 
     def find_from(self, first: bytes, end: bytes, limit: int) -> Found:
@@ -50,8 +50,8 @@ class SortedRecords:
 class MemoryStorage(RecordedStorage):
     """A `Storage` that lasts as long as its `content`.
 
-    An ack means: in the memory of this process. It is for groups whose members are many enough, and
-    for tests.
+    An ack means: the commit is in the memory of this process. Use it for tests, and for groups with enough
+    members.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class MemoryStorage(RecordedStorage):
         *,
         pending_bytes_max: int = PENDING_BYTES_MAX,
     ) -> None:
-        """Make a store; `content` is what an earlier one left, if it is to go on from there."""
+        """Create a store; pass the `content` of an earlier store to continue from it."""
         super().__init__(identity, pending_bytes_max=pending_bytes_max)
         self.content = SortedRecords() if content is None else content
 
@@ -73,7 +73,7 @@ class MemoryStorage(RecordedStorage):
             records.check_identity(sealed, self.identity, "this memory")
 
     async def _end(self) -> None:
-        """Nothing is under way, ever."""
+        """Do nothing, because no commit is ever pending."""
 
     def _submit(self, changes: Sequence[Change]) -> asyncio.Future[None]:
         self.content.apply(changes)

@@ -1,8 +1,7 @@
-"""What all stores share: the `Storage` of `base` over a store of records.
+"""The base class of all stores: implements `Storage` on top of records.
 
-An implementation says how it starts and ends, how changes of records become durable (`_submit`) and
-how records are read (`_read`). States of groups are kept in memory; `commit` changes them at once, so
-that the next one is planned against what this one leaves.
+A subclass defines how it opens and closes, makes changes durable (`_submit`) and reads records (`_read`).
+The states of the groups are kept in memory. `commit` updates them at once, so the next commit builds on them.
 """
 
 from __future__ import annotations
@@ -34,14 +33,14 @@ Found = list[tuple[bytes, bytes]]
 
 
 class Reader(Protocol):
-    """How records are found."""
+    """Looks up records by position."""
 
     def find(self, position: bytes) -> bytes | None:
-        """Return what is stored there."""
+        """Return the record at `position`, or None."""
         ...
 
     def find_from(self, first: bytes, end: bytes, limit: int) -> Found:
-        """Return positions from `first` up to, not including, `end`, in order, and what is stored there."""
+        """Return up to `limit` positions and records, in order, from `first` up to but excluding `end`."""
         ...
 
 
@@ -61,15 +60,15 @@ class RecordedStorage(ABC):
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self.identity.node}: {self._state.value}>"
 
-    # -- what an implementation does -------------------------------------------------------------
+    # -- for subclasses --------------------------------------------------------------------------
 
     @abstractmethod
     async def _start(self) -> None:
-        """Make records readable; make a new store if there is none; refuse another's."""
+        """Open the records, or create the store. Reject a store with another identity."""
 
     @abstractmethod
     async def _end(self) -> None:
-        """Make durable what was submitted and let go; idempotent."""
+        """Make the submitted changes durable and release all resources; idempotent."""
 
     @abstractmethod
     def _submit(self, changes: Sequence[Change]) -> asyncio.Future[None]:
@@ -79,16 +78,16 @@ class RecordedStorage(ABC):
     def _read(self, job: Callable[[Reader], T]) -> Awaitable[T]:
         """Run `job` where it sees the changes submitted before, and none submitted later."""
 
-    # -- life ------------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------
 
     @property
     def state(self) -> StorageState:
-        """Whether it can be used."""
+        """The lifecycle state of the store."""
         return self._state
 
     @property
     def failure(self) -> Exception | None:
-        """Why it stopped."""
+        """The error that stopped the store, or None."""
         return self._failure
 
     async def open(self) -> None:
@@ -121,7 +120,7 @@ class RecordedStorage(ABC):
             await self._end()
 
     def _stop(self, error: Exception) -> None:
-        """Nothing can be promised any more."""
+        """Stop the store, so that all later calls raise `error`."""
         if self._state is StorageState.OPEN:
             self._state = StorageState.STOPPED
             self._failure = error
@@ -146,7 +145,7 @@ class RecordedStorage(ABC):
         self._check()
         state = self._groups.get(name, GroupState())
         if isinstance(state, CorruptStorageError):
-            raise CorruptStorageError(f"{state}; Forget({name!r}) makes room", state.record)
+            raise CorruptStorageError(f"{state}; Forget({name!r}) resets the group", state.record)
         return state
 
     def commit(self, *writes: Write) -> asyncio.Future[None]:
@@ -156,7 +155,7 @@ class RecordedStorage(ABC):
         size_bytes = sum(len(c.sealed) for c in made.changes if isinstance(c, Record))
         if self._pending_bytes and self._pending_bytes + size_bytes > self._pending_bytes_max:
             raise OverloadedError(
-                f"{self!r}: {self._pending_bytes} bytes are not durable yet, {size_bytes} more pass "
+                f"{self!r}: {self._pending_bytes} bytes are not durable yet, {size_bytes} more exceed "
                 f"pending_bytes_max={self._pending_bytes_max}; wait for earlier commits"
             )
         self._incoming |= made.incoming
@@ -238,7 +237,7 @@ def _entries(reader: Reader, group: str, first: int, last: int, size_bytes_max: 
     for position, sealed in _pages(reader, records.entry_position(group, first), end):
         index = first + len(entries)
         if position != records.entry_position(group, index):
-            break  # It is missing: said below.
+            break  # The entry is missing, which raises below.
         entry = records.unseal_entry(group, index, sealed)
         size_bytes += len(entry.data)
         if entries and size_bytes > size_bytes_max:
@@ -262,7 +261,7 @@ def _verify(reader: Reader) -> list[str]:
         try:
             state = records.unseal_group(position, reader.find(position) or b"")
         except CorruptStorageError:
-            continue  # Named above; what should be there is unknown.
+            continue  # Already reported above. The group's expected records are unknown.
         for expected in records.expected_positions(records.group_name(position), state):
             if expected not in present:
                 problems[records.describe(expected)] = None

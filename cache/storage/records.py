@@ -1,17 +1,18 @@
-"""How a store's content becomes records: a position and sealed bytes each. Every implementation uses it.
+"""The record format of all stores. A record is a position and sealed bytes.
 
-Position (bytes, sorted in this order): kind, then the group or namespace and a NUL, then
+A position is a byte string, which defines the order: the kind, the group or namespace, a NUL, and the rest.
 
 | kind | rest | content |
 | --- | --- | --- |
 | `c` | index, term (8 bytes each, big-endian), number (4) | a chunk of a snapshot |
 | `e` | index (8 bytes) | term (8 bytes), data of an entry |
 | `g` | - | state of a group: MessagePack |
-| `i` | - (nothing before it, either) | format, cluster, node: MessagePack |
+| `i` | - (only the kind) | format, cluster, node: MessagePack |
 | `k` | the key | a value |
+| `n` | - (only the kind) | number of transactions (8 bytes) |
 
-Sealed bytes: xxh3_64 of position and content (8 bytes, big-endian), then the content. So a flipped bit
-is found, and so is a record that is whole but in another's place.
+Sealed bytes are the xxh3_64 of position and content (8 bytes, big-endian), then the content. The checksum
+detects a flipped bit, and also an intact record at the wrong position.
 """
 
 from __future__ import annotations
@@ -45,18 +46,18 @@ CHECKSUM_BYTES: Final = 8
 NAME_BYTES_MAX: Final = 255
 IDENTITY_POSITION: Final = b"i"
 COUNT_POSITION: Final = b"n"
-"""Where the number of transactions is kept, see `sqlite.py`."""
+"""Position of the transaction count; see `sqlite.py`."""
 
 GROUPS: Final = (b"g", b"h")
-"""Where states of groups begin and end."""
+"""The range of positions that holds the states of groups."""
 
 LAST: Final = b"\xff"
-"""Above every name: names are UTF-8, where it does not occur."""
+"""Sorts above every name, because this byte does not occur in UTF-8."""
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """Store `sealed` at `position`, in place of what is there."""
+    """Store `sealed` at `position`, replacing any record there."""
 
     position: bytes
     sealed: bytes
@@ -74,7 +75,7 @@ Change = Record | Cut
 
 
 def seal(position: bytes, content: bytes) -> Record:
-    """Return the record of that content."""
+    """Return the checksummed record of `content` at `position`."""
     return Record(position, xxh3_64_digest(position + content) + content)
 
 
@@ -82,7 +83,7 @@ def unseal(position: bytes, sealed: bytes | None) -> bytes:
     """Return the content of a record.
 
     Raises:
-        CorruptStorageError: it is missing (None), damaged, or another position's.
+        CorruptStorageError: the record is missing (None), damaged, or belongs to another position.
     """
     if sealed is None:
         raise corrupt(position, "is missing")
@@ -99,7 +100,7 @@ def corrupt(position: bytes, problem: str) -> CorruptStorageError:
 
 
 def describe(position: bytes) -> str:
-    """Return the name of a record, for people."""
+    """Return a human-readable name of the record at `position`."""
     kind, (owner, _, rest) = position[:1], position[1:].partition(b"\0")
     name = owner.decode("utf-8", "backslashreplace")
     match kind:
@@ -153,7 +154,7 @@ def group_position(group: str) -> bytes:
 
 
 def group_name(position: bytes) -> str:
-    """Return the name of the group whose state is there."""
+    """Return the name of the group whose state is at `position`."""
     return position[1:-1].decode("utf-8", "backslashreplace")
 
 
@@ -174,7 +175,7 @@ def key_position(namespace: str, key: bytes) -> bytes:
 
 
 def key_range(namespace: str, prefix: bytes, after: bytes | None) -> tuple[bytes, bytes]:
-    """Return where the values of a scan begin and end."""
+    """Return the range of positions that a scan reads."""
     owner = _owner(b"k", namespace)
     first = owner + prefix if after is None else max(owner + prefix, owner + after + b"\0")
     stripped = prefix.rstrip(LAST)
@@ -189,7 +190,7 @@ def _all_of(kind: bytes, group: str) -> Cut:
 
 
 def expected_positions(group: str, state: GroupState) -> Iterator[bytes]:
-    """Yield where the entries and chunks of a group must be."""
+    """Yield the positions of all entries and chunks that a group must have."""
     for index in range(state.base_index + 1, state.last_index + 1):
         yield entry_position(group, index)
     if (snapshot := state.snapshot) is not None:
@@ -201,16 +202,16 @@ def expected_positions(group: str, state: GroupState) -> Iterator[bytes]:
 
 
 def seal_identity(identity: Identity) -> Record:
-    """Return the record that says whose store it is."""
+    """Return the record of the store's format and identity."""
     content = msgspec.msgpack.encode((FORMAT, identity.cluster, identity.node))
     return seal(IDENTITY_POSITION, content)
 
 
 def check_identity(sealed: bytes | None, expected: Identity, place: str) -> None:
-    """Refuse a store that is not ours.
+    """Check the store's identity record against `expected`.
 
     Raises:
-        StorageMismatchError: it is another's, or newer.
+        StorageMismatchError: the store belongs to another cluster or node, or has a newer format.
         CorruptStorageError: the record is damaged.
     """
     content = unseal(IDENTITY_POSITION, sealed)
@@ -229,10 +230,10 @@ def check_identity(sealed: bytes | None, expected: Identity, place: str) -> None
 
 
 def check_format(version: int, place: str) -> None:
-    """Refuse what a newer version of this library has written.
+    """Check that this library can read the format `version`.
 
     Raises:
-        StorageMismatchError: it is newer.
+        StorageMismatchError: the format is newer.
     """
     if version > FORMAT:
         raise StorageMismatchError(
@@ -246,20 +247,20 @@ def seal_entry(group: str, entry: Entry) -> Record:
 
 
 def unseal_entry(group: str, index: int, sealed: bytes | None) -> Entry:
-    """Return an entry.
+    """Return the entry in `sealed`.
 
     Raises:
-        CorruptStorageError: as for `unseal`.
+        CorruptStorageError: the record is missing or damaged.
     """
     content = unseal(entry_position(group, index), sealed)
     return Entry(index, _number(content[:8]), content[8:])
 
 
 def unseal_group(position: bytes, sealed: bytes) -> GroupState:
-    """Return the state of a group.
+    """Return the group state in `sealed`.
 
     Raises:
-        CorruptStorageError: as for `unseal`.
+        CorruptStorageError: the record is damaged.
     """
     return msgspec.msgpack.decode(unseal(position, sealed), type=GroupState)
 
@@ -269,13 +270,13 @@ def unseal_group(position: bytes, sealed: bytes) -> GroupState:
 
 @dataclass(slots=True)
 class Plan:
-    """What a commit comes to: the changes of records, and the groups afterwards."""
+    """The effect of a commit: changes of records, and the resulting states of groups."""
 
     changes: list[Change]
     groups: dict[str, GroupState | None]
-    """Only those that changed; None was forgotten."""
+    """The new state of each changed group; None for a removed one."""
     incoming: dict[str, tuple[int, int, int] | None]
-    """Snapshots under way: index, term and how many chunks are there."""
+    """Unfinished snapshots by group: index, term and number of stored chunks."""
 
 
 def plan(
@@ -283,10 +284,10 @@ def plan(
     state_of: Callable[[str], GroupState],
     incoming_of: Callable[[str], tuple[int, int, int] | None],
 ) -> Plan:
-    """Return what `writes` change; nothing has changed if it raises.
+    """Return the effect of `writes` without applying them.
 
     Raises:
-        ValueError: a write does not fit what is there.
+        ValueError: a write does not fit the stored state.
     """
     made = Plan([], {}, {})
     for write in writes:
@@ -380,11 +381,11 @@ def _add_chunk(
 ) -> tuple[int, int, int]:
     if state.snapshot is not None and write.index <= state.snapshot.index:
         raise ValueError(
-            f"group {write.group!r}: {state.snapshot} is there, {write.index} is not later"
+            f"group {write.group!r}: index {write.index} is not later than the stored {state.snapshot}"
         )
     expected = (write.index, write.term, write.number)
     if write.number and there != expected:
-        raise ValueError(f"group {write.group!r}: chunk {expected} came, {there} is next")
+        raise ValueError(f"group {write.group!r}: received chunk {expected}, expected {there}")
     made.changes.append(
         seal(chunk_position(write.group, write.index, write.term, write.number), write.data)
     )
@@ -399,7 +400,9 @@ def _finish(
 ) -> GroupState:
     snapshot = write.snapshot
     if there != (snapshot.index, snapshot.term, snapshot.chunk_count):
-        raise ValueError(f"group {write.group!r}: {snapshot} is not complete, {there} is there")
+        raise ValueError(
+            f"group {write.group!r}: {snapshot} is not complete; stored so far: {there}"
+        )
     everything = _all_of(b"c", write.group)
     first = chunk_position(write.group, snapshot.index, snapshot.term, 0)
     end = chunk_position(write.group, snapshot.index, snapshot.term, snapshot.chunk_count)

@@ -1,25 +1,21 @@
-"""A store in a directory, on SQLite (WAL, `synchronous=FULL`), in a thread of its own.
+"""A store in a directory, on SQLite (WAL, `synchronous=FULL`), in its own thread.
 
-*Group commit*: while one transaction is made durable, whatever is submitted waits; then all of it is
-one transaction, with one fsync. So commits per second grow with the number of those who wait, and one
-alone costs one fsync.
+*Group commit.* All commits submitted during one transaction form the next one, with one fsync. Throughput
+therefore grows with the number of concurrent callers, and a single commit costs one fsync.
 
-*One process*: the directory has a file `lock`, locked (flock) for as long as the store is open; the
-system lets go of it when the process dies. A forked child has no part in the store: it closes its copy
-of the lock, and every call raises
-`ForkedProcessError`. The connection lives on the stack of the thread, which a child does not have, so
-that a child never closes it (SQLite forbids that).
+*One process.* An open store locks the file `lock` (flock), and the system releases it when the process dies.
+A forked child closes its copy of the lock, and its calls raise `ForkedProcessError`. SQLite forbids a child
+to close the connection, so the connection lives on the stack of the thread, which a child does not have.
 
-*Damage or a torn tail*: SQLite takes a damaged record of its write-ahead log for the end of the log, and
-forgets without a word what was acknowledged after it. So each transaction has a number, and the file `mark`
-says the last one that was synced. When the database is behind its mark, transactions are missing, and every
-group is damaged: it may have forgotten a vote. The mark itself is not synced. It may be late after a loss of
-power, but never early. Source: Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", 2018.
+*Damage or a torn tail.* SQLite treats a damaged record of its write-ahead log as the end, and silently drops
+the transactions after it. So each transaction has a number, and the file `mark` holds the last synced one.
+If the database is behind the mark, every group counts as damaged, because it may have lost a vote. The mark
+itself is not synced: after a power cut it may be behind, but never ahead.
+Source: Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", 2018.
 
-Any error of the device or of a full disk ends the store: the transaction is rolled back, those under
-way and all later ones get that error, nothing is tried again. After a failed fsync nobody knows what
-is on disk, and trying once more may succeed without writing anything (Rebello et al., "Can
-applications recover from fsync failures?", 2020).
+*No retries.* A device error or a full disk stops the store. The transaction is rolled back, and pending and
+later commits get that error. After a failed fsync the disk's content is unknown, and a retry may succeed
+without writing anything (Rebello et al., "Can applications recover from fsync failures?", 2020).
 """
 
 from __future__ import annotations
@@ -59,7 +55,7 @@ DATABASE: Final = "records.sqlite"
 LOCK: Final = "lock"
 MARK: Final = "mark"
 APPLICATION_ID: Final = 0x70656572
-"""Says to `file` and to us that a database is one of these: "peer"."""
+"""Identifies this library's databases, also to the `file` command: "peer" in ASCII."""
 
 REMEDY: Final = (
     "give this member an empty data_dir, and the other voters, if any, send it their logs"
@@ -78,15 +74,15 @@ class _Commit:
 
 @dataclass(frozen=True, slots=True)
 class _Job:
-    run: Callable[[Reader], Any]  # Any: what the future gives
+    run: Callable[[Reader], Any]  # Any: the future's result
     future: asyncio.Future[Any]
 
 
 class SqliteStorage(RecordedStorage):
     """A `Storage` in a directory.
 
-    An ack means: written and fsynced; it survives a crash of the process, of the system, and the loss
-    of power, as far as the device tells the truth about its cache.
+    An ack means: the commit is written and fsynced. It survives a crash of the process or system and a power
+    cut, provided that the device honours fsync.
     """
 
     def __init__(
@@ -97,23 +93,23 @@ class SqliteStorage(RecordedStorage):
         pending_bytes_max: int = PENDING_BYTES_MAX,
         size_bytes_max: int | None = None,
     ) -> None:
-        """Make a store; nothing is touched before `open`.
+        """Create a store. No file is touched before `open`.
 
         Args:
-            directory: made if missing. One for each node.
-            identity: whose it is; a directory of somebody else is refused.
-            pending_bytes_max: bytes of commits that are not durable yet; beyond it `commit` refuses.
-            size_bytes_max: of the database; beyond it the disk counts as full. None: as large as the disk.
+            directory: created if missing. Each node needs its own.
+            identity: the owner. `open` rejects the directory of another cluster or node.
+            pending_bytes_max: limit of bytes that are not durable yet; `commit` rejects more.
+            size_bytes_max: database size at which the disk counts as full; None: no limit.
         """
         super().__init__(identity, pending_bytes_max=pending_bytes_max)
         self.directory = Path(directory)
         self.transaction_count = 0
-        """Transactions so far: each one fsync, for as many commits as waited."""
+        """Transactions of this instance. Each takes one fsync and may hold many commits."""
         self._size_bytes_max = size_bytes_max
         self._lock_descriptor: int | None = None
         self._mark_descriptor: int | None = None
         self._count = 0
-        """Transactions that this database has seen."""
+        """Transactions since the database was created."""
         self._thread: threading.Thread | None = None
         self._ended: asyncio.Future[None] | None = None
         self._forked = False
@@ -121,7 +117,7 @@ class SqliteStorage(RecordedStorage):
         self._closing = False
         self._changed = threading.Condition()  # guards _waiting and _closing, and wakes the thread
 
-    # -- life ------------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------
 
     def _check(self) -> None:
         if self._forked:
@@ -174,7 +170,7 @@ class SqliteStorage(RecordedStorage):
 
     def _in_child(self) -> None:
         self._forked = True
-        self._close_files()  # The parent's lock stays: it has its own copy.
+        self._close_files()  # The parent keeps the lock through its own descriptor.
         self._thread = None
 
     def _close_files(self) -> None:
@@ -203,10 +199,10 @@ class SqliteStorage(RecordedStorage):
     def _done(self, results: Sequence[tuple[asyncio.Future[Any], Any]]) -> None:  # Any: results
         for future, result in results:
             if future.done():
-                continue  # Cancelled; what it asked for happened.
+                continue  # The caller cancelled, but the work was done.
             if isinstance(result, Exception):
                 future.set_exception(result)
-                future.exception()  # Looked at: a store that stops says so, without its callers.
+                future.exception()  # Keeps asyncio from logging it; `failure` reports it.
             else:
                 future.set_result(result)
 
@@ -218,24 +214,23 @@ class SqliteStorage(RecordedStorage):
         opened: asyncio.Future[None],
         ended: asyncio.Future[None],
     ) -> None:
-        def tell(call: Callable[..., None], *arguments: Any) -> None:  # Any: its arguments
-            with contextlib.suppress(
-                RuntimeError
-            ):  # The loop was closed without closing the store.
+        def on_loop(call: Callable[..., None], *arguments: Any) -> None:  # Any: its arguments
+            # The loop may have been closed without closing the store.
+            with contextlib.suppress(RuntimeError):
                 loop.call_soon_threadsafe(call, *arguments)
 
         try:
             connection = self._connect()
         except (sqlite3.Error, OSError, StorageError) as error:
-            tell(self._done, [(opened, _translated(error, self.directory)), (ended, None)])
+            on_loop(self._done, [(opened, _translated(error, self.directory)), (ended, None)])
             return
-        tell(self._done, [(opened, None)])
+        on_loop(self._done, [(opened, None)])
         failure: Exception | None = None
         while works := self._take():
-            failure = self._work(connection, works, failure, tell)
+            failure = self._work(connection, works, failure, on_loop)
         with contextlib.suppress(sqlite3.Error):
             connection.close()
-        tell(self._done, [(ended, None)])
+        on_loop(self._done, [(ended, None)])
 
     def _take(self) -> list[_Commit | _Job]:
         with self._changed:
@@ -249,15 +244,15 @@ class SqliteStorage(RecordedStorage):
         connection: sqlite3.Connection,
         works: list[_Commit | _Job],
         failure: Exception | None,
-        tell: Callable[..., None],
+        on_loop: Callable[..., None],
     ) -> Exception | None:
-        """Do all of it: commits next to each other are one transaction. Return why the store has to stop."""
+        """Run `works`, adjacent commits in one transaction; return the error that stops the store."""
         position = 0
         while position < len(works):
             work = works[position]
             position += 1
             if failure is not None:
-                tell(self._done, [(work.future, failure)])
+                on_loop(self._done, [(work.future, failure)])
                 continue
             group: list[_Commit | _Job] = [work]
             result: Any = None  # Any: what a job returns
@@ -273,8 +268,8 @@ class SqliteStorage(RecordedStorage):
                 result = _translated(error, self.directory)
                 if isinstance(work, _Commit) or not isinstance(result, CorruptStorageError):
                     failure = result
-                    tell(self._stop, failure)
-            tell(self._done, [(one.future, result) for one in group])
+                    on_loop(self._stop, failure)
+            on_loop(self._done, [(one.future, result) for one in group])
         return failure
 
     def _transact(self, connection: sqlite3.Connection, group: Sequence[_Commit | _Job]) -> None:
@@ -292,30 +287,30 @@ class SqliteStorage(RecordedStorage):
         self.transaction_count += 1
 
     def _end_transaction(self, connection: sqlite3.Connection, count: int) -> None:
-        """Make a transaction durable as number `count`, then note that it is."""
+        """Commit the transaction as number `count`, then write that number to the mark."""
         _apply(connection, records.seal_count(count))
         connection.execute("COMMIT")
         self._count = count
         assert self._mark_descriptor is not None, "opened with the database"
-        with contextlib.suppress(OSError):  # An old mark is a true one, too.
+        with contextlib.suppress(OSError):  # An outdated mark is still a valid lower bound.
             os.pwrite(self._mark_descriptor, records.seal_count(count).sealed, 0)
 
     def _compare_with_mark(self, connection: sqlite3.Connection) -> None:
-        """Call every group damaged, for good, if transactions are missing."""
+        """Mark every group as permanently damaged if transactions are missing."""
         self._mark_descriptor = os.open(self.directory / MARK, os.O_RDWR | os.O_CREAT, 0o600)
         self._count = records.unseal_count(_SqliteReader(connection).find(records.COUNT_POSITION))
         try:
             marked = records.unseal_count(os.pread(self._mark_descriptor, 64, 0) or None)
         except CorruptStorageError:
             logger.warning(
-                "storage.mark_damaged folder=%s: the next commit writes it anew", self.directory
+                "storage.mark_damaged folder=%s: the next commit rewrites it", self.directory
             )
             return
         if marked <= self._count:
             return
         logger.error(
             "storage.transactions_missing folder=%s count=%d: they were synced, and damage to the disk has "
-            "taken them; the groups of this store are not used",
+            "removed them; the groups of this store are not used",
             self.directory,
             marked - self._count,
         )
@@ -327,7 +322,7 @@ class SqliteStorage(RecordedStorage):
         self._end_transaction(connection, marked)
 
     def _connect(self) -> sqlite3.Connection:
-        """Open the database; make it if there is none; refuse another's."""
+        """Open or create the database. Reject one of another application, cluster or node."""
         path = self.directory / DATABASE
         connection = sqlite3.connect(path, isolation_level=None, timeout=0)
         try:
@@ -360,10 +355,8 @@ class SqliteStorage(RecordedStorage):
         connection.execute(f"PRAGMA user_version = {FORMAT}")
         _apply(connection, records.seal_identity(self.identity))
         connection.execute("COMMIT")
-        for directory in (
-            self.directory,
-            self.directory.parent,
-        ):  # The names of new files last, too.
+        # Make the names of the new files durable too.
+        for directory in (self.directory, self.directory.parent):
             descriptor = os.open(directory, os.O_RDONLY)
             try:
                 os.fsync(descriptor)
@@ -378,7 +371,7 @@ class _SqliteReader:
         self._connection = connection
 
     def find(self, position: bytes) -> bytes | None:
-        """Return what is stored there."""
+        """Return the record at `position`, or None."""
         query = "SELECT CAST(sealed AS BLOB) FROM records WHERE position = ?"
         row = self._connection.execute(query, (position,)).fetchone()
         return None if row is None else row[0]
@@ -402,15 +395,15 @@ def _apply(connection: sqlite3.Connection, change: Change) -> None:
 
 
 def _translated(error: Exception, directory: Path) -> Exception:
-    """Return what the caller is told."""
+    """Return the `StorageError` for an error of SQLite or the system."""
     if isinstance(error, StorageError):
         return error
     text = f"{directory}: {error}"
-    code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # Above are details.
+    code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # The higher bits are the extended code.
     match code:
         case sqlite3.SQLITE_FULL:
             translated: StorageError = StorageFullError(
-                f"{text}; free some room, then open it again"
+                f"{text}; free disk space, then reopen the store"
             )
         case sqlite3.SQLITE_CORRUPT | sqlite3.SQLITE_NOTADB:
             translated = CorruptStorageError(f"{text}; {REMEDY}", DATABASE)

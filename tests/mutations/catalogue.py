@@ -1414,7 +1414,7 @@ MUTATIONS: Final = (
     Mutation(
         "store: go on after a full disk",
         SQLITE,
-        "                    tell(self._stop, failure)\n",
+        "                    on_loop(self._stop, failure)\n",
         "                    failure = None\n",
         STORE,
     ),

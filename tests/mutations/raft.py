@@ -134,7 +134,7 @@ TRANSCRIPT_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "check-quorum-under-reads",
         "let reads put off heartbeats",
         LEADERSHIP,
-        "self._begin_round()  # Not `heartbeat`: reads must not put off what is timed.",
+        "self._begin_round()  # Not `heartbeat`, because reads must not postpone its timer.",
         "self.heartbeat(now)",
     ),
     _of(
@@ -260,8 +260,8 @@ TRANSCRIPT_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "restart-within-a-lease",
         "help a candidate right after a restart",
         ELECTION,
-        'self.heard_at = now\n        """When',
-        'self.heard_at = float("-inf")\n        """When',
+        'self.heard_at = now\n        """Time',
+        'self.heard_at = float("-inf")\n        """Time',
     ),
     _of(
         "transfer",
@@ -523,7 +523,7 @@ TRANSCRIPT_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "tell of a commit at a compacted position",
         LEADERSHIP,
         "not progress.inflight and progress.commit_sent < min(self._log.commit, progress.match):\n"
-        "            # While entries are on their way, what follows their answer tells: more entries.\n"
+        "            # Send the commit index alone only when idle; otherwise the next entries carry it.\n"
         "            self._send(to, progress, self._append_from(progress.next))\n",
         "progress.commit_sent < min(self._log.commit, progress.match):\n"
         "            self._send(to, progress, self._append_from(progress.match + 1))\n",

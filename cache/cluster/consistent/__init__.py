@@ -1,1 +1,1 @@
-"""Structures that stay consistent whatever fails, replicated by Raft."""
+"""Structures that stay consistent through failures, replicated by Raft."""

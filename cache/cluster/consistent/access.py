@@ -1,6 +1,7 @@
-"""One structure as its handle reaches it: commands and queries in, answers or exceptions out.
+"""Connects the handles of consistent structures to their group.
 
-`Reach` is what the structures of one node share for one group: who owns what, and which sessions are lost.
+`GroupAccess` sends the commands and queries of one structure. `GroupContext` tracks the session that all
+structures of a node share in one group.
 """
 
 from __future__ import annotations
@@ -47,33 +48,33 @@ from cache.serializers import Serializer
 logger = logging.getLogger(__name__)
 
 Wait = float | timedelta | str
-"""Seconds, `timedelta` or text such as "30s"; 0 is now or not at all."""
+"""Seconds, a `timedelta` or text such as "30s"; 0: do not wait."""
 
 WAIT_MAX: Final = 31 * 86_400.0
 """Seconds that one call may wait."""
 
 HOLD_MAX: Final = 10.0
-"""Seconds for which one query is held; then it is asked again, perhaps of another leader."""
+"""Seconds that one long poll lasts. The query is then repeated, perhaps at another leader."""
 
 RETRY_MIN: Final = 0.05
 RETRY_MAX: Final = 5.0
-"""Seconds between two attempts to say what has to be said, see `Reach.settle`."""
+"""Seconds between two attempts of `GroupContext.settle`."""
 
 A = TypeVar("A", bound=Answer)
 
 
 class Losable(Protocol):
-    """What depends on a session."""
+    """A resource that is lost together with its session."""
 
     session: int
 
     def lose(self) -> None:
-        """The session is lost."""
+        """Handle the loss of the session."""
         ...
 
 
 class GroupContext:
-    """One group, for all structures of this node that are in it."""
+    """Tracks this node's dependents of its session in one group, and notifies them when it is lost."""
 
     def __init__(self, group: Group, clock: Clock, scope: Scope) -> None:
         self.group = group
@@ -83,19 +84,19 @@ class GroupContext:
         self._owners = itertools.count(1)
         self._dependents: dict[Losable, None] = {}
         self._call_count = 0
-        """Claims and releases under way."""
+        """Number of acquires and releases in progress."""
         group.on_session_lost(self._on_lost)
 
     def next_owner(self) -> int:
-        """Return a number that no other claim of this node has."""
+        """Return an owner number that no other acquire request of this node has."""
         return next(self._owners)
 
     def is_lost(self, session: int) -> bool:
-        """Return whether a session is known to be lost; sessions rise, and a node has one at a time."""
+        """Return whether `session` is known to be lost. Numbers rise, and a node has one at a time."""
         return session <= self._lost
 
     def depend(self, dependent: Losable) -> None:
-        """Tell `dependent` when its session is lost, which may be now."""
+        """Notify `dependent` when its session is lost; at once if it is lost already."""
         self._dependents[dependent] = None
         if self.is_lost(dependent.session):
             dependent.lose()
@@ -107,7 +108,7 @@ class GroupContext:
 
     @contextmanager
     def needing_session(self) -> Iterator[None]:
-        """Keep the session from resting for the length of a block."""
+        """Keep the session alive during a `with` block."""
         self._call_count += 1
         try:
             yield
@@ -123,18 +124,18 @@ class GroupContext:
             self.group.rest_session()
 
     def settle(self, command: Command) -> None:
-        """Say `command` in the background until the group has it, or a session is lost.
+        """Retry `command` in the background until the group applies it or a session is lost.
 
-        For what has to be given back though its caller is gone: while the session lives nobody else would.
-        A claim was made in the session of now, or in one before: the next session to be lost ends it in
-        any case, and so does the end of the node.
+        This releases or withdraws for a caller that is gone, which nothing else does while the session lives.
+        The request belongs to the current session or an earlier one, so the next session loss removes it
+        anyway, as does closing the node.
         """
         try:
             task = self.scope.spawn(
                 self._settle(encode(command), self._lost), name="consistent.settle"
             )
         except RuntimeError:
-            return  # The node is closed, and with it its session: the caller's own error counts.
+            return  # The node and its session are closed. Do not hide the caller's own error.
         self._call_count += 1
         task.add_done_callback(lambda _: self._end_call())
 
@@ -162,10 +163,10 @@ class GroupContext:
 
 
 class GroupAccess:
-    """What a handle of a structure does its operations with.
+    """Encodes the values of one structure, sends its commands and queries, and raises their errors.
 
     Args:
-        what: the kind of structure, for messages.
+        what: the kind of structure, for error messages.
     """
 
     def __init__(
@@ -185,17 +186,17 @@ class GroupAccess:
     # -- values ----------------------------------------------------------------------------------
 
     def encode(self, value: object) -> bytes:
-        """Return the bytes of a value.
+        """Return the bytes of `value`.
 
         Raises:
-            CodecError: it cannot be stored.
+            CodecError: the value cannot be encoded.
         """
         if self._serializer is None:
             return encode_value(value)
         return self._serializer.encode(value, self._codec_context)
 
     def decode(self, encoded: bytes) -> object:
-        """Return the value of its bytes."""
+        """Return the value that `encoded` represents."""
         if self._serializer is None:
             return decode_value(encoded)
         return self._serializer.decode(encoded, self._codec_context)
@@ -203,32 +204,32 @@ class GroupAccess:
     # -- requests --------------------------------------------------------------------------------
 
     async def apply(self, command: Command, kind: type[A], *, deadline: float | None = None) -> A:
-        """Apply a command; return its answer.
+        """Apply `command`; return its response.
 
         Raises:
-            RejectedError: not applied.
-            IndeterminateError: it may be, now or later.
+            RejectedError: the command was not applied.
+            IndeterminateError: the command may be applied, now or later.
         """
         data = await self.context.group.command(encode(command), deadline=deadline)
         return self._checked(decode_answer(data), kind)
 
     async def query(self, query: Query, kind: type[A], *, lease: bool = False) -> A:
-        """Return what the state says; it contains all that was acknowledged before this call."""
+        """Return the response to `query`, which reflects every write acknowledged before this call."""
         data = await self.context.group.query(encode(query), lease=lease)
         if data is None:
-            raise RemoteProtocolError(f"{self.label}: a query that is not held was not answered")
+            raise RemoteProtocolError(f"{self.label}: the group returned no response to a query")
         return self._checked(decode_answer(data), kind)
 
     async def await_response(
         self, query: Query, kind: type[A], wait: float, *, session: int = 0
     ) -> A | None:
-        """Return the answer as soon as there is one; None after `wait` seconds.
+        """Long-poll `query` until it has a response; return None after `wait` seconds.
 
-        An answer that could not be had (no leader, no quorum) is asked for again until then.
+        A rejected query (no leader, no quorum) is retried until then.
 
         Raises:
-            RejectedError: the group could not be asked when the time was over.
-            SessionLostError: `session` was lost before there was an answer.
+            RejectedError: the group was still unavailable at the deadline.
+            SessionLostError: `session` was lost during the wait.
         """
         deadline = self.clock.monotonic() + wait
         while True:
@@ -252,10 +253,10 @@ class GroupAccess:
             raise SessionLostError(f"{self.label}: session {session} ended while it waited")
 
     async def poll(self, query: Query, kind: type[A]) -> A | None:
-        """Return the answer as soon as there is one; None after `HOLD_MAX` seconds.
+        """Long-poll `query` once; return its response, or None after `HOLD_MAX` seconds.
 
         Raises:
-            RejectedError: the group cannot be asked.
+            RejectedError: the group is unavailable.
         """
         data = await self.context.group.query(encode(query), wait=HOLD_MAX, is_watch=True)
         return None if data is None else self._checked(decode_answer(data), kind)
@@ -264,12 +265,12 @@ class GroupAccess:
         if isinstance(answer, CommandFailure):
             raise error_of(self.label, answer)
         if not isinstance(answer, kind):
-            raise RemoteProtocolError(f"{self.label}: answered with a {type(answer).__name__}")
+            raise RemoteProtocolError(f"{self.label}: unexpected response {type(answer).__name__}")
         return answer
 
 
 def error_of(label: str, failure: CommandFailure) -> CacheError:
-    """Return the exception for a refusal; nothing was changed."""
+    """Return the exception for a rejected command or query."""
     limit = failure.limit
     match failure.code:
         case Code.NAME:
@@ -278,7 +279,7 @@ def error_of(label: str, failure: CommandFailure) -> CacheError:
             return CodecError(f"{label}: a key, value or batch is over its limit of {limit}")
         case Code.FULL:
             return OverloadedError(
-                f"{label}: its group has no room left ({limit} bytes); destroy what is not needed, keep "
+                f"{label}: its group is full ({limit} bytes); destroy what is not needed, keep "
                 "shorter logs, or set ConsistentConfig.groups higher in a new cluster"
             )
         case Code.RANGE:
@@ -286,15 +287,17 @@ def error_of(label: str, failure: CommandFailure) -> CacheError:
         case Code.NO_SESSION:
             return SessionLostError(f"{label}: this needs a session, and there is none")
         case Code.HELD:
-            return LockTimeoutError(f"{label}: others have it")
+            return LockTimeoutError(f"{label}: others hold it")
         case Code.WAITERS:
-            return OverloadedError(f"{label}: {limit} wait for it already")
+            return OverloadedError(f"{label}: it already has {limit} waiters")
         case Code.MISMATCH:
             return ConfigError(
-                f"{label}: it is in use with {limit}; all users give the same number"
+                f"{label}: it is in use with {limit}; all users must pass the same number"
             )
         case Code.WITHDRAWN | Code.CLAIMED:
-            return RejectedError(f"{label}: this claim was made or withdrawn before; make another")
+            return RejectedError(
+                f"{label}: this acquire request is a duplicate or was withdrawn; retry"
+            )
         case _:
             return RejectedError(
                 f"{label}: the group did not understand the command (code {failure.code}); do all "
@@ -303,10 +306,10 @@ def error_of(label: str, failure: CommandFailure) -> CacheError:
 
 
 def check_name(what: str, name: str) -> bytes:
-    """Return the bytes of a name.
+    """Return `name` as UTF-8.
 
     Raises:
-        ConfigError: no text, empty, too long, or begins with NUL.
+        ConfigError: the name is not text, is empty or too long, or begins with NUL.
     """
     try:
         encoded = name.encode()
@@ -321,10 +324,10 @@ def check_name(what: str, name: str) -> bytes:
 
 
 def seconds_of(wait: Wait, name: str = "wait") -> float:
-    """Return a time to wait in seconds.
+    """Return `wait` in seconds.
 
     Raises:
-        ConfigError: negative, not understood, or over `WAIT_MAX`.
+        ConfigError: the duration is negative, malformed or above `WAIT_MAX`.
     """
     if wait in (0, timedelta(0)):
         return 0.0
@@ -334,5 +337,5 @@ def seconds_of(wait: Wait, name: str = "wait") -> float:
         text = str(error).removeprefix(f"ttl={wait!r}: ")
         raise ConfigError(f"{name}={wait!r}: {text}") from error
     if seconds is None or not seconds <= WAIT_MAX or math.isnan(seconds):
-        raise ConfigError(f"{name}={wait!r}: must be 0 to {WAIT_MAX:.0f} seconds; not for ever")
+        raise ConfigError(f"{name}={wait!r}: must be 0 to {WAIT_MAX:.0f} seconds")
     return seconds

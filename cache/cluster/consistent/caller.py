@@ -1,7 +1,7 @@
-"""A group as one node reaches it: finds the leader, keeps a session, repeats what was not answered.
+"""The caller side of a Raft group: finds the leader, keeps a session and retries calls.
 
-A call that is not answered is sent again, within its deadline, to whoever leads by then. A command has the
-same number each time, so that it takes effect once. Only what may have been applied ends as indeterminate.
+A call without a response is sent again to the current leader until its deadline. A command keeps its sequence
+number, so it takes effect once. A call fails as indeterminate only if it may have been applied.
 """
 
 from __future__ import annotations
@@ -47,36 +47,36 @@ from cache.errors import (
 logger = logging.getLogger(__name__)
 
 COMMANDS_MAX: Final = 512
-"""Commands of one node under way in one group; fewer than a session keeps answers."""
+"""Limit of one node's commands in progress in a group. It is below the responses that a session stores."""
 
 ASKED_MAX: Final = 8
-"""Members asked at once who leads."""
+"""Number of members that one search for the leader queries."""
 
 PAUSE: Final = 0.02
-"""Seconds before the next try; doubled each time, up to `PAUSE_MAX`, and jittered."""
+"""Seconds before the first retry. The pause doubles up to `PAUSE_MAX` and is jittered."""
 
 PAUSE_MAX: Final = 0.5
 
 HOLD_MIN: Final = 2.0
-"""Seconds for which one question is held at one leader, at least: a cut is noticed after that."""
+"""Minimum time limit of one long poll, in seconds. A network split is noticed only after that limit."""
 
 
 MakeRequest = Callable[[bytes, float], CallGroup | QueryGroup]
-"""Makes the question to a group of that uuid, for so many seconds."""
+"""Builds the request of one attempt from the group's uuid and the attempt's timeout in seconds."""
 
 
 @dataclass(slots=True)
 class _Call:
-    """How far one call is."""
+    """The state of one call across its attempts."""
 
     deadline: float
     count: int = 0
     maybe_applied: bool = False
-    """Whether something that was sent had no certain end."""
+    """Whether the outcome of an earlier attempt is unknown."""
 
 
 class GroupCaller(SessionKeeper):
-    """Implements `Group`, see there."""
+    """A `Group` that sends its calls to the Raft leader."""
 
     def __init__(
         self,
@@ -106,7 +106,7 @@ class GroupCaller(SessionKeeper):
         self._asked = 0
         self._closed = False
         self._last_group = NO_GROUP
-        """Which group opened the latest session."""
+        """The uuid of the group that opened the latest session."""
         self._slots = asyncio.Semaphore(COMMANDS_MAX)
 
     # -- Group -----------------------------------------------------------------------------------
@@ -117,7 +117,7 @@ class GroupCaller(SessionKeeper):
         if self._slots.locked():
             await self._acquire(self._slots.acquire(), call)
         else:
-            await self._slots.acquire()  # At once.
+            await self._slots.acquire()  # A slot is free, so no timer is needed.
         try:
             while True:
                 session = await self._open(call)
@@ -140,9 +140,9 @@ class GroupCaller(SessionKeeper):
         finally:
             self._slots.release()
         if answer.outcome != Outcome.DONE:
-            raise IndeterminateError(f"group {self.name}: the answer was not kept")
+            raise IndeterminateError(f"group {self.name}: the command's response was discarded")
         if session.group != self._group.witness.known:
-            raise IndeterminateError(f"group {self.name}: it was given up, and all it held")
+            raise IndeterminateError(f"group {self.name}: it was given up, with all its data")
         session.confirm(sent_at)
         return answer.data
 
@@ -166,7 +166,7 @@ class GroupCaller(SessionKeeper):
                 # Poll instead, so that keep-alives and other calls still reach the leader's member.
                 await asyncio.sleep(min(hold, self._hold_max * self._rng.random()))
                 if is_watch and self._clock.monotonic() >= ends_at:
-                    return None  # Queries that began together would all ask now.
+                    return None  # Otherwise watches that began together all poll now.
                 hold = 0.0
 
             def make_request(uuid: bytes, remaining: float, hold: float = hold) -> QueryGroup:
@@ -184,7 +184,7 @@ class GroupCaller(SessionKeeper):
         return self._keep(await self._open(self._begin(None)))
 
     async def close(self, timeout: float) -> None:
-        """Give the session back, if that is possible in time; no call succeeds afterwards."""
+        """Try to close the session within `timeout` seconds, then stop."""
         session = self._session
         try:
             if session is not None:
@@ -204,7 +204,7 @@ class GroupCaller(SessionKeeper):
             logger.info("session.not_closed group=%s error=%s", self.name, error)
 
     def stop(self) -> None:
-        """Let no further try be made; whoever depends on the session is told that it is over."""
+        """Prevent further attempts and report the session as lost."""
         self._closed = True
         if self._session is not None:
             self._lose(self._session)
@@ -239,7 +239,7 @@ class GroupCaller(SessionKeeper):
     # -- the session -----------------------------------------------------------------------------
 
     async def _open(self, call: _Call) -> Session:
-        """Return the session, opened if there is none that certainly lives."""
+        """Return the session; open a new one unless the current one is certainly alive."""
         session = self._living()
         if session is not None:
             return session
@@ -254,7 +254,7 @@ class GroupCaller(SessionKeeper):
 
     async def _open_another(self, call: _Call) -> Session:
         lifetime = str(self._ttl).encode()
-        opening = _Call(call.deadline)  # A session that is opened twice ends by itself.
+        opening = _Call(call.deadline)  # A duplicate session is harmless, because it expires.
         while True:
             sent_at = self._clock.monotonic()
             asked: list[bytes] = []
@@ -278,7 +278,7 @@ class GroupCaller(SessionKeeper):
                 return session
 
     def _note_group(self, uuid: bytes) -> None:
-        """Say that numbers of sessions begin anew, when the former group was given up."""
+        """Notify the hooks that session numbers restart, if the previous group was given up."""
         if self._last_group not in (NO_GROUP, uuid):
             for hook in list(self._lost_hooks):
                 hook(EVERY_SESSION)
@@ -307,10 +307,11 @@ class GroupCaller(SessionKeeper):
         *,
         hold: float = 0.0,
     ) -> GroupAnswer:
-        """Ask until there is an answer of the group.
+        """Send a request to the current leader, and retry until the group responds or the deadline passes.
 
         Raises:
-            RejectedError: not applied. IndeterminateError: it may be.
+            RejectedError: the request was not applied.
+            IndeterminateError: the request may be applied, now or later.
         """
         group = self._group
         while True:
@@ -353,7 +354,7 @@ class GroupCaller(SessionKeeper):
             await self._pause(call)
 
     def _next_timeout(self, call: _Call) -> float:
-        """Return for how many seconds the next question may wait."""
+        """Return the timeout of the next request, in seconds."""
         return min(call.deadline - self._clock.monotonic(), self._attempt_timeout)
 
     async def _send(
@@ -366,14 +367,14 @@ class GroupCaller(SessionKeeper):
             return await group.query(request)
         address = self._host.directory.address_of(leader)
         if address is None:
-            raise NoQuorumError(f"{leader} is not there")
+            raise NoQuorumError(f"the leader {leader} is not a live member")
         reply = await group.asked(leader, self._rpc.call(address, request, timeout=timeout))
         if not isinstance(reply, GroupAnswer):
             raise RemoteProtocolError(f"expected a GroupAnswer, received {type(reply).__name__}")
         return reply
 
     async def _find(self, timeout: float) -> None:
-        """Ask members who leads, until one knows."""
+        """Query some members for the leader; return when one names it or all have finished."""
         group = self._group
         status = group.status()
         if status is not None and status.leader is not None:
@@ -399,13 +400,13 @@ class GroupCaller(SessionKeeper):
                     if isinstance(view, GroupView):
                         group.learn(view)
         finally:
-            # Also when the caller was cancelled: an error that nobody asked for would be logged as ours.
+            # Retrieve every error, even after a cancellation, because asyncio would log it otherwise.
             for future in waiting:
                 if not future.cancel():
                     future.exception()
 
     async def _pause(self, call: _Call) -> None:
-        """Wait before the next try, longer each time, but not beyond the news of a later leader."""
+        """Back off before the next attempt; return early when a leader of a later term becomes known."""
         longest = min(PAUSE * 2 ** min(call.count, 10), PAUSE_MAX)
         call.count += 1
         left = max(0.0, call.deadline - self._clock.monotonic())

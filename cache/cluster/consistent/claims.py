@@ -1,7 +1,7 @@
-"""`Claims`: what lock, semaphore and election have in common. A claim, its grant, and how either ends.
+"""Acquiring, renewing and releasing: the code that locks, semaphores and elections share.
 
-Every claim is an *owner* of its own, so that a handle may be used by several tasks, and a claim whose answer
-was lost can be withdrawn without knowing whether it waits or holds.
+A *claim* is one acquire request, queued or granted. Each has its own *owner* number. Several tasks can
+therefore share a handle, and a caller that lost a response can withdraw its claim without knowing its state.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ WITHDRAW_TIMEOUT: Final = 0.25
 
 
 class Hold:
-    """A grant that this node has."""
+    """A granted acquire request of this node."""
 
     def __init__(self, owner: int, session: int, token: LockToken, access: GroupAccess) -> None:
         self.owner = owner
@@ -58,13 +58,13 @@ class Hold:
         self.task = asyncio.current_task()
         self.ends_at: float | None = None
         self.error: CacheError | None = None
-        """Why it is lost, once it is."""
+        """The reason why the hold was lost; None while it lasts."""
         self._label = access.label
         self._context = access.context
         self._timer: asyncio.TimerHandle | None = None
 
     def lose(self) -> None:
-        """Its session is lost."""
+        """Mark the hold as lost together with its session."""
         self._lose(
             SessionLostError(
                 f"{self._label}: session {self.session} of this node ended while it was held; another may "
@@ -73,8 +73,8 @@ class Hold:
         )
 
     def end_lease(self) -> None:
-        """Its lease is over."""
-        self._lose(LockLostError(f"{self._label}: its lease ended; another may have it"))
+        """Mark the hold as lost because its lease expired."""
+        self._lose(LockLostError(f"{self._label}: its lease expired; another caller may hold it"))
 
     def _lose(self, error: CacheError) -> None:
         if self.error is None:
@@ -83,18 +83,18 @@ class Hold:
             self._context.forget(self)
 
     def extend(self, seconds: float) -> None:
-        """Its lease goes on for so long."""
+        """Let the lease expire in `seconds`."""
         self.stop()
         self._timer = asyncio.get_running_loop().call_later(seconds, self.end_lease)
 
     def stop(self) -> None:
-        """The lease is of no interest any more."""
+        """Cancel the lease timer."""
         if self._timer is not None:
             self._timer.cancel()
 
 
 class _Attempt:
-    """A claim on its way; while it is open the group may know of it."""
+    """An acquire request in progress. While `is_open`, the group may have it."""
 
     def __init__(self, owner: int) -> None:
         self.owner = owner
@@ -102,10 +102,10 @@ class _Attempt:
 
 
 class Claims:
-    """Claims of one object by one handle.
+    """The acquire requests and holds of one handle of a lock, semaphore or election.
 
     Args:
-        lease: seconds after which a grant ends by the group's clock if it is not renewed; None: with the
+        lease: time on the group's clock until a grant expires unless renewed; None: it lasts with the
             session.
     """
 
@@ -125,12 +125,12 @@ class Claims:
         self._lease = 0.0 if lease is None else _lease_of(lease)
         self._reentrant = reentrant
         self._holds: dict[int, Hold] = {}
-        """By owner, in the order of the grants."""
+        """The holds by owner number, oldest first."""
 
-    # -- getting it ------------------------------------------------------------------------------
+    # -- acquiring -------------------------------------------------------------------------------
 
     async def acquire(self, *, wait: Wait, permits: int = 1, value: bytes = b"") -> LockToken:
-        """Return the token once it is granted; see the public methods."""
+        """Wait for a grant; return its fencing token. See `ConsistentLock.acquire`."""
         seconds = seconds_of(wait)
         mine = self._of_this_task()
         if mine is not None and self._kind is not StructureKind.SEMAPHORE:
@@ -162,8 +162,8 @@ class Claims:
     def _reenter(self, hold: Hold) -> LockToken:
         if not self._reentrant:
             raise RejectedError(
-                f"{self._access.label}: this task holds it by this handle, and would wait for itself; "
-                "reentrant=True lets it in again"
+                f"{self._access.label}: this task holds it through this handle, and would wait for itself; "
+                "pass reentrant=True to allow that"
             )
         if hold.error is not None:
             raise hold.error
@@ -183,7 +183,7 @@ class Claims:
         if isinstance(answer, Queued):
             answer = await self._wait(attempt, answer.session, began_at + seconds)
             if isinstance(answer, Granted) and self._lease:
-                # It was granted at some time since the claim was sent: the lease is counted from here on.
+                # The time of the grant is unknown, so renew the lease and count it from now.
                 began_at = self._access.clock.monotonic()
                 if not await self._renewed(attempt.owner, answer.token):
                     answer = Ended()
@@ -193,13 +193,17 @@ class Claims:
         if isinstance(answer, CommandFailure):
             raise error_of(self._access.label, answer)
         if self._lease:
-            raise LockLostError(f"{self._access.label}: its lease ended before the grant was known")
-        raise SessionLostError(f"{self._access.label}: the session of the claim ended")
+            raise LockLostError(
+                f"{self._access.label}: its lease expired before the grant was known"
+            )
+        raise SessionLostError(f"{self._access.label}: the session ended during the acquire")
 
     async def _require_session(self, session: int) -> None:
-        """Keep the session that the claim was made in: the one before may have been lost on the way."""
+        """Keep the request's session alive. It may have replaced one that was lost during the call."""
         if await self._context.group.session() != session:
-            raise SessionLostError(f"{self._access.label}: session {session} ended under the claim")
+            raise SessionLostError(
+                f"{self._access.label}: session {session} ended during the acquire"
+            )
 
     async def _wait(self, attempt: _Attempt, session: int, deadline: float) -> Answer:
         """Return the grant of a queued claim, or `Ended`."""
@@ -227,10 +231,10 @@ class Claims:
         self._holds[attempt.owner] = hold
         return token
 
-    # -- keeping it ------------------------------------------------------------------------------
+    # -- renewing --------------------------------------------------------------------------------
 
     async def renew(self, token: LockToken | None = None) -> None:
-        """Begin the lease anew; see the public methods."""
+        """Restart the lease. See `ConsistentLock.renew`."""
         hold = self._find(token)
         if not self._lease:
             raise ConfigError(f"{self._access.label}: it has no lease, and lasts with the session")
@@ -248,17 +252,17 @@ class Claims:
 
     @property
     def lost(self) -> asyncio.Event:
-        """The `lost` of the latest grant; set if there is none."""
+        """The `lost` event of the latest hold; already set if there is no hold."""
         if self._holds:
             return self._find(None).token.lost
         nothing = asyncio.Event()
         nothing.set()
         return nothing
 
-    # -- giving it back --------------------------------------------------------------------------
+    # -- releasing -------------------------------------------------------------------------------
 
     async def release(self, token: LockToken | None = None) -> None:
-        """Give it back; see the public methods."""
+        """Release a hold. See `ConsistentLock.release`."""
         hold = self._find(token)
         if hold.depth > 1 and hold.error is None:
             hold.depth -= 1
@@ -288,7 +292,7 @@ class Claims:
     async def held(
         self, *, wait: Wait, permits: int = 1, value: bytes = b""
     ) -> AsyncIterator[LockToken]:
-        """Hold it for the length of a block; see the public methods."""
+        """Hold a grant during an `async with` block. See `ConsistentLock.held`."""
         token = await self.acquire(wait=wait, permits=permits, value=value)
         try:
             yield token
@@ -302,7 +306,7 @@ class Claims:
             raise error
 
     def _abandon(self, token: LockToken) -> None:
-        """Give it back without waiting for that."""
+        """Release the hold of `token` in the background."""
         hold = self._held_by(token)
         if hold is None:
             return
@@ -311,10 +315,10 @@ class Claims:
             return
         command = Release(self._access.name, self._kind, hold.owner, int(token))
         self._context.settle(command)
-        self._drop(hold)  # Afterwards, so that the session does not rest in between.
+        self._drop(hold)  # After `settle`, so that the session stays needed in between.
 
     async def _release_quietly(self, token: LockToken) -> CacheError | None:
-        """Give it back, unless the block did; return why it was lost, if it was."""
+        """Release the hold unless the block did; return the error if the hold was lost."""
         if self._held_by(token) is None:
             return None
         try:

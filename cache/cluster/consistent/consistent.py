@@ -1,4 +1,4 @@
-"""`Consistent`: the structures of a node that stay consistent whatever fails. What `node.consistent` is."""
+"""`Consistent`, the type of `node.consistent`: structures that stay consistent through failures."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from cache.serializers import Serializer
 
 
 class Consistent:
-    """Structures whose every operation is linearizable, replicated by Raft. Handles are cheap.
+    """Returns handles of linearizable structures, which Raft replicates. Handles are cheap.
 
-    Objects of one name and different kinds have nothing to do with each other. Every write costs a
-    round trip to the leader and one to a majority: for what coordinates, not for what is cached.
+    Objects of different kinds are independent even if they share a name. Every write costs a round trip to
+    the leader and one to a majority, so use them for coordination, not for caching.
 
     Args:
-        groups: returns the group that has the objects of a name; asked again, the same one.
-        clock: the node's.
-        scope: owns the tasks that give back what their callers left.
-        info: tells what the node has and knows of each group.
-        give_up: gives up a group, see the method.
+        groups: returns the group that holds the objects of a name, always the same one.
+        clock: the node's clock.
+        scope: owns the tasks that release abandoned locks.
+        info: implements `info`.
+        give_up: implements `give_up`.
     """
 
     def __init__(
@@ -51,23 +51,23 @@ class Consistent:
         self._contexts: dict[str, GroupContext] = {}
 
     def info(self) -> dict[str, GroupInfo]:
-        """Return what this node has and knows of each group, by name: role, leader, term, indexes, voters."""
+        """Return this node's view of each group, by name: role, leader, term, indexes, voters."""
         return self._info()
 
     async def give_up(self, group: str, uuid: str) -> None:
-        """Give up a group in memory that lost a majority of its logs, and everything in it, on every member.
+        """Recover from quorum loss: discard an in-memory group and all its data on every member.
 
-        The next use founds an empty one. Tokens of locks go on rising, by the wall clock of its founder.
-        For operators; to be called on a member that has a replica. The log that the processes of one host
-        share is given up only if it is damaged, and goes on with what is whole.
+        An operator calls this on a member that has a replica, after a majority of the logs was lost. The next
+        use creates an empty group. Fencing tokens keep rising, because they start from its creator's wall
+        clock. The shared log of one host can be given up only if it is damaged, and keeps its intact part.
 
         Args:
-            group: its name, as `info` has it.
-            uuid: which one, as `info` has it: so that nothing else is given up by mistake.
+            group: the group's name, from `info`.
+            uuid: the group's uuid, from `info`. It prevents discarding another group by mistake.
 
         Raises:
-            RejectedError: a majority may still exist, or a live member does not answer or agree; says what to
-                do. Nothing is founded before all agree, and asking again goes on where it ended.
+            RejectedError: a majority may still exist, or a live member does not respond or agree. The message
+                says what to do. No group is created until all agree, and another call resumes the work.
         """
         if self._give_up is None:
             raise RejectedError("groups cannot be given up from here; ask a member")
@@ -82,7 +82,7 @@ class Consistent:
     def map(
         self, name: str, *, serializer: Serializer | None = None
     ) -> ConsistentMap[Any]:  # Any: the caller says what it stores
-        """Return a handle of the map of that name; no map of `Node.map`."""
+        """Return a handle of the consistent map `name`, which is separate from `Node.map(name)`."""
         return ConsistentMap(self._access("consistent map", name, serializer))
 
     def counter(self, name: str) -> ConsistentCounter:
@@ -106,15 +106,15 @@ class Consistent:
         )
 
     def semaphore(self, name: str, permits: int) -> ConsistentSemaphore:
-        """Return a handle of the semaphore of that name; all its users give the same number of permits."""
+        """Return a handle of the semaphore `name`. All its users must pass the same `permits`."""
         return ConsistentSemaphore(self._access("semaphore", name), permits)
 
     def latch(self, name: str, count: int) -> ConsistentLatch:
-        """Return a handle of the latch of that name; all its users give the same count."""
+        """Return a handle of the latch `name`. All its users must pass the same `count`."""
         return ConsistentLatch(self._access("latch", name), count)
 
     def ids(self, name: str, *, block: int = 100) -> ConsistentIds:
-        """Return a handle of the identifiers of that name, which takes `block` of them at a time."""
+        """Return a handle of the id generator `name`. The handle reserves `block` ids at a time."""
         return ConsistentIds(self._access("ids", name), block)
 
     def election(self, name: str, *, serializer: Serializer | None = None) -> ConsistentElection:
@@ -129,7 +129,7 @@ class Consistent:
         bytes_max: int = BYTES_MAX,
         serializer: Serializer | None = None,
     ) -> ConsistentLog[Any]:  # Any: the caller says what it stores
-        """Return a handle of the log of that name; appends by it keep as much as these limits say."""
+        """Return a handle of the log `name`. Its appends trim the log to `entries_max` and `bytes_max`."""
         access = self._access("log", name, serializer)
         return ConsistentLog(access, entries_max=entries_max, bytes_max=bytes_max)
 

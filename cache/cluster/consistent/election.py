@@ -1,4 +1,4 @@
-"""`ConsistentElection`: one leader at a time, with a token, known to all."""
+"""`ConsistentElection`: elects one leader at a time and gives it a fencing token."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ from cache.cluster.locks.caller import LockToken
 
 @dataclass(frozen=True, slots=True)
 class Leader:
-    """Who leads."""
+    """The winner of a `ConsistentElection`."""
 
     token: int
-    """Higher than that of every leader before."""
-    value: Any  # Any: what the leader said of itself
-    """What it campaigned with."""
+    """The fencing token, higher than that of every earlier leader."""
+    value: Any  # Any: the candidate chooses the type
+    """The value that the leader passed to `campaign`."""
 
 
 class ConsistentElection:
-    """An election in the whole cluster; get one from `Consistent.election`.
+    """A cluster-wide leader election; get one from `Consistent.election`.
 
     Guarantees:
         Consistency: linearizable. At most one candidate is elected at a time, in the order of the campaigns.
-        An ack means: a Raft majority has it, fsynced with `data_dir`, else in memory.
-        Under partition: as `ConsistentLock`: a leader that is cut off is told before the next one is elected.
-        Under pause: a leader that stands still may run on after its successor was elected. Only the token
-            protects: hand it to whatever the leader writes to.
-        Clocks: as for `ConsistentLock`.
-        Observers: see every state that lasts, in order; short terms in between may be skipped.
-        Loss is reported by: `token.lost`, `SessionLostError` at `resign`.
+        An ack means: a Raft majority has the result, fsynced with `data_dir`, else in memory.
+        Under partition: an isolated leader notices its loss before the next one is elected.
+        Under pause: a stalled leader may continue after its successor was elected. Only the fencing token
+            protects against that, so pass it to every resource that the leader writes to.
+        Clocks: see `ConsistentLock`.
+        Observers: see every lasting leadership, in order, but may miss short ones.
+        Loss is reported by: `token.lost`, and `SessionLostError` from `resign`.
         Tested by: tests/unit/cluster/consistent (test_grants, test_lock).
     """
 
@@ -47,49 +47,49 @@ class ConsistentElection:
         return f"<ConsistentElection {self._access.label}>"
 
     async def campaign(self, value: object = None, *, wait: Wait = "1d") -> LockToken:
-        """Return when this candidate leads; its token is `lost` when it does not any more.
+        """Wait until this candidate leads; return its token, whose `lost` is set if it loses leadership.
 
         Args:
-            value: what observers are told of the leader, such as its address.
-            wait: for how long to be a candidate.
+            value: describes the leader to observers, for example its address.
+            wait: the longest time to remain a candidate.
 
         Raises:
-            LockTimeoutError: others led all the while.
+            LockTimeoutError: other candidates led during the whole wait.
             CodecError: `value` cannot be stored.
-            RejectedError, SessionLostError, IndeterminateError: as `ConsistentLock.acquire`.
+            RejectedError, SessionLostError, IndeterminateError: see `ConsistentLock.acquire`.
         """
         return await self._claims.acquire(wait=wait, value=self._access.encode(value))
 
     def led(
         self, value: object = None, *, wait: Wait = "1d"
     ) -> AbstractAsyncContextManager[LockToken]:
-        """Return what leads for the length of an `async with` block.
+        """Return an async context manager that campaigns on entry and resigns on exit.
 
         Raises:
-            SessionLostError: at the end of the block, which raised nothing: another may have led meanwhile.
+            SessionLostError: on exit, if leadership was lost during a block that raised nothing.
         """
         return self._claims.held(wait=wait, value=self._access.encode(value))
 
     async def resign(self, token: LockToken | None = None) -> None:
-        """Lead no longer; the next candidate does.
+        """Pass leadership to the next candidate.
 
         Raises:
-            SessionLostError: it was lost before.
+            SessionLostError: leadership was already lost.
             LockLostError: this handle does not lead.
-            RejectedError, IndeterminateError: the group is told in the background until it knows.
+            RejectedError, IndeterminateError: the group is unavailable; the node retries in the background.
         """
         await self._claims.release(token)
 
     async def leader(self, *, lease: bool = False) -> Leader | None:
-        """Return who leads, None if nobody does; `lease` reads by the group leader's lease."""
+        """Return the current leader, or None; `lease` reads by the Raft leader's lease."""
         query = Look(self._access.name, StructureKind.ELECTION)
         return self._leader_of(await self._access.query(query, Seats, lease=lease))
 
     def observe(self) -> AsyncIterator[Leader | None]:
-        """Yield who leads now, and then each change.
+        """Yield the current leader, then each change.
 
         Raises:
-            RejectedError: the group cannot be asked; the next read tries again.
+            RejectedError: the group is unavailable; the next read retries.
         """
 
         def advance(query: Look, seats: Seats) -> tuple[list[Leader | None], Look]:

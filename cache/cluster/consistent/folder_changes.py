@@ -1,7 +1,7 @@
-"""`FolderChanges`: wakes a task when a file in a folder is written, made or closed, without looking at it.
+"""`FolderChanges`: wakes a task when a file in a folder is written, created or closed.
 
-On Linux by inotify. The end of a process counts, too: the system closes its files. Where inotify is not to be
-had, or the user has no instance of it left, callers look by themselves from time to time.
+It uses Linux's inotify. The exit of a process counts too, because the system closes its files. Callers fall
+back to polling where inotify is missing or the user has no instance left.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ EVENT_BYTES: Final = 64 * 1024
 
 
 class FolderChanges:
-    """Changes in one folder, for one event loop.
+    """Watches one folder on one event loop.
 
     Raises:
-        OSError: this system cannot tell.
-        NotImplementedError: this event loop watches no files.
+        OSError: inotify is unavailable.
+        NotImplementedError: this event loop cannot watch files.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -66,7 +66,7 @@ class FolderChanges:
 
 
 def _watch(folder: Path) -> int:
-    import ctypes  # noqa: PLC0415  only who waits for others needs it
+    import ctypes  # noqa: PLC0415  only a waiting process needs it
 
     library = ctypes.CDLL(None, use_errno=True)
     if not hasattr(library, "inotify_init1"):

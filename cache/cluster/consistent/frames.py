@@ -1,12 +1,13 @@
-"""Frames: how records stand in a file to which several processes append. Pure.
+"""The framing of records in a file to which several processes append. Pure.
 
     frame  = mark, length, checksum, bytes
 
-The mark is drawn at random for each file, so that no data contains it. Each frame is written by one `write`,
-and the system puts one after the other. A process that is killed in the middle leaves the beginning of a
-frame: nobody writes its rest, so another mark, or the end of the file, comes before its length is reached.
-That is a *torn* frame. Its writer never acknowledged it, and readers skip it. A frame with all its bytes and
-a wrong checksum is *damaged*: it was whole once, and may have been acknowledged. Readers are told where.
+Each file has a random mark, so that no data contains it. One `write` appends each frame, and the system
+serialises the writes.
+
+* A *torn* frame is left by a process that was killed during its write: another mark or the end of the file
+  comes before its length is reached. Its writer never acknowledged it, so readers skip it.
+* A *damaged* frame has all its bytes and a wrong checksum. It may have been acknowledged, so it is reported.
 """
 
 from __future__ import annotations
@@ -20,19 +21,19 @@ _HEAD: Final = struct.Struct(">II")
 HEAD_BYTES: Final = MARK_BYTES + _HEAD.size
 
 _SEED: Final = 0x5EED
-"""Zeros, as a lost power leaves them, are no frame: the checksum of nothing is not 0."""
+"""Makes the checksum of an empty record nonzero, so that the zeros left by a power cut are not a frame."""
 
 FRAME_BYTES_MAX: Final = 2 * 1024 * 1024
 """Bytes of one record. A length above this limit is damage."""
 
 
 def frame(mark: bytes, record: bytes) -> bytes:
-    """Return `record` as it stands in the file of that mark."""
+    """Return the frame of `record` for the file with `mark`."""
     return mark + _HEAD.pack(len(record), crc32(record, _SEED)) + record
 
 
 class Frames:
-    """Cuts what is read from a file, piece by piece, into records."""
+    """An incremental parser that splits a file into records."""
 
     def __init__(self, mark: bytes) -> None:
         self._mark = mark
@@ -40,14 +41,14 @@ class Frames:
 
     @property
     def has_damaged_end(self) -> bool:
-        """Whether the last frame has all its bytes and a wrong checksum; only true at the end of a file."""
+        """Whether the last frame has all its bytes and a wrong checksum. Valid only at the end of a file."""
         if len(self._rest) < HEAD_BYTES or not self._rest.startswith(self._mark):
             return False
         length: int = _HEAD.unpack_from(self._rest, MARK_BYTES)[0]
         return len(self._rest) >= HEAD_BYTES + length
 
     def cut(self, data: bytes) -> list[bytes | None]:
-        """Take in the next bytes of the file; return the records that ended, None for damaged ones."""
+        """Parse the next bytes of the file; return the completed records, with None for damaged ones."""
         data, at, found = self._rest + data, 0, list[bytes | None]()
         while len(data) - at >= HEAD_BYTES:
             length, checksum = _HEAD.unpack_from(data, at + MARK_BYTES)

@@ -1,6 +1,6 @@
-"""`Group`: the seam between what is replicated and how it is reached. Only a shape.
+"""`Group`: the interface between the consistent structures and their replication.
 
-Below it are Raft, sessions, retries and the search for a leader; above it the structures that users call.
+Its implementations hide Raft or the shared log, sessions, retries and the search for a leader.
 """
 
 from __future__ import annotations
@@ -9,26 +9,26 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 EVERY_SESSION: Final = 0
-"""Told in place of a session: the group was given up; another one numbers its sessions anew."""
+"""Reported in place of a session number when the group was given up. The next group restarts the numbers."""
 
 
 class Group(Protocol):
-    """One replicated group, as this node reaches it.
+    """Sends this node's commands and queries to one replicated group.
 
-    Every call raises `RejectedError` or one of its kinds when nothing was applied (`NoQuorumError` within the
-    deadline, `SessionLostError` when this node's session is over), `IndeterminateError` when it may be, and
-    `ClosedError` on a closed node. A command that was given up is never applied *after* a later command of
-    the same caller returned, except while a still earlier one of this node is without an answer.
+    A call raises a `RejectedError` if nothing was applied: `NoQuorumError` by the deadline, or
+    `SessionLostError` if this node's session is over. It raises `IndeterminateError` if it may be applied,
+    and `ClosedError` on a closed node. An abandoned command is never applied *after* a later command of the
+    same caller returned, unless an even earlier command of this node still awaits its response.
     """
 
     name: str
-    """Of the group, for messages."""
+    """The group's name, for error messages."""
 
     async def command(self, data: bytes, *, deadline: float | None = None) -> bytes:
-        """Apply a command once, under this node's session; return the machine's answer.
+        """Apply a command once, in this node's session; return the state machine's response.
 
         Args:
-            data: what the replicated machine is told.
+            data: the encoded command.
             deadline: an instant of `clock.monotonic()`; None is `operation_timeout` from now.
         """
         ...
@@ -42,21 +42,21 @@ class Group(Protocol):
         is_watch: bool = False,
         deadline: float | None = None,
     ) -> bytes | None:
-        """Return what the state says, after a read barrier.
+        """Query the state machine after a read barrier; return its response.
 
         Args:
-            data: what the replicated machine is asked.
-            wait: seconds for which it may be held until the machine gives an answer; then None.
-            lease: let the leader answer by its lease: one message less, correct while no clock is off by
-                more than `RaftConfig.clock_drift_max`.
-            is_watch: the caller asks again after None, and yields to other queries when many are held.
-            deadline: an instant of `clock.monotonic()` for everything but the holding; None is
-                `operation_timeout` from now.
+            data: the encoded query.
+            wait: seconds to long-poll for a response before returning None.
+            lease: lets the leader rely on its lease. That saves a round of messages, and is correct while no
+                clock is off by more than `RaftConfig.clock_drift_max`.
+            is_watch: the caller repeats the query after None, and yields to others when many long-poll.
+            deadline: an instant of `clock.monotonic()`, not counting `wait`; None is `operation_timeout`
+                from now.
         """
         ...
 
     async def session(self) -> int:
-        """Return this node's session, opened if need be; it is kept alive until `rest_session`."""
+        """Return this node's session number. Open the session if needed; keep it until `rest_session`."""
         ...
 
     def rest_session(self) -> None:
@@ -64,11 +64,11 @@ class Group(Protocol):
         ...
 
     def on_session_lost(self, hook: Callable[[int], None]) -> Callable[[], None]:
-        """Call `hook` with each session that is lost; return what takes the hook off again.
+        """Call `hook` with the number of each lost session; return a function that removes the hook.
 
-        It is called no later than when `session_ttl` has passed on this node's clock since the *sending* of
-        the last command or keep-alive that was confirmed: so before the group can end the session, as
-        long as two clocks run about equally fast. Also when this node closes, before it gives its session
-        back. A session of which that was said is never used again, until `EVERY_SESSION` was said.
+        The hook runs at most `session_ttl` after this node *sent* its last confirmed command or keep-alive.
+        That is before the group can expire the session, if both clocks run at similar rates. The hook also
+        runs when the node closes, before it closes its session. A reported number is not used again until
+        `EVERY_SESSION` is reported.
         """
         ...

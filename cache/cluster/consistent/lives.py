@@ -1,7 +1,7 @@
-"""`Lives`: tells which sessions belong to processes that are gone, so that nobody waits for what those held.
+"""`Lives`: finds the sessions of dead processes, so that their locks are released without delay.
 
-While a process depends on its session it holds a lock on a file of the session's name. The system releases
-the lock however the process ends. A process that is only stopped keeps it: its session ends by time.
+While a process depends on its session, it locks a file named after the session. The system releases the lock
+however the process exits. A paused process keeps the lock, and its session expires by its time to live.
 """
 
 from __future__ import annotations
@@ -18,40 +18,42 @@ SUFFIX: Final = ".session"
 
 
 class Lives:
-    """The sessions of one group, for one process that has at most one of them."""
+    """The session files of one group. This process locks at most one of them."""
 
     def __init__(self, folder: Path, name: str) -> None:
         self._folder = folder
         self._prefix = f"{name}-"
-        # Of two groups, "main" and "main-3", each has files of its own.
+        # The pattern keeps the files of the groups "main" and "main-3" apart.
         self._pattern = re.compile(rf"{re.escape(self._prefix)}(\d+){re.escape(SUFFIX)}")
         self._file: int | None = None
 
     def begin(self, session: int) -> None:
-        """Say that this process lives, and has that session."""
+        """Create and lock the file of `session`."""
         path = self._folder / f"{self._prefix}{session}{SUFFIX}"
         draft = path.with_suffix(".new")
         self._file = os.open(draft, os.O_CREAT | os.O_WRONLY | os.O_CLOEXEC, 0o600)
-        locked = lock_file(self._file)  # Before it has its name: who can lock it knows enough.
+        locked = lock_file(
+            self._file
+        )  # Before the rename, because an unlocked file counts as dead.
         assert locked, "nobody else knows this name"
         draft.rename(path)
 
     def end(self) -> None:
-        """Say that nothing depends on the session any more; idempotent.
+        """Unlock the session's file; idempotent.
 
-        In a forked child it closes the parent's file, so that the lock ends with the parent alone.
+        In a forked child this closes the inherited descriptor, so that only the parent holds the lock.
         """
         file, self._file = self._file, None
         if file is not None:
             os.close(file)
 
     def dead(self) -> list[int]:
-        """Return the sessions that nothing depends on any more."""
+        """Return the sessions whose files no process has locked."""
         found = [(path, self._pattern.fullmatch(path.name)) for path in self._folder.iterdir()]
         return sorted(int(match[1]) for path, match in found if match and _is_free(path))
 
     def bury(self, session: int) -> None:
-        """Forget a session that is closed."""
+        """Remove the file of a closed session."""
         (self._folder / f"{self._prefix}{session}{SUFFIX}").unlink(missing_ok=True)
 
 

@@ -1,4 +1,4 @@
-"""`ConsistentLock`: a lock that at most one fenced holder has, whatever fails."""
+"""`ConsistentLock`: a lock with fencing tokens that stays correct through failures."""
 
 from __future__ import annotations
 
@@ -13,26 +13,24 @@ from cache.cluster.locks.caller import LockToken
 
 
 class ConsistentLock:
-    """A lock of the whole cluster; get one from `Consistent.lock`. Tasks may share a handle.
+    """A cluster-wide lock for `async with`; get one from `Consistent.lock`. Tasks may share a handle.
 
     Guarantees:
-        Consistency: linearizable. The group grants the lock to one claim at a time, in the order in which
-            claims entered its log.
+        Consistency: linearizable. The group grants the lock to one request at a time, in log order.
         An ack means: a Raft majority has the grant, fsynced with `data_dir`, else in memory.
-        Under partition: the side with a majority of the voters serves. A holder on the other side is told
-            that its session is lost (`token.lost`) when `session_ttl` has passed by its own clock since the
-            group last confirmed something; only after that the lock goes to the next one.
-        Under pause: a holder that stands still for longer than `session_ttl`, or its lease, may run on while
-            another holds the lock. Only the token protects.
-        Clocks: none for who is granted what, and for tokens. That the holder is told before the
-            next one is granted needs clocks that run about equally fast.
-        Tokens: rise with every grant, for ever: over restarts, lost sessions, and when the lock was free
-            meanwhile. A token of 64 bits with gaps.
-        Loss is reported by: `token.lost` and `lost`, `SessionLostError` or `LockLostError` when it is given
-            back.
+        Under partition: the side with a majority of the voters serves. A holder on the other side sets
+            `token.lost` when the group has confirmed nothing for `session_ttl` on the holder's clock. Only
+            after that does the next waiter get the lock.
+        Under pause: a holder that stalls for longer than `session_ttl` or its lease may continue while
+            another holds the lock. Only the fencing token protects against that.
+        Clocks: grants and tokens need none. The holder notices its loss before the next grant only if the
+            clocks run at similar rates.
+        Tokens: have 64 bits and rise with every grant, with gaps. They keep rising across restarts, lost
+            sessions and times when the lock is free.
+        Loss is reported by: `token.lost`, `lost`, and `SessionLostError` or `LockLostError` on release.
         Tested by: tests/unit/cluster/consistent (test_grants, test_lock, test_linearizability).
 
-    A holder's death frees the lock when its session ends, `session_ttl` later.
+    The lock of a dead holder is released when its session expires, after `session_ttl`.
     """
 
     def __init__(
@@ -78,54 +76,51 @@ class ConsistentLock:
 
     @property
     def lost(self) -> asyncio.Event:
-        """Set when the latest hold of this handle was lost before it was given back, or there is none."""
+        """An event that is set when this handle's latest hold is lost; already set if it holds nothing."""
         return self._claims.lost
 
     async def acquire(self, *, wait: Wait | None = None) -> LockToken:
-        """Wait for the lock, `wait` at most (0: now or not at all); return its fencing number.
+        """Acquire the lock; return its fencing token. `wait` overrides the handle's; 0: do not wait.
 
-        The default is longer than the sessions of all presets, so that it outlasts a holder that died.
-
-        A call that ends with an error or is cancelled withdraws its claim, in the background if need be until
-        the group has it; should this node die first, the end of its session withdraws it.
+        A failed or cancelled call withdraws its request, and retries that in the background if necessary. If
+        this node dies first, the request expires with its session.
 
         Raises:
-            LockTimeoutError: others had it all the while.
-            OverloadedError: too many wait for it.
-            RejectedError: the group could not be asked, or this task holds it already by this handle, and it
-                is not reentrant.
-            SessionLostError: this node's session ended while it waited.
-            IndeterminateError: nothing is known; the claim is withdrawn.
+            LockTimeoutError: others held the lock during the whole wait.
+            OverloadedError: the lock has too many waiters.
+            RejectedError: the group is unavailable, or this task already holds the lock through this handle,
+                which is not reentrant.
+            SessionLostError: this node's session was lost during the wait.
+            IndeterminateError: the outcome is unknown; the request is withdrawn.
         """
         return await self._claims.acquire(wait=self._wait if wait is None else wait)
 
     def held(self, *, wait: Wait | None = None) -> AbstractAsyncContextManager[LockToken]:
-        """Return what holds the lock for an `async with` block, and gives its fencing number.
+        """Return a context manager that acts like `async with lock`, with its own `wait`.
 
         Raises:
-            SessionLostError, LockLostError: at the end of the block, if that raised nothing: it was lost
-                meanwhile.
+            SessionLostError, LockLostError: on exit, if the lock was lost during a block that raised nothing.
         """
         return self._claims.held(wait=self._wait if wait is None else wait)
 
     async def release(self, token: LockToken | None = None) -> None:
-        """Give back the latest hold of this handle, or that of `token`; once for each time it was taken.
+        """Release this handle's latest hold, or that of `token`. Call it once for each `acquire`.
 
         Raises:
-            SessionLostError: this node's session ended before; another may have held the lock meanwhile.
-            LockLostError: the lease ended before, or this handle does not hold the lock.
-            RejectedError, IndeterminateError: the group could not be told now; it is told in the background
-                until it knows, or the session ends.
+            SessionLostError: this node's session was lost, so another node may have held the lock.
+            LockLostError: the lease expired, or this handle does not hold the lock.
+            RejectedError, IndeterminateError: the group is unavailable. The node retries in the background
+                until it succeeds or loses its session.
         """
         await self._claims.release(token)
 
     async def renew(self, token: LockToken | None = None) -> None:
-        """Begin the lease anew.
+        """Restart the lease.
 
         Raises:
-            SessionLostError, LockLostError: it is held no more.
-            ConfigError: it has no lease.
-            RejectedError, IndeterminateError: the group could not be asked; the lease goes on until its end.
+            SessionLostError, LockLostError: this handle no longer holds the lock.
+            ConfigError: the lock has no lease.
+            RejectedError, IndeterminateError: the group is unavailable; the current lease remains valid.
         """
         await self._claims.renew(token)
 

@@ -27,12 +27,12 @@ V = TypeVar("V")
 
 ENTRIES_MAX: Final = 10_000
 BYTES_MAX: Final = 8 * 1024 * 1024
-"""What a log keeps unless told otherwise."""
+"""Default retention limits of a log."""
 
 
 @dataclass(frozen=True, slots=True)
 class LogRecord(Generic[V]):
-    """A record and its place."""
+    """A record of a `ConsistentLog` with its offset."""
 
     offset: int
     value: V
@@ -42,27 +42,27 @@ class LogRecord(Generic[V]):
 
 @dataclass(frozen=True, slots=True)
 class LogPage(Generic[V]):
-    """Some records, and what there is."""
+    """Consecutive records of a `ConsistentLog`, with the log's bounds."""
 
     records: list[LogRecord[V]]
     first: int
-    """Offset of the oldest record that is kept: asked for an earlier one, the page begins here."""
+    """Offset of the oldest retained record. A read from an earlier offset begins here."""
     end: int
     """Offset that the next record will have."""
 
 
 class ConsistentLog(Generic[V]):
-    """An ordered log of the whole cluster; get one from `Consistent.log`.
+    """A cluster-wide ordered log; get one from `Consistent.log`.
 
     Guarantees:
         Consistency: linearizable. Offsets have no gaps; all readers see the same records in the same order.
         An ack means: a Raft majority has the record, fsynced with `data_dir`, else in memory.
-        Under partition, under pause, clocks: as `ConsistentRegister`. An append that ended as indeterminate
-            may be in the log, once; calling again may append it twice.
-        Retention: the oldest records go when an append finds more than its `entries_max` or `bytes_max`; the
-            records of the latest append are always kept.
-        Loss is reported by: `LogPage.first` above the offset that was asked for; in `subscribe`, an offset
-            that is not the next one, or another `generation`.
+        Under partition, under pause, clocks: see `ConsistentRegister`. After `IndeterminateError` the record
+            may be in the log once, so calling again may append it twice.
+        Retention: an append removes the oldest records beyond its `entries_max` or `bytes_max`, but never
+            its own.
+        Loss is reported by: `LogPage.first` above the requested offset; in `subscribe`, a gap in the offsets
+            or another `generation`.
         Tested by: tests/unit/cluster/consistent (test_structures, test_map, test_linearizability).
     """
 
@@ -83,15 +83,15 @@ class ConsistentLog(Generic[V]):
         return f"<ConsistentLog {self._access.label}>"
 
     async def append(self, value: V) -> int:
-        """Append a record; return its offset, from 0.
+        """Append a record; return its offset. Offsets start at 0.
 
         Raises:
-            CodecError: it cannot be stored, or is over 256 KiB.
+            CodecError: `value` cannot be encoded, or exceeds 256 KiB.
         """
         return await self.append_many([value])
 
     async def append_many(self, values: Sequence[V]) -> int:
-        """Append up to 1000 records, 1 MiB, with nothing in between; return the first one's offset."""
+        """Atomically append up to 1000 records of 1 MiB in total; return the offset of the first."""
         encoded = [self._access.encode(value) for value in values]
         command = AppendRecords(self._access.name, encoded, self._entries_max, self._bytes_max)
         return (await self._access.apply(command, CommandResult)).number
@@ -105,13 +105,13 @@ class ConsistentLog(Generic[V]):
         return self._page(await self._access.query(query, Records, lease=lease))
 
     def subscribe(self, offset: int = 0, *, generation: int = 0) -> AsyncIterator[LogRecord[V]]:
-        """Yield the records from an offset on, and each new one when it is there.
+        """Yield the records from `offset` on, then each new one.
 
         After `destroy` it yields the next log from its beginning, with a higher `LogRecord.generation`.
         A reader that resumes passes the `generation` of its last record, so that it notices this, too.
 
         Raises:
-            RejectedError: the group cannot be asked; the next read tries again.
+            RejectedError: the group is unavailable; the next read retries.
         """
 
         def advance(query: LogRead, answer: Records) -> tuple[list[LogRecord[V]], LogRead]:
@@ -126,7 +126,7 @@ class ConsistentLog(Generic[V]):
         return Watch(self._access, first, Records, advance)
 
     async def destroy(self) -> bool:
-        """Forget the log, which begins again at offset 0; return whether there was one."""
+        """Remove the log, so that its offsets restart at 0; return whether it existed."""
         return (
             await self._access.apply(Destroy(self._access.name, StructureKind.LOG), CommandResult)
         ).done

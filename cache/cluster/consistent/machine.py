@@ -1,7 +1,7 @@
-"""`ConsistentMachine`: the replicated state of a group, from index, time, session and bytes alone. Pure.
+"""`ConsistentMachine`: the replicated state machine of a group. Pure.
 
-Whatever bytes it is told, it answers; it never raises. What it does not understand it refuses, equally on
-every replica, and remembers nothing of it.
+The state depends only on the index, time, session and bytes of each command. No command or query raises an
+exception: every replica rejects malformed bytes in the same way and stores nothing of them.
 """
 
 from __future__ import annotations
@@ -53,11 +53,11 @@ from cache.cluster.consistent.state.logs import Logs
 from cache.cluster.consistent.state.maps import Maps
 
 VERSION: Final = 1
-"""Of the snapshot's format."""
+"""Version of the snapshot format."""
 
 
 class ConsistentMachine:
-    """Maps, counters, locks, semaphores, latches, identifiers, offices and logs of one group."""
+    """The maps, counters, locks, semaphores, latches, id generators, elections and logs of one group."""
 
     def __init__(self) -> None:
         self._budget = StateBudget()
@@ -74,13 +74,13 @@ class ConsistentMachine:
 
     @property
     def used_bytes(self) -> int:
-        """Bytes that the state counts for, of `STATE_BYTES_MAX`."""
+        """Size of the state in bytes, as counted against `STATE_BYTES_MAX`."""
         return self._budget.used
 
     # -- commands --------------------------------------------------------------------------------
 
     def apply(self, command: bytes, *, index: int, time: float, session: int) -> bytes:
-        """Apply a command, after what is due at `time`; return its answer."""
+        """Expire the leases that are due at `time`, then apply `command`; return its response."""
         self._grants.advance(time, index)
         decoded = decode_command(command)
         if decoded is None:
@@ -124,7 +124,7 @@ class ConsistentMachine:
                 return CommandFailure(Code.MALFORMED)
 
     def session_ended(self, session: int, *, index: int, time: float) -> None:
-        """Let go of all that a session held or waited for."""
+        """Release the holds and remove the waiters of `session`."""
         self._grants.advance(time, index)
         self._grants.session_ended(session, index)
 
@@ -140,7 +140,7 @@ class ConsistentMachine:
     # -- queries ---------------------------------------------------------------------------------
 
     def query(self, data: bytes) -> bytes | None:
-        """Return an answer from the state, or None: not yet."""
+        """Return the response to a query, or None if the query has to wait."""
         query = decode_query(data)
         if query is None:
             return encode(CommandFailure(Code.MALFORMED))
@@ -167,7 +167,7 @@ class ConsistentMachine:
                 assert_never(query)
 
     def topic(self, data: bytes) -> bytes:
-        """Return what names the object that a query is about; empty for what is no query."""
+        """Return the topic of the object that a query reads; empty for a malformed query."""
         match decode_query(data):
             case MapGet(name=name, key=key):
                 return topic_of(StructureKind.MAP, name, key)
@@ -187,7 +187,7 @@ class ConsistentMachine:
                 return b""
 
     def take_changed(self) -> list[bytes]:
-        """Return the objects that were changed since the last call."""
+        """Return the topics of the objects that changed since the last call."""
         return self._budget.take_changed()
 
     # -- snapshots -------------------------------------------------------------------------------
@@ -208,7 +208,7 @@ class ConsistentMachine:
         )
 
     def restore(self, data: bytes) -> None:
-        """Replace the state by one that `snapshot` returned; what either of the two had counts as changed."""
+        """Replace the state with a result of `snapshot`. All old and new objects count as changed."""
         _, in_maps, counters, latches, counts, ids, granted, in_logs = _SNAPSHOTS.decode(data)
         self._mark()
         self._clear()
@@ -237,8 +237,7 @@ class ConsistentMachine:
 
 
 _Numbers = list[tuple[bytes, int]]
+# The fields are in the order of `snapshot`.
 _SNAPSHOTS: Final = msgspec.msgpack.Decoder(
-    tuple[
-        int, maps.State, _Numbers, _Numbers, _Numbers, _Numbers, grants.State, logs.State
-    ]  # in the order of `snapshot`
+    tuple[int, maps.State, _Numbers, _Numbers, _Numbers, _Numbers, grants.State, logs.State]
 )

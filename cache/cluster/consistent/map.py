@@ -29,7 +29,7 @@ from cache.keys import Key
 V = TypeVar("V")
 
 REGISTERS: Final = b"\0registers"
-"""The hidden map that a group's registers are entries of."""
+"""Name of the hidden map that stores a group's registers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,9 +37,9 @@ class Versioned(Generic[V]):
     """A value with its version."""
 
     value: V | None
-    """None also for an absent one."""
+    """The value; None if it is absent."""
     version: int
-    """Rises with each change, across deletes, too; 0: there is no value."""
+    """Rises with each change, even across deletes; 0 if the value is absent."""
 
 
 class _Cell(Generic[V]):
@@ -98,20 +98,20 @@ class _Cell(Generic[V]):
 
 
 class ConsistentRegister(Generic[V]):
-    """One value of the whole cluster; get one from `Consistent.register`.
+    """A single cluster-wide value; get one from `Consistent.register`.
 
     Guarantees:
         Consistency: linearizable.
         An ack means: a Raft majority has the write, fsynced with `data_dir`, else in memory.
         Under partition: the side with a majority of the voters serves; the other raises `NoQuorumError` or
             `OperationTimeoutError` within the deadline.
-        Under pause: a paused member answers nothing; what it was asked is asked of others.
-        Clocks: none. Reads with `lease=True` are right while no clock is off by more than
+        Under pause: callers resend to other members the requests that a paused member does not answer.
+        Clocks: none. Reads with `lease=True` are correct while no clock is off by more than
             `RaftConfig.clock_drift_max`.
-        Loss is reported by: errors only. `IndeterminateError`: the write may be applied, once.
+        Loss is reported by: errors only. After `IndeterminateError` the write may be applied once.
         Tested by: tests/unit/cluster/consistent (test_structures, test_map, test_linearizability).
 
-    Values as in `DistributedMap`, 256 KiB at most. None stands for "no value": it cannot be stored.
+    It accepts the values of `DistributedMap`, up to 256 KiB. Do not store None, which stands for "absent".
     """
 
     def __init__(self, access: GroupAccess) -> None:
@@ -148,36 +148,36 @@ class ConsistentRegister(Generic[V]):
         return await self._cell.add(value)
 
     async def compare_and_set(self, expected: V | None, value: V | None) -> bool:
-        """Store `value` if the present one is `expected`; None is "no value" in both. Return whether it did.
+        """Store `value` if the current one is `expected`; return whether it was. None means absent in both.
 
-        Values are compared as they are stored, types included: 1 is neither 1.0 nor True, and dictionaries
-        are equal in the same order only.
+        The encoded values are compared, types included: 1 is neither 1.0 nor True, and dictionaries are equal
+        only in the same order.
         """
         return await self._cell.compare_and_set(expected, value)
 
     def watch(self, version: int = -1) -> AsyncIterator[Versioned[V]]:
-        """Yield the value when its version is not `version`, and then after each change.
+        """Yield the value once its version differs from `version`, then after each change.
 
-        States that last are seen, in order; those that were overwritten meanwhile may be skipped.
+        The reader sees every lasting value, in order, but may miss one that is overwritten quickly.
 
         Raises:
-            RejectedError: the group cannot be asked; the next read tries again.
+            RejectedError: the group is unavailable; the next read retries.
         """
         return self._cell.watch(version)
 
 
 class ConsistentMap(Generic[V]):
-    """A map that all members agree on; get one from `Consistent.map`. For configuration, not for bulk.
+    """A map that all members agree on, for small data such as configuration; see `Consistent.map`.
 
     Guarantees:
-        Consistency: linearizable, key by key and across keys. `entries` reads pages, each of them at one
-            instant, not all at the same.
+        Consistency: linearizable, per key and across keys. `items` reads each page atomically, but different
+            pages at different times.
         An ack means: a Raft majority has the write, fsynced with `data_dir`, else in memory.
-        Under partition, under pause, clocks, loss: as `ConsistentRegister`.
+        Under partition, under pause, clocks, loss: see `ConsistentRegister`.
         Tested by: tests/unit/cluster/consistent (test_structures, test_map, test_linearizability).
 
-    Keys as in `DistributedMap`, 1 KiB at most; values 256 KiB at most, None cannot be stored. The whole state
-    of a group, 128 MiB at most, is in the memory of each of its replicas.
+    It accepts the keys of `DistributedMap` up to 1 KiB, and values up to 256 KiB. Do not store None, which
+    stands for "absent". Each replica keeps the whole state of its group in memory, at most 128 MiB.
     """
 
     def __init__(self, access: GroupAccess) -> None:

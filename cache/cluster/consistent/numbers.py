@@ -20,13 +20,13 @@ from cache.keys import INT64_MAX, INT64_MIN
 
 
 class ConsistentCounter:
-    """A number of the whole cluster, 0 at first; get one from `Consistent.counter`.
+    """A cluster-wide counter that starts at 0; get one from `Consistent.counter`.
 
     Guarantees:
-        Consistency: linearizable; an `add` that is retried by the library counts once.
-        An ack means: a Raft majority has it, fsynced with `data_dir`, else in memory.
-        Under partition, under pause, clocks, loss: as `ConsistentRegister`. After `IndeterminateError` it may
-            have counted, and calling again may count twice.
+        Consistency: linearizable. An `add` that the library retries counts once.
+        An ack means: a Raft majority has the change, fsynced with `data_dir`, else in memory.
+        Under partition, under pause, clocks, loss: see `ConsistentRegister`. After `IndeterminateError` the
+            call may have counted, so calling again may count twice.
         Tested by: tests/unit/cluster/consistent (test_structures, test_map, test_linearizability).
     """
 
@@ -37,10 +37,10 @@ class ConsistentCounter:
         return f"<ConsistentCounter {self._access.label}>"
 
     async def add(self, delta: int = 1) -> int:
-        """Add; return the sum.
+        """Add `delta`; return the sum.
 
         Raises:
-            WrongTypeError: the sum would leave 64 bits; nothing was changed.
+            WrongTypeError: the sum would overflow 64 bits; the counter is unchanged.
         """
         command = CounterAdd(self._access.name, _whole("delta", delta))
         return (await self._access.apply(command, CommandResult)).number
@@ -59,7 +59,7 @@ class ConsistentCounter:
         ).done
 
     async def destroy(self) -> bool:
-        """Forget the number, which is 0 then; return whether there was one."""
+        """Remove the counter, which resets it to 0; return whether it existed."""
         return (
             await self._access.apply(
                 Destroy(self._access.name, StructureKind.COUNTER), CommandResult
@@ -68,33 +68,33 @@ class ConsistentCounter:
 
 
 class ConsistentLatch:
-    """Opens when it was counted down `count` times, and stays open; get one from `Consistent.latch`.
+    """A latch that opens permanently after `count` count-downs; get one from `Consistent.latch`.
 
     Guarantees:
-        Consistency: linearizable. Whoever saw it open can rely on it being open for all.
-        An ack means: a Raft majority has it, fsynced with `data_dir`, else in memory.
-        Under partition, under pause, clocks, loss: as `ConsistentRegister`. A `count_down` that ended as
-            indeterminate may have counted.
+        Consistency: linearizable. Once a caller has seen the latch open, it is open for all.
+        An ack means: a Raft majority has the count, fsynced with `data_dir`, else in memory.
+        Under partition, under pause, clocks, loss: see `ConsistentRegister`. After `IndeterminateError` a
+            `count_down` may have counted.
         Tested by: tests/unit/cluster/consistent (test_structures, test_map).
 
-    Not bound to sessions: who dies before it counts leaves the latch closed. Give `wait` a sensible bound.
+    A latch is not bound to sessions. It stays closed if a process dies before counting, so limit `wait`.
     """
 
     def __init__(self, access: GroupAccess, count: int) -> None:
         if type(count) is not int or not 1 <= count <= COUNT_MAX:
             raise ConfigError(f"{access.label}: count={count!r}: must be 1 to {COUNT_MAX}")
         self.count = count
-        """What it begins with."""
+        """The initial count."""
         self._access = access
 
     def __repr__(self) -> str:
         return f"<ConsistentLatch {self._access.label} of {self.count}>"
 
     async def count_down(self, by: int = 1) -> int:
-        """Count down; return what is left, never below 0.
+        """Subtract `by`; return the remaining count, which is never below 0.
 
         Raises:
-            ConfigError: it was begun with another count.
+            ConfigError: the latch was created with another count.
         """
         if type(by) is not int or not 0 <= by <= COUNT_MAX:
             raise ConfigError(f"{self._access.label}: by={by!r}: must be 0 to {COUNT_MAX}")
@@ -102,32 +102,31 @@ class ConsistentLatch:
         return (await self._access.apply(command, CommandResult)).number
 
     async def left(self, *, lease: bool = False) -> int:
-        """Return what is left to count; `lease` reads by the leader's lease."""
+        """Return the remaining count; `lease` reads by the leader's lease."""
         outcome = await self._access.query(LatchGet(self._access.name), CommandResult, lease=lease)
         return self.count if outcome.number < 0 else outcome.number
 
     async def wait(self, wait: Wait = "1m") -> bool:
-        """Return True when it is open, False if it is not within `wait`."""
+        """Wait at most `wait` for the latch to open; return whether it is open."""
         query = LatchGet(self._access.name, until_open=True)
         return await self._access.await_response(query, CommandResult, seconds_of(wait)) is not None
 
     async def destroy(self) -> bool:
-        """Forget it, so that it begins anew; who waits goes on waiting. Return whether it was begun."""
+        """Reset the latch; return whether it had been counted down. Waiters keep waiting."""
         return (
             await self._access.apply(Destroy(self._access.name, StructureKind.LATCH), CommandResult)
         ).done
 
 
 class ConsistentIds:
-    """Numbers that nobody else gets; get it from `Consistent.ids`.
+    """A generator of cluster-wide unique ids; get one from `Consistent.ids`.
 
     Guarantees:
-        Consistency: unique in the whole cluster for as long as the sequence is not destroyed. `take` is
-            linearizable: a block taken later is higher. `next` takes from a block of this handle: numbers of
-            several handles are not in order.
+        Consistency: ids are unique until `destroy`. `take` is linearizable: a later block is higher. `next`
+            uses this handle's block, so the ids of different handles are not ordered.
         An ack means: a Raft majority has the block, fsynced with `data_dir`, else in memory.
-        Under partition, under pause, clocks: as `ConsistentRegister`; a handle goes on with the block it has.
-        Loss is reported by: nothing; numbers of a handle that ends, or of a call that failed, are gaps.
+        Under partition, under pause, clocks: see `ConsistentRegister`; a handle keeps using its block.
+        Loss is reported by: nothing. A discarded handle or a failed call leaves a gap.
         Tested by: tests/unit/cluster/consistent (test_structures, test_map).
     """
 
@@ -140,28 +139,27 @@ class ConsistentIds:
         return f"<ConsistentIds {self._access.label}>"
 
     async def next(self) -> int:
-        """Return a number, above 0: of this handle's block, or of the next one."""
+        """Return a positive id from this handle's block; reserve another block when it is used up."""
         while not self._left:
             taken = await self.take(self._block)
-            if (
-                not self._left
-            ):  # Another task may have taken a block meanwhile: that one's goes first.
+            # If another task took a block during the call, use that one.
+            if not self._left:
                 self._left = taken
         number, self._left = self._left[0], self._left[1:]
         return number
 
     async def take(self, count: int) -> range:
-        """Return `count` numbers in a row.
+        """Reserve and return `count` consecutive ids.
 
         Raises:
-            WrongTypeError: there are no more in 64 bits.
+            WrongTypeError: the ids would overflow 64 bits.
         """
         command = TakeIds(self._access.name, _count(self._access, "count", count))
         first = (await self._access.apply(command, CommandResult)).number
         return range(first, first + count)
 
     async def destroy(self) -> bool:
-        """Begin again with 1: only when no number is in use any more. Return whether any was taken."""
+        """Restart at 1; return whether any id was taken. Call it only when no id is in use."""
         return (
             await self._access.apply(Destroy(self._access.name, StructureKind.IDS), CommandResult)
         ).done

@@ -12,28 +12,28 @@ from cache.errors import ConfigError
 
 
 class ConsistentSemaphore:
-    """Permits of the whole cluster; get one from `Consistent.semaphore`. Tasks may share a handle.
+    """A cluster-wide semaphore; get one from `Consistent.semaphore`. Tasks may share a handle.
 
     Guarantees:
-        Consistency: linearizable. Never more than `permits` are granted at a time. Claims are granted in
-            the order in which they entered the log; one for few permits does not overtake one for many.
+        Consistency: linearizable. At most `permits` are held at a time. The group grants requests in log
+            order, so a small request does not overtake a large one.
         An ack means: a Raft majority has the grant, fsynced with `data_dir`, else in memory.
-        Under partition: the side with a majority of the voters serves; permits of a node on the other
-            side are free `session_ttl` after the cut, when that node knows that they are lost.
-        Under pause: who stands still for longer than `session_ttl` may run on with permits that others have.
-        Clocks: none for who is granted what; as for `ConsistentLock` otherwise.
-        Tokens: rise, but grants made by one entry of the log share theirs: they order, they do not count.
-        Loss is reported by: `token.lost`, `SessionLostError` when permits are given back.
+        Under partition: the side with a majority of the voters serves. The permits of a node on the other
+            side are released `session_ttl` after the split, when that node knows that it lost them.
+        Under pause: a holder that stalls for longer than `session_ttl` may continue without its permits.
+        Clocks: grants need none; otherwise see `ConsistentLock`.
+        Tokens: rise, but are not unique, because the grants of one log entry share a token.
+        Loss is reported by: `token.lost`, and `SessionLostError` on release.
         Tested by: tests/unit/cluster/consistent (test_grants, test_lock).
 
-    The number of permits is kept while somebody holds or awaits some; then the next user may bring another.
+    The number of permits is fixed while there are holders or waiters. Afterwards a user may choose another.
     """
 
     def __init__(self, access: GroupAccess, permits: int) -> None:
         if type(permits) is not int or not 1 <= permits <= PERMITS_MAX:
             raise ConfigError(f"{access.label}: permits={permits!r}: must be 1 to {PERMITS_MAX}")
         self.permits = permits
-        """Permits altogether."""
+        """The total number of permits."""
         self._access = access
         self._claims = Claims(access, StructureKind.SEMAPHORE, capacity=permits)
 
@@ -41,15 +41,15 @@ class ConsistentSemaphore:
         return f"<ConsistentSemaphore {self._access.label} of {self.permits}>"
 
     async def acquire(self, permits: int = 1, *, wait: Wait = "1m") -> LockToken:
-        """Wait for `permits`, `wait` at most; return the token to give them back with.
+        """Wait at most `wait` for `permits`; return the token that releases them.
 
-        A call that ends with an error or is cancelled withdraws its claim, as `ConsistentLock.acquire` does.
+        A failed or cancelled call withdraws its request, as `ConsistentLock.acquire` does.
 
         Raises:
-            LockTimeoutError: they were not free.
-            ConfigError: more than there are altogether, or others use it with another number.
-            OverloadedError: too many wait for it.
-            RejectedError, SessionLostError, IndeterminateError: as `ConsistentLock.acquire`.
+            LockTimeoutError: the permits did not become free in time.
+            ConfigError: `permits` exceeds the total, or other users chose another total.
+            OverloadedError: the semaphore has too many waiters.
+            RejectedError, SessionLostError, IndeterminateError: see `ConsistentLock.acquire`.
         """
         if type(permits) is not int or not 1 <= permits <= self.permits:
             raise ConfigError(
@@ -60,20 +60,20 @@ class ConsistentSemaphore:
     def held(
         self, permits: int = 1, *, wait: Wait = "1m"
     ) -> AbstractAsyncContextManager[LockToken]:
-        """Return what holds `permits` for an `async with` block.
+        """Return a context manager that holds `permits` during an `async with` block.
 
         Raises:
-            SessionLostError: at the end of the block, which raised nothing: they were lost meanwhile.
+            SessionLostError: on exit, if the permits were lost during a block that raised nothing.
         """
         return self._claims.held(wait=wait, permits=permits)
 
     async def release(self, token: LockToken | None = None) -> None:
-        """Give back what was acquired last by this handle, or with `token`.
+        """Release the permits that this handle acquired last, or those of `token`.
 
         Raises:
-            SessionLostError: this node's session ended before.
-            LockLostError: this handle does not hold them.
-            RejectedError, IndeterminateError: the group is told in the background until it knows.
+            SessionLostError: this node's session was lost.
+            LockLostError: this handle does not hold the permits.
+            RejectedError, IndeterminateError: the group is unavailable; the node retries in the background.
         """
         await self._claims.release(token)
 

@@ -1,8 +1,8 @@
-"""The session of one node with one group: numbers of commands, and until when it certainly lives. Pure.
+"""The caller's side of a session with one group: sequence numbers, keep-alives and loss.
 
-A command keeps its number however often it is sent, and is *over* when its caller has an answer or has
-given up. Each command tells the group up to which number all are over: what comes late with such a number
-is not applied any more.
+A command keeps its sequence number across retries. It is *finished* when its caller has a response or has
+abandoned it. Each command carries the number up to which all are finished, and the group does not apply a
+late command with such a number.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from cache.errors import CacheError, SessionLostError
 logger = logging.getLogger(__name__)
 
 KEEP_ALIVES: Final = 3
-"""Keep-alives in the time that a session lives without one."""
+"""Number of keep-alives per time to live of a session."""
 
 
 @dataclass(slots=True)
@@ -31,22 +31,22 @@ class Session:
 
     number: int
     confirmed_at: float
-    """When the last command or sign of life that was confirmed had been *sent*."""
+    """The time at which the last confirmed command or keep-alive was *sent*."""
     sequence: int = 0
     pending: dict[int, None] = field(default_factory=dict)
-    """Commands that are not over, in order."""
+    """Sequence numbers of the unfinished commands, in order."""
     group: bytes = b""
-    """Which of all groups of that name opened it: another one may give the same number."""
+    """The uuid of the group that opened the session. A later group of that name may reuse the number."""
     is_kept: bool = False
-    """Whether something ever depended on it, so that a task looks after it."""
+    """Whether the keep-alive task was started."""
     is_needed: bool = False
-    """Whether something depends on it now."""
+    """Whether a holder or waiter depends on the session now."""
 
     def is_over(self, now: float, ttl: float) -> bool:
-        """Return whether the node must not use the session any more.
+        """Return whether the node must stop using the session.
 
-        An idle session is given up when its keep-alive is due. So a call never begins in a session that is
-        about to expire.
+        The node abandons an idle session when its keep-alive is due, so that no call begins in a session that
+        is about to expire.
         """
         is_idle = not self.is_needed and not self.pending
         return now >= self.confirmed_at + (ttl / KEEP_ALIVES if is_idle else ttl)
@@ -58,16 +58,16 @@ class Session:
         return self.sequence
 
     def end(self, sequence: int) -> None:
-        """The command is over."""
+        """Mark the command `sequence` as finished."""
         del self.pending[sequence]
 
     @property
     def answered(self) -> int:
-        """All commands up to this one are over."""
+        """The sequence number up to which all commands are finished."""
         return next(iter(self.pending), self.sequence + 1) - 1
 
     def confirm(self, sent_at: float) -> None:
-        """The group took in what was sent then; the session lives on from there, or longer."""
+        """Extend the session, because the group confirmed a request that was sent at `sent_at`."""
         self.confirmed_at = max(self.confirmed_at, sent_at)
 
 

@@ -1,10 +1,10 @@
-"""`SharedGroup`: a `Group` for the processes of one host. Each applies the log that they share.
+"""`SharedGroup`: a `Group` for the processes of one host, each of which applies a shared log.
 
-No process is needed by another one, and one is enough. What was answered stands in a file, and outlives all
-processes. The system writes it to the disk in the background: no answer waits for that.
+No process depends on another, and one is enough. An acknowledged command is in a file and outlives all
+processes. The file is flushed to disk in the background, and no response waits for that.
 
-`SharedReplica` has the state and the log. This is what a group is besides: a session that is kept alive,
-questions that wait for their answer, and the end of the sessions of dead processes.
+`SharedReplica` has the state and the log. This module adds the session, long polling, and the closing of the
+sessions of dead processes.
 """
 
 from __future__ import annotations
@@ -41,27 +41,27 @@ from cache.forks import watch
 logger = logging.getLogger(__name__)
 
 BURY_INTERVAL: Final = 0.25
-"""Seconds between two looks for dead processes, while somebody here waits and the system tells nothing."""
+"""Seconds between checks for dead processes while a query waits, unless inotify reports one sooner."""
 
 LOOK_MIN: Final = 0.001
 LOOK_MAX: Final = 0.03
-"""Seconds between two looks for what others wrote, while somebody here waits."""
+"""Seconds between polls of the log while a query waits."""
 
 RETRY_INTERVAL: Final = 0.1
-"""Seconds until a sign of life that could not be written is tried again."""
+"""Seconds until a keep-alive that could not be written is retried."""
 
 
 class SharedGroup(SessionKeeper):
-    """Implements `Group`, see there.
+    """A `Group` that appends its commands to the shared log of this host.
 
     Args:
-        name: of the group, and of its files.
-        folder: for the files; the same for all processes of the application on this host.
-        ttl: seconds for which a session lives without a sign of life.
-        boot: names this life of the machine.
-        clock: its monotonic clock is the same in all processes of the host.
+        name: names the group and its files.
+        folder: holds the files; the same for all processes of the application on this host.
+        ttl: seconds for which a session lives without a command or keep-alive.
+        boot: identifies the current boot of the machine.
+        clock: its monotonic time must be the same in all processes of the host.
         scope: owns the tasks.
-        home: the loop from which calls may come; None: any.
+        home: checks the event loop of each call; None allows any.
     """
 
     def __init__(
@@ -81,7 +81,7 @@ class SharedGroup(SessionKeeper):
         self._home = home
         self._closed = False
         self._rejection: str | None = None
-        """Why no call can be answered for certain, as long as that is so."""
+        """The reason why calls are currently rejected, or None."""
         self._replica = SharedReplica(
             name, folder, boot=boot, clock=clock, scope=scope, on_changed=self._wake
         )
@@ -95,7 +95,7 @@ class SharedGroup(SessionKeeper):
     # -- Group -----------------------------------------------------------------------------------
 
     async def command(self, data: bytes, *, deadline: float | None = None) -> bytes:
-        """See `Group`; the deadline is of no use, because nobody else is asked."""
+        """See `Group`. `deadline` is ignored, because no other process has to respond."""
         self._check()
         while True:
             session = self._living() or await self._open_session()
@@ -110,7 +110,7 @@ class SharedGroup(SessionKeeper):
                 self._replica.flush_soon()
                 return done.answer
             if done.effect is Effect.FORGOTTEN:
-                raise IndeterminateError(f"group {self.name}: the answer was not kept")
+                raise IndeterminateError(f"group {self.name}: the command's response was discarded")
             self._lose(session)
             if session.is_needed:
                 raise self._session_lost(session)
@@ -124,7 +124,7 @@ class SharedGroup(SessionKeeper):
         is_watch: bool = False,
         deadline: float | None = None,
     ) -> bytes | None:
-        """See `Group`; `lease` makes no difference, because a read asks nobody."""
+        """See `Group`. `lease` is ignored, because reads are local."""
         self._check()
         ends_at, machine = self._clock.monotonic() + wait, self._replica.state.machine
         while True:
@@ -142,12 +142,12 @@ class SharedGroup(SessionKeeper):
         self._check()
         session = self._living() or await self._open_session()
         if not session.is_kept:
-            with suppress(OSError):  # Without its file a session ends by time.
+            with suppress(OSError):  # Without its file the session still expires.
                 self._lives.begin(session.number)
         return self._keep(session)
 
     async def close(self, timeout: float) -> None:
-        """Give the session back and leave the log whole, if possible in time; no call succeeds then."""
+        """Try to close the session and to verify and flush the log within `timeout` seconds, then stop."""
         session = self._session
         try:
             with suppress(TimeoutError, OSError, CacheError):
@@ -163,7 +163,7 @@ class SharedGroup(SessionKeeper):
             self.stop()
 
     def stop(self) -> None:
-        """Take no part any more; calls under way end."""
+        """Close the log and fail the calls in progress."""
         if self._closed:
             return
         self._closed = True
@@ -177,7 +177,7 @@ class SharedGroup(SessionKeeper):
         self._rejection = reason
 
     def _forked(self) -> None:
-        """Let go of the parent's files in a child, so that its locks end with the parent alone."""
+        """Close the inherited files in a forked child, so that only the parent holds their locks."""
         self._closed = True
         self._replica.forked()
         self._lives.end()
@@ -185,7 +185,7 @@ class SharedGroup(SessionKeeper):
             self._changes.forget()
 
     def _check(self) -> None:
-        """Refuse a call that cannot be answered; from the first one on, look after the log."""
+        """Reject a call that cannot be served. The first call starts the maintenance task."""
         if self._home is not None:
             self._home.check()
         if self._closed:
@@ -230,14 +230,14 @@ class SharedGroup(SessionKeeper):
         return self._replica.state.index, xxh3_64_intdigest(self._replica.state.snapshot())
 
     async def give_up(self, uuid: str) -> None:
-        """Go on without what a damaged file does not give any more; see `SharedReplica.give_up`."""
+        """Continue without the unreadable part of a damaged file; see `SharedReplica.give_up`."""
         self._check()
         await self._replica.give_up(uuid)
 
     # -- waiting ---------------------------------------------------------------------------------
 
     async def _changed(self, topic: bytes, timeout: float) -> None:
-        """Return when an object changed, or the time is over."""
+        """Wait until the object `topic` changes, at most `timeout` seconds."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         waiting = self._held.setdefault(topic, {})
         waiting[future] = None
@@ -258,7 +258,7 @@ class SharedGroup(SessionKeeper):
                     future.set_result(None)
 
     async def _follow(self) -> None:
-        """Apply what others write, while somebody here waits for it; end the sessions of the dead."""
+        """Apply the entries of other processes and close dead sessions, as long as a query waits."""
         pause, looked_at = LOOK_MIN, -BURY_INTERVAL
         with suppress(OSError, NotImplementedError):
             self._changes = FolderChanges(self._folder)
@@ -276,7 +276,9 @@ class SharedGroup(SessionKeeper):
                 if self._changes is None:
                     await asyncio.sleep(pause)
                     continue
-                await asyncio.sleep(LOOK_MIN)  # Others may write without a break.
+                await asyncio.sleep(
+                    LOOK_MIN
+                )  # Limits the rate when other processes write continuously.
                 patience = self._replica.state.due_at - self._replica.now()
                 events = await self._changes.wait(min(CARE_INTERVAL, max(LOOK_MIN, patience)))
                 if SUFFIX.encode() in events:
@@ -284,7 +286,7 @@ class SharedGroup(SessionKeeper):
         except (OSError, CacheError) as error:
             logger.debug("shared_log.not_followed group=%s error=%s", self.name, error)
             await asyncio.sleep(LOOK_MAX)
-            self._wake(list(self._held))  # Who waits asks again, and gets the error.
+            self._wake(list(self._held))  # The waiters repeat their queries and get the error.
         finally:
             self._is_following = False
             changes, self._changes = self._changes, None
@@ -294,7 +296,7 @@ class SharedGroup(SessionKeeper):
     # -- sessions --------------------------------------------------------------------------------
 
     async def _care(self) -> None:
-        """Look after the log and the dead while nobody here uses it."""
+        """Periodically close the sessions of dead processes and maintain the log."""
         while not self._closed:
             await asyncio.sleep(CARE_INTERVAL)
             try:
@@ -304,13 +306,13 @@ class SharedGroup(SessionKeeper):
                 logger.debug("shared_log.unusable group=%s error=%s", self.name, error)
 
     async def _bury(self) -> None:
-        """End the sessions of dead processes."""
+        """Close the sessions of dead processes."""
         for session in self._lives.dead():
             await self._replica.enter(Operation(Kind.CLOSE_SESSION, session=session))
             self._lives.bury(session)
 
     async def _expire(self) -> None:
-        """Expire sessions and leases although nobody writes."""
+        """Append an empty entry if a session or lease is due to expire."""
         if self._replica.now() >= self._replica.state.due_at:
             await self._replica.enter(Operation(Kind.NOOP))
 
@@ -321,7 +323,7 @@ class SharedGroup(SessionKeeper):
                 opening = Operation(Kind.OPEN_SESSION, str(self._ttl).encode())
                 try:
                     done = await self._replica.enter(opening)
-                except IndeterminateError as error:  # A session too many ends by itself.
+                except IndeterminateError as error:  # An unused session is harmless: it expires.
                     raise UnavailableError(str(error)) from error
                 if done.effect is Effect.TOO_MANY_SESSIONS:
                     raise OverloadedError(f"group {self.name}: no further session can be opened")

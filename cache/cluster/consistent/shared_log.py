@@ -1,20 +1,20 @@
-"""`SharedLog`: the files of one ordered log to which all processes of a host append, and which each reads.
+"""`SharedLog`: the files of one ordered log that all processes of a host append to and read.
 
-There is no lock and no leader. The system puts one `write` after the other, so the order in the file is the
-order for all. A process that is stopped or killed at any moment keeps nobody waiting.
+There is no lock and no leader. The system serialises the writes, so the file defines one order for all.
+A process that is paused or killed at any moment blocks no other.
 
-    <name>.<number>   mark, then frames (`frames.py`): how the file begins, the state it begins with, records
+    <name>.<number>   mark, then frames (`frames.py`): head, initial state, records
 
-**The next file.** A record that ends a file is for the reader to understand: what stands behind the first one
-does not count. Whoever reads it has the state that the next file begins with, and makes that file. The first
-one to link it to its name wins, and the others read it. Readers open the file with the highest number,
-always: who was stopped while it made a file, and makes it years later, leaves a file that nobody reads.
+**Rotation.** The reader recognises the first end record of a file and ignores everything after it. Each such
+reader has the initial state of the next file, and creates that file. The first process to link the name wins,
+and the others read its file. Readers always open the highest number, so they ignore a file that a paused
+process creates much later.
 
-**Damage.** Who cannot read a file reports it with another one, `<name>.<number>.damaged`: nothing that is
-appended to a file whose mark has changed would be found. Those who have the state in memory look for it.
+**Damage.** A process that cannot read a file creates `<name>.<number>.damaged`. It cannot append the report,
+because readers would not find it if the mark is damaged. Processes with the state in memory poll for reports.
 
-**Flushing.** `flushing` returns work for a thread. Older files are removed only when the present one is on
-the disk.
+**Flushing.** `flushing` returns work for a thread. Older files are removed only after the current one is on
+disk.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from xxhash import xxh3_64, xxh3_64_digest
 from cache.cluster.consistent.frames import FRAME_BYTES_MAX, HEAD_BYTES, MARK_BYTES, Frames, frame
 
 READ_BYTES: Final = 64 * 1024
-"""Bytes that one call of `read` takes: what a process applies before its event loop may turn."""
+"""Bytes that one `read` consumes. A process applies that much in one iteration of its event loop."""
 
 NOT_LOCAL: Final = frozenset(
     {"nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "afs", "ceph", "fuse.sshfs"}
@@ -50,17 +50,17 @@ MOUNTS: Final = Path("/proc/self/mountinfo")
 
 @dataclass(frozen=True, slots=True)
 class Beginning:
-    """How a file begins."""
+    """The header of a log file."""
 
     number: int
     mark: bytes
     head: bytes
-    """The record that its maker gave it."""
+    """The first record, as passed to `SharedLog.make`."""
     state_bytes: int
 
 
 class SharedLog:
-    """The log as one process reads and writes it."""
+    """Reads and writes the log files for one process."""
 
     def __init__(self, folder: Path, name: str) -> None:
         self._folder = folder
@@ -72,11 +72,11 @@ class SharedLog:
         self._synced = 0
         """Number of the latest file whose name is on the disk, as far as this process knows."""
         self.number = 0
-        """Of the file that is open."""
+        """Number of the open file."""
         self.position = 0
-        """Bytes of it that were read."""
+        """Bytes read from the open file."""
         self._records_read = xxh3_64()
-        """Digest of those behind the state."""
+        """Digest of the bytes read after the initial state."""
 
     # -- files -----------------------------------------------------------------------------------
 
@@ -87,7 +87,7 @@ class SharedLog:
     def numbers(self) -> list[int]:
         """Return the numbers of all files, in order."""
         try:
-            names = os.listdir(self._folder)  # noqa: PTH208  (names are what is wanted)
+            names = os.listdir(self._folder)  # noqa: PTH208  only the names are needed
         except FileNotFoundError:
             return []
         found = map(self._names.fullmatch, names)
@@ -98,10 +98,10 @@ class SharedLog:
         return self._folder / f"{self._name}.{number}"
 
     def make(self, number: int, head: bytes, state: bytes) -> None:
-        """Make the file of that number, unless there is one.
+        """Create the file `number`, unless it exists.
 
         Raises:
-            OSError: there is no room, or no folder.
+            OSError: the disk is full, or the folder is missing.
         """
         draft = self._folder / f"{self._name}.{secrets.token_hex(6)}{DRAFT}"
         mark = secrets.token_bytes(MARK_BYTES)
@@ -112,14 +112,14 @@ class SharedLog:
                 writing.write(mark + frame(mark, size + head))
                 writing.write(state)
                 writing.write(frame(mark, _digest(state)))
-            # The draft is removed by those who have a later file: then this one is not needed.
+            # A process with a later file may have removed the draft. This file is then not needed.
             with suppress(FileExistsError, FileNotFoundError):
                 os.link(draft, self.path(number))
         finally:
             draft.unlink(missing_ok=True)
 
     def open(self, number: int) -> Beginning | None:
-        """Open a file behind its head; None if it is gone, or its head cannot be read."""
+        """Open a file and read its head; return None if the file is missing or the head is unreadable."""
         try:
             file = os.open(self.path(number), os.O_RDWR | os.O_APPEND | os.O_CLOEXEC)
         except FileNotFoundError:
@@ -131,7 +131,7 @@ class SharedLog:
         mark, rest = data[:MARK_BYTES], data[MARK_BYTES:]
         found = Frames(mark).cut(rest) if len(mark) == MARK_BYTES else []
         head = found[0] if found else None
-        # If the head has changed, the first record that is found may be a later one.
+        # If the head is damaged, the first record found may be a later one.
         if head is None or not rest.startswith(frame(mark, head)):
             os.close(file)
             return None
@@ -142,7 +142,7 @@ class SharedLog:
         return Beginning(number, mark, head[8:], int.from_bytes(head[:8], "big"))
 
     def state(self, beginning: Beginning) -> bytes | None:
-        """Return the state that the open file begins with; None if it is not what was written."""
+        """Return the initial state of the open file; None if that state is damaged."""
         assert self._file is not None
         state = bytearray()
         while len(state) < beginning.state_bytes:
@@ -165,7 +165,7 @@ class SharedLog:
             return file.read(MARK_BYTES)
 
     def skip(self, beginning: Beginning) -> None:
-        """Go on behind the state that the file begins with."""
+        """Move the read position past the initial state."""
         self.position += beginning.state_bytes + HEAD_BYTES + DIGEST_BYTES
 
     def close(self) -> None:
@@ -180,16 +180,16 @@ class SharedLog:
         """Append a record with one write.
 
         Raises:
-            OSError: it does not count, because not all of it was written.
+            OSError: the record was not written completely, so readers skip it.
         """
         assert self._file is not None
-        assert len(record) <= FRAME_BYTES_MAX, "records are kept below the limit by who makes them"
+        assert len(record) <= FRAME_BYTES_MAX, "records are kept below the limit by their writer"
         data = frame(self._mark, record)
         if os.write(self._file, data) < len(data):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def read(self) -> tuple[list[bytes | None], bool]:
-        """Return some records that come next, None for damaged ones, and whether these were all."""
+        """Return the next records, with None for damaged ones, and whether the file's end was reached."""
         assert self._file is not None
         data = os.pread(self._file, READ_BYTES, self.position)
         self.position += len(data)
@@ -198,13 +198,13 @@ class SharedLog:
 
     @property
     def has_damaged_end(self) -> bool:
-        """Whether the last record, once all were read, has changed since it was written."""
+        """Whether the last record is damaged. Valid after all records were read."""
         return self._frames.has_damaged_end
 
     # -- damage ----------------------------------------------------------------------------------
 
     def report_damage(self, number: int) -> None:
-        """Ask those who have the state in memory for another file than this one."""
+        """Request a replacement of the file `number` from the processes that have the state in memory."""
         self._report(number).touch(0o600)
 
     def is_reported(self) -> bool:
@@ -212,7 +212,7 @@ class SharedLog:
         return self._report(self.number).exists()
 
     def has_shrunk(self) -> bool:
-        """Return whether the file was truncated: what is appended then stands before what was read."""
+        """Return whether the file was truncated, so that appends would land before the read position."""
         assert self._file is not None
         return os.fstat(self._file).st_size < self.position
 
@@ -220,22 +220,22 @@ class SharedLog:
         return self._folder / f"{self._name}.{number}{REPORT}"
 
     def checking(self) -> Callable[[], bool]:
-        """Return a call that says whether others can read in the file what was read here.
+        """Return a function that checks whether the file still contains what this process read.
 
-        It reads the whole file: use a thread.
+        The function reads the whole file, so run it in a thread.
         """
         number, end, wanted = self.number, self.position, self._records_read.digest()
 
         def is_whole() -> bool:
-            anew = SharedLog(self._folder, self._name)
+            reader = SharedLog(self._folder, self._name)
             try:
-                beginning = anew.open(number)
-                if beginning is None or anew.state(beginning) is None:
+                beginning = reader.open(number)
+                if beginning is None or reader.state(beginning) is None:
                     return False
-                anew.skip(beginning)
-                return anew._digest_until(end) == wanted
+                reader.skip(beginning)
+                return reader._digest_until(end) == wanted
             finally:
-                anew.close()
+                reader.close()
 
         return is_whole
 
@@ -247,10 +247,10 @@ class SharedLog:
             self.position += len(data)
         return digest.digest()
 
-    # -- care ------------------------------------------------------------------------------------
+    # -- maintenance -----------------------------------------------------------------------------
 
     def touch(self) -> None:
-        """Keep the file from looking old to cleaners."""
+        """Update the file's timestamps, so that cleaners of temporary files keep it."""
         assert self._file is not None
         os.utime(self._file)
 
@@ -265,7 +265,7 @@ class SharedLog:
         return free.f_bavail * free.f_frsize
 
     def flushing(self) -> Callable[[], None]:
-        """Return a call that writes all that was appended so far to the disk. It blocks: use a thread."""
+        """Return a function that flushes all appended records to disk. It blocks, so run it in a thread."""
         assert self._file is not None
         file, number = os.dup(self._file), self.number
 

@@ -1,15 +1,15 @@
-"""`SharedReplica`: the state that one process of a host computes from the log that all of them share.
+"""`SharedReplica`: the state that one process computes from the shared log of its host.
 
-It finds the latest file, applies it, appends what this process wants, and goes on with the next file.
+The replica finds the latest file, applies it, appends this process's entries and continues with the next.
 
-**Damage** stops only those who have to read the file anew. They report it, and a process that has everything
+**Damage** stops only a process that has yet to read the file. That process reports it, and one with the state
 in memory writes the next file within a second (`look_after`). If there is none, an operator decides
-(`give_up`). A process that ends in order may be the last one that has everything, and nobody may have read
-the damaged file yet. So it checks the file first (`leave`).
+(`give_up`). A process that shuts down verifies the file first (`leave`), because it may be the last one with
+the state while the damage is still unnoticed.
 
-**A lost folder** is noticed within seconds by those who have the file open (`look_after`). They end it, too,
-and so put everything back. If somebody began another log meanwhile, the file with the higher number counts,
-and that process goes there.
+**A removed folder** is noticed within seconds by the processes that have the file open (`look_after`). They
+rotate the file, which restores everything. If another process started a new log in between, all continue with
+the file that has the higher number.
 """
 
 from __future__ import annotations
@@ -62,28 +62,28 @@ logger = logging.getLogger(__name__)
 R = TypeVar("R")
 
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Bytes of records after which another file is begun; more if the state is larger than half of it."""
+"""Bytes of records after which the file is rotated; twice the state's size if that is more."""
 
 BATCH_BYTES_MAX: Final = 1024 * 1024
 """Bytes of operations after which a batch takes no more."""
 
 INLINE_BYTES_MAX: Final = 512 * 1024
-"""Bytes of a state that is written or read without a thread, in a few milliseconds."""
+"""Size of the largest state that is written or read without a thread, which takes a few milliseconds."""
 
 PATIENCE: Final = 0.25
-"""Seconds for which others leave a large file to the process that ended the one before."""
+"""Seconds that processes wait for the one that ended a file to create a large successor."""
 
 FLUSH_INTERVAL: Final = 0.25
-"""Seconds from a command until the system is asked to write it to the disk."""
+"""Seconds from a command until the file is flushed to disk."""
 
 CARE_INTERVAL: Final = 1.0
-"""Seconds between two looks at a log that nobody here uses: whether it is in place, and what is new."""
+"""Seconds between two runs of `look_after`."""
 
 TOUCH_INTERVAL: Final = 3600.0
-"""Seconds after which the file is touched: cleaners remove old temporary files."""
+"""Seconds after which the file is touched, because cleaners remove old temporary files."""
 
 LOOK_INTERVAL: Final = 0.03
-"""Seconds between two looks for a file that another process is making."""
+"""Seconds between polls for a file that another process is creating."""
 
 _BATCHES: Final = msgspec.msgpack.Decoder(Batch)
 _HEADS: Final = msgspec.msgpack.Decoder(Head)
@@ -91,7 +91,7 @@ _ENCODER: Final = msgspec.msgpack.Encoder()
 
 
 class _Phase(Enum):
-    """How far this process is with the latest file that it knows."""
+    """The state of the latest file that this process knows."""
 
     CLOSED = "nothing was read yet"
     OPEN = "it is read and written"
@@ -101,22 +101,22 @@ class _Phase(Enum):
 
 @dataclass(slots=True)
 class _Written:
-    """A batch that was appended, and not read in its place yet."""
+    """A batch that was appended but not read back yet."""
 
     data: bytes
     futures: list[asyncio.Future[Applied]]
 
 
 class SharedReplica:
-    """One process's state, and its way to the log.
+    """Applies and extends the shared log for one process.
 
     Args:
-        name: of the group, and of its files.
-        folder: for the files; the same for all processes of the application on this host.
-        boot: names this life of the machine.
-        clock: its monotonic clock is the same in all processes of the host.
+        name: names the group and its files.
+        folder: holds the files; the same for all processes of the application on this host.
+        boot: identifies the current boot of the machine.
+        clock: its monotonic time must be the same in all processes of the host.
         scope: owns the tasks.
-        on_changed: called with the objects that changed, as `ConsistentMachine.topic` names them.
+        on_changed: receives the topics of changed objects; see `ConsistentMachine.topic`.
     """
 
     def __init__(
@@ -131,11 +131,11 @@ class SharedReplica:
     ) -> None:
         self.state = SharedState(ConsistentMachine())
         self.damage = ""
-        """What is wrong with the file, if anything is."""
+        """Description of the file's damage; empty if there is none."""
         self.mark = b""
-        """Of the file that was applied last."""
+        """Mark of the file that was applied last."""
         self.uuid = ""
-        """Names the latest file to operators: its mark, also if nothing else of it can be read."""
+        """Identifies the latest file to operators by its mark, even if the rest is unreadable."""
         self._name = name
         self._folder = folder
         self._boot = boot
@@ -147,24 +147,24 @@ class SharedReplica:
         self._log = SharedLog(folder, name)
         self._phase = _Phase.CLOSED
         self._top = 0
-        """Number of the latest file when one was opened; the next one is above."""
+        """The highest file number when a file was last opened. The next file gets a higher one."""
         self._ahead = 0.0
         """Seconds that the log's time is ahead of the clock."""
         self._is_old = False
-        """Whether the machine was restarted since that file was made: then it is only read."""
+        """Whether the open file predates a reboot, which makes it read-only."""
         self._leaps = True
-        """Whether indexes of the next file have to be above those of a log that cannot be read here."""
+        """Whether the next file skips indexes, to stay above those of a log that is unreadable here."""
         self._is_read = False
-        """Whether it was read to its end once: nothing is written to a file that may be damaged."""
+        """Whether the file was read to its end once. Writes wait for that, because it may be damaged."""
         self._is_end_ours = False
         self._end_bytes = 0
-        """Position from which on another file is wanted."""
+        """Position at which the file is rotated."""
         self._unreadable: set[int] = set()
         """Files whose beginning did not reach the disk, or is damaged."""
         self._is_prepared = False
         self._touched_at = -TOUCH_INTERVAL
         self._moving: asyncio.Future[None] | None = None
-        """There while a large state is written or read in a thread."""
+        """Pending while a thread writes or reads a large state; otherwise None."""
 
         self._writer = secrets.randbits(62)
         self._numbers = itertools.count(1)
@@ -187,14 +187,14 @@ class SharedReplica:
         return self._clock.monotonic() + self._ahead
 
     def close(self) -> None:
-        """Take no part any more; calls under way end."""
+        """Close the log and fail the calls in progress."""
         self._closed = True
         self._fail(self._closed_error())
-        if self._moving is None:  # Else its thread has the file.
+        if self._moving is None:  # Otherwise a thread is using the file.
             self._log.close()
 
     def forked(self) -> None:
-        """Let go of the parent's file in a child."""
+        """Close the inherited file in a forked child."""
         self._closed = True
         self._log.close()
 
@@ -202,20 +202,20 @@ class SharedReplica:
         return ClosedError(f"group {self._name}: this node is closed")
 
     async def give_up(self, uuid: str) -> None:
-        """Go on without what a damaged file does not give any more.
+        """Continue without the unreadable part of a damaged file.
 
         Raises:
-            RejectedError: nothing is damaged, or `uuid` is another file's.
+            RejectedError: the log is not damaged, or `uuid` identifies another file.
         """
         with suppress(UnavailableError):
             await self.catch_up()
         if self._phase is not _Phase.DAMAGED:
             raise RejectedError(
-                f"group {self._name}: its log is whole; there is nothing to give up"
+                f"group {self._name}: its log is intact; there is nothing to give up"
             )
         if uuid != self.uuid:
             raise RejectedError(
-                f"group {self._name}: uuid {uuid!r} is not {self.uuid!r}, the damaged one's"
+                f"group {self._name}: uuid {uuid!r} is not that of the damaged file, {self.uuid!r}"
             )
         logger.warning("shared_log.given_up %s: kept to %d", self.path, self.state.index)
         self._leaps = True
@@ -225,7 +225,7 @@ class SharedReplica:
     # -- writing ---------------------------------------------------------------------------------
 
     def enter(self, operation: Operation) -> asyncio.Future[Applied]:
-        """Have an entry written, with all others of this turn of the loop; return what becomes of it."""
+        """Add an entry to the batch of this event loop iteration; return the future of its result."""
         future: asyncio.Future[Applied] = asyncio.get_running_loop().create_future()
         self._queue.append((operation, future))
         self._drive_soon()
@@ -237,7 +237,7 @@ class SharedReplica:
             asyncio.get_running_loop().call_soon(self._drive)
 
     def _drive(self) -> None:
-        """Write what waits for it, and read until it was found in its place."""
+        """Write the queued entries, and apply the log until they are read back."""
         self._is_due = False
         if self._closed or self._moving is not None:
             return
@@ -274,12 +274,12 @@ class SharedReplica:
             _reject(self._written.pop(number).futures, self._error_of(error))
 
     def _end_file(self) -> None:
-        """Have everybody go on with another file."""
+        """Append an end record, which makes all processes continue with the next file."""
         _, data = self._batch(())
         self._log.append(data)
 
     def _fail(self, error: CacheError) -> None:
-        """End all calls under way; the file may have those that were written."""
+        """Fail all calls in progress. Those already written may still be applied."""
         queue, self._queue = self._queue, []
         _reject([future for _, future in queue], error)
         written, self._written = self._written, {}
@@ -311,11 +311,11 @@ class SharedReplica:
                 await asyncio.sleep(0)  # A long log is applied piece by piece.
 
     def _advance(self) -> bool:
-        """Apply some of the log; return whether that was all there is.
+        """Apply a part of the log; return whether its end was reached.
 
         Raises:
-            OSError: a file cannot be made or read.
-            UnavailableError: it is damaged.
+            OSError: a file cannot be created or read.
+            UnavailableError: the log is damaged.
         """
         match self._phase:
             case _Phase.OPEN:
@@ -367,21 +367,21 @@ class SharedReplica:
     def _report_damage(self, reason: str) -> NoReturn:
         self.damage = (
             f"group {self._name}: {self.path} is damaged: {reason}. Processes that have it in memory "
-            "write it anew within a second: try again. If this goes on there is none left, and "
-            "node.consistent.give_up goes on without what is missing"
+            "rewrite it within a second: try again. If the error persists, no such process is left, and "
+            "node.consistent.give_up continues without the missing entries"
         )
         logger.error("shared_log.damaged %s", self.damage)
         self._phase = _Phase.DAMAGED
         self._refuse()
 
     def _refuse(self) -> NoReturn:
-        """Ask others for another file, each time: there may have been no room for the report."""
+        """Report the damage and raise. Each call reports it, because the disk may have been full before."""
         with suppress(OSError):
             self._log.report_damage(self._top)
         raise UnavailableError(self.damage)
 
     def _end_if_there_is_room(self) -> None:
-        """End the file, unless the disk has no room for another one: this one can still be used."""
+        """Rotate the file. If the disk has no space for another one, keep using this one."""
         used = self._log.position
         self._end_bytes = 2 * used
         with suppress(OSError):
@@ -391,7 +391,7 @@ class SharedReplica:
     # -- files -----------------------------------------------------------------------------------
 
     def _open(self) -> None:
-        """Open the latest file that can be read; make the first one if there is none."""
+        """Open the latest readable file; create the first one if there is none."""
         self._prepare_folder()
         numbers = self._log.numbers()
         readable = [number for number in numbers if number not in self._unreadable]
@@ -433,7 +433,7 @@ class SharedReplica:
         self._is_prepared = True
 
     def _begin(self, beginning: Beginning) -> None:
-        """Read the state that the open file begins with, unless it is the one that is here."""
+        """Load the initial state of the open file, unless this process already has that state."""
         head = _HEADS.decode(beginning.head)
         if head.version != VERSION:
             raise ConfigError(
@@ -456,16 +456,16 @@ class SharedReplica:
             self._go_on(beginning, head)
 
     def _restore(self, beginning: Beginning) -> bool:
-        """Take over the state that the open file begins with; return whether it could be read."""
+        """Load the initial state of the open file; return whether it was readable."""
         state = self._log.state(beginning)
         if state is None:
-            self._unreadable.add(beginning.number)  # If power was lost, the one before is there.
+            self._unreadable.add(beginning.number)  # After a power cut the previous file remains.
             return False
         self.state.restore(state)
         return True
 
     def _go_on(self, beginning: Beginning, head: Head) -> None:
-        """Apply the open file from here on; this process has the state that it begins with."""
+        """Start applying the records of the open file, whose initial state this process has."""
         self._log.skip(beginning)
         self.state.begin(head)
         self.mark, self._ahead, self._leaps = beginning.mark, head.ahead, False
@@ -478,12 +478,12 @@ class SharedReplica:
         self._on_changed(self.state.machine.take_changed())
         if self._is_old:
             return
-        for number in list(self._written):  # They stand behind the end of the file before.
+        for number in list(self._written):  # They landed after the previous file's end record.
             self._append(number)
-        self.flush_soon()  # Then the files before are removed.
+        self.flush_soon()  # The flush removes the older files.
 
     def _head(self) -> bytes:
-        """Return the head of a file that begins with the state that is here."""
+        """Return the head of a file that begins with the current state."""
         state, ahead, index = self.state, self._ahead, self.state.index
         if self._is_old or not self.mark:
             ahead = state.time - self._clock.monotonic()
@@ -493,14 +493,14 @@ class SharedReplica:
         return _ENCODER.encode(Head(VERSION, self._boot, state.time, ahead, index, before))
 
     def _make_next(self) -> None:
-        """Make the file after the one that ended, unless another process is faster."""
+        """Create the next file, unless another process is faster."""
         self._prepare_folder()
         is_small = self.state.machine.used_bytes <= INLINE_BYTES_MAX
         if self._is_end_ours or self._is_old:
             patience = 0.0
         elif self._log.has_name():
             patience = 0.0 if is_small else PATIENCE
-        else:  # The folder was removed. Others may have read later files, and put the last one back.
+        else:  # The folder was removed. Wait for processes that may have read later files.
             patience = 2 * CARE_INTERVAL
         if is_small and not patience:
             self._log.make(self._top + 1, self._head(), self.state.snapshot())
@@ -517,7 +517,7 @@ class SharedReplica:
             await asyncio.sleep(LOOK_INTERVAL)
 
     def _move(self, work: Coroutine[None, None, None]) -> None:
-        """Let nothing be applied until `work` is done; the event loop turns meanwhile."""
+        """Run `work` in a task, and apply nothing until it is done."""
         moving = self._moving = asyncio.get_running_loop().create_future()
         self._scope.spawn(self._moved(work, moving), name=f"move.{self._name}")
 
@@ -534,13 +534,13 @@ class SharedReplica:
             else:
                 self._drive_soon()
 
-    # -- care ------------------------------------------------------------------------------------
+    # -- maintenance -----------------------------------------------------------------------------
 
     async def look_after(self) -> None:
-        """Apply what is new; write the log anew if others cannot read it, or its folder was removed.
+        """Apply new entries. Rewrite the log if another process cannot read it or its folder was removed.
 
         Raises:
-            OSError, CacheError: it cannot be read or written.
+            OSError, CacheError: the log cannot be read or written.
         """
         await self.catch_up()
         if self._clock.monotonic() >= self._touched_at + TOUCH_INTERVAL:
@@ -549,7 +549,7 @@ class SharedReplica:
         if self._log.is_reported() or self._log.has_shrunk():
             await self._rewrite()
         if not self._is_in_place():
-            await self.catch_up()  # Others may just have begun another file.
+            await self.catch_up()  # Another process may just have rotated the file.
         if not self._is_in_place():
             await self._recreate()
 
@@ -558,8 +558,8 @@ class SharedReplica:
 
     async def _recreate(self) -> None:
         logger.error(
-            "shared_log.removed %s while it was used: put back. A process that started in between may lose "
-            "what it wrote to another one",
+            "shared_log.removed %s while in use: restored. A process that started in between may lose "
+            "the writes that it made to its own log",
             self.path,
         )
         self._leaps = True
@@ -568,7 +568,7 @@ class SharedReplica:
 
     async def _rewrite(self) -> None:
         damaged = self.path
-        if self._log.has_shrunk():  # Nobody would find an end. Others may have read more, or less.
+        if self._log.has_shrunk():  # Readers would miss an end record, and their positions differ.
             self._leaps, self._phase = True, _Phase.ENDED
         else:
             self._end_if_there_is_room()
@@ -577,10 +577,10 @@ class SharedReplica:
             logger.warning("shared_log.mended %s was damaged; %s replaces it", damaged, self.path)
 
     async def leave(self) -> None:
-        """Leave everything on the disk, in a file that others can read.
+        """Verify the file, rewrite it if it is damaged, and flush it to disk.
 
         Raises:
-            OSError, CacheError: it cannot be read or written.
+            OSError, CacheError: the log cannot be read or written.
         """
         if not self.is_open:
             return
@@ -588,16 +588,16 @@ class SharedReplica:
         number = self._log.number
         if self._log.has_name() and not await in_thread(self._log.checking()):
             await self.catch_up()
-            if self._log.number == number:  # Else others have begun another file meanwhile.
+            if self._log.number == number:  # Otherwise the file was rotated during the check.
                 await self._rewrite()
         await self.flush()
 
     async def flush(self) -> None:
-        """Have everything written to the disk."""
+        """Flush the log to disk."""
         await in_thread(self._log.flushing())
 
     def flush_soon(self) -> None:
-        """Have what was written flushed in the background; one flush serves all that is written meanwhile."""
+        """Schedule a background flush, which covers all writes until it starts."""
         self._has_unflushed = True
         if not self._is_flushing:
             self._is_flushing = True
@@ -631,12 +631,12 @@ def _reject(futures: Iterable[asyncio.Future[Applied]], error: CacheError) -> No
 
 
 async def in_thread(function: Callable[..., R], *arguments: Any) -> R:
-    """Run a function in another thread, so that the event loop goes on.
+    """Run `function` in another thread, so that it does not block the event loop.
 
-    While the interpreter ends no thread can be started any more, and the function runs in this one. Caches of
-    blocking code are closed that late.
+    During interpreter shutdown it runs in this thread, because no thread can start then. Blocking caches are
+    closed that late.
     """
-    # Any: what the function takes
+    # Any: the function's arguments
     try:
         running = asyncio.get_running_loop().run_in_executor(None, function, *arguments)
     except RuntimeError:

@@ -1,13 +1,12 @@
 """`SharedState`: the state that every process of a host computes from the records of the shared log. Pure.
 
-**Records.** A batch holds entries of one process. It stands in one frame, so that all of them count or none
-does. A batch without entries ends its file.
+**Records.** A batch holds entries of one process in one frame, so they apply atomically. An empty batch ends
+its file.
 
-**What is missing is noticed.** Each batch says how many entries its writer had applied. A reader that applied
-fewer misses some, because readers skip what they cannot read. Within one life of the machine that is damage:
-the system keeps what was written, whoever dies. After a restart of the machine the end of the file may be
-missing, and nothing behind a gap counts. It is damage all the same if a batch says that the missing entries
-were on the disk.
+**Gaps.** Each batch carries the index that its writer had applied. A reader that is below that index has
+skipped unreadable entries. Without a reboot that is damage, because the system keeps the writes of a dead
+process. After a reboot the end of the file may be missing, and readers ignore everything after the gap. The
+gap is still damage if a batch states that the missing entries were flushed.
 """
 
 from __future__ import annotations
@@ -21,30 +20,30 @@ from cache.cluster.raft.messages import Kind, LogEntry
 from cache.cluster.raft.sessions import Applied, AppliedState
 
 VERSION: Final = 1
-"""Of the format of heads and batches."""
+"""Version of the format of heads and batches."""
 
 LEAP: Final = 1 << 24
-"""Indexes left out after a restart of the machine: more than entries that a power cut can take away."""
+"""Indexes skipped after a reboot: more than the entries that a power cut can lose."""
 
 
 class Head(msgspec.Struct, frozen=True, array_like=True):
-    """Describes where a file begins."""
+    """The first record of a log file."""
 
     version: int
     boot: str
-    """The life of the machine in which it was made."""
+    """Identifies the boot of the machine during which the file was created."""
     time: float
     """The log's time."""
     ahead: float
     """Seconds that the log's time is ahead of the machine's monotonic clock."""
     index: int
-    """Entries are numbered from the next number on."""
+    """The index before the file's first entry."""
     before: bytes
-    """Mark of the file whose end it begins with; empty: none."""
+    """Mark of the file that this one continues; empty if there is none."""
 
 
 class Operation(msgspec.Struct, frozen=True, array_like=True):
-    """One entry of a batch; see `cache.cluster.raft.messages.Entry`."""
+    """One entry of a batch; see `cache.cluster.raft.messages.LogEntry`."""
 
     kind: int
     data: bytes = b""
@@ -58,12 +57,12 @@ class Batch(msgspec.Struct, frozen=True, array_like=True):
 
     writer: int
     number: int
-    """Which of that writer's batches it is."""
+    """Sequence number among the writer's batches."""
     time: float
     seen: int
     """Index of the last entry that the writer had applied."""
     flushed: int
-    """All entries up to this index are on the disk, as the writer knows."""
+    """The index up to which the writer knows the log to be on disk."""
     operations: tuple[Operation, ...] = ()
 
 
@@ -72,7 +71,7 @@ class DamagedError(Exception):
 
 
 class SharedState:
-    """A replicated machine behind a table of sessions, as far as the log was read."""
+    """The state machine and its sessions, up to the last entry read."""
 
     def __init__(self, machine: ConsistentMachine) -> None:
         self.machine = machine
@@ -80,27 +79,27 @@ class SharedState:
         self.index = 0
         self.time = 0.0
         self.flushed = 0
-        """All entries up to this index are on the disk, as far as any process said."""
+        """The highest index that any process has reported as flushed to disk."""
         self.gap: int | None = None
-        """Index after which entries are missing; nothing behind it is applied."""
+        """Index after which entries are missing. Later entries are not applied."""
 
     def restore(self, state: bytes) -> None:
-        """Replace everything by what `snapshot` returned."""
+        """Replace the state with a result of `snapshot`."""
         self._applied.restore(state)
 
     def begin(self, head: Head) -> None:
-        """Go on from the beginning of a file, whose state this is."""
+        """Continue at the index and time of `head`. The state must be that file's initial state."""
         self.index, self.time, self.gap = head.index, head.time, None
 
     def apply(self, batch: Batch, *, may_be_cut: bool) -> list[Applied]:
-        """Apply a batch; return what became of its entries, or nothing if it does not count.
+        """Apply a batch; return the results of its entries, or none if it follows a gap.
 
         Args:
-            batch: comes next in the log.
-            may_be_cut: whether the machine was restarted since it was written.
+            batch: the next batch of the log.
+            may_be_cut: whether the machine has rebooted since the batch was written.
 
         Raises:
-            DamagedError: entries before it are missing that were on the disk, or cannot have been lost.
+            DamagedError: earlier entries are missing, and no power cut explains that.
         """
         if self.gap is None and batch.seen > self.index:
             self.gap = self.index
@@ -117,10 +116,10 @@ class SharedState:
         self.flushed = max(self.flushed, index)
 
     def miss(self, *, may_be_cut: bool) -> None:
-        """Apply nothing behind a record that cannot be read.
+        """Record an unreadable record, so that no later one is applied.
 
         Raises:
-            DamagedError: the machine was not restarted since it was written, so no lost power explains it.
+            DamagedError: the machine has not rebooted since the write, so no power cut explains it.
         """
         if not may_be_cut:
             raise DamagedError(f"the record after entry {self.index} has changed")
@@ -143,12 +142,12 @@ class SharedState:
         )
 
     def snapshot(self) -> bytes:
-        """Return the state for another file to begin with."""
+        """Return the initial state for the next file."""
         return self._applied.snapshot()
 
     @property
     def session_count(self) -> int:
-        """Sessions that are open."""
+        """Number of open sessions."""
         return self._applied.session_count
 
     @property

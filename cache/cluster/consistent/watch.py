@@ -19,15 +19,15 @@ T = TypeVar("T")
 
 
 class Watch(AsyncIterator[T], Generic[Q, A, T]):
-    """Asks one held query after the other, and yields the items of the answers.
+    """Long-polls repeatedly and yields the items of the responses.
 
-    A query outlives a reader that is cancelled, and the next read continues it. So a reader whose timeout is
-    shorter than a round trip still makes progress. After an error the next read repeats the query.
+    A query outlives a cancelled reader, and the next read continues it. So a reader whose timeout is shorter
+    than a round trip still makes progress. After an error the next read repeats the query.
 
     Args:
         query: the first query.
-        kind: the type of the answers.
-        advance: returns the items of an answer to a query, and the next query.
+        kind: the type of the responses.
+        advance: takes a query and its response; returns the items and the next query.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class Watch(AsyncIterator[T], Generic[Q, A, T]):
 
     async def __anext__(self) -> T:
         if isinstance(self._outcome, CacheError):
-            self._outcome = None  # No reader waited for it, and its cause may be over.
+            self._outcome = None  # No reader waited for this error, and it may be outdated.
         while not self._items:
             if self._is_closed:
                 raise StopAsyncIteration

@@ -1,4 +1,4 @@
-"""What may be asked of a group from outside, and what is answered: shapes only. Pure."""
+"""The types of calls to a group and of their outcomes. Pure."""
 
 from __future__ import annotations
 
@@ -9,42 +9,42 @@ from cache.cluster.raft.messages import Kind
 from cache.cluster.raft.sessions import Effect, StateMachine
 
 CALLABLE: Final = (Kind.COMMAND, Kind.OPEN_SESSION, Kind.CLOSE_SESSION, Kind.KEEP_SESSION)
-"""Kinds of entries that others than the leader may bring."""
+"""The kinds of entries that callers may propose."""
 
 
 class QueryMachine(StateMachine, Protocol):
-    """A replicated state that answers questions. Pure, as `StateMachine`."""
+    """A `StateMachine` that also answers queries. Pure."""
 
     def query(self, data: bytes) -> bytes | None:
-        """Answer from the state, or None: not yet."""
+        """Return the response to a query, or None if the query has to wait."""
         ...
 
     def topic(self, data: bytes) -> bytes:
-        """Return the object that a question is about."""
+        """Return the topic of the object that a query reads."""
         ...
 
     def take_changed(self) -> list[bytes]:
-        """Return the objects that changed since the last call; questions about them are asked again."""
+        """Return the topics that changed since the last call. Their long polls are evaluated again."""
         ...
 
 
 class Outcome(IntEnum):
-    """What became of a call; the numbers are on the wire."""
+    """The outcome of a call. The numbers are on the wire."""
 
     DONE = 0
-    """Here is the answer."""
+    """The call succeeded, and the response has its data."""
     NOTHING = 1
-    """A question has no answer yet."""
+    """The query has no result yet."""
     NOT_LEADER = 2
-    """Not applied: ask somebody else."""
+    """Not applied: this replica is not the leader."""
     NO_GROUP = 3
     """Not applied: this member has no replica of that group."""
     UNKNOWN = 4
-    """It may be applied, now or later."""
+    """The entry may be applied, now or later."""
     SESSION_UNKNOWN = 5
     """Not applied by this call: the session is over."""
     FORGOTTEN = 6
-    """It was applied or given up; the answer is lost."""
+    """The command was applied or abandoned earlier, and its response was discarded."""
     TOO_MANY_SESSIONS = 7
     """Not applied: no session can be opened."""
 

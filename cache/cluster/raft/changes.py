@@ -1,8 +1,8 @@
-"""Who takes part: majorities, joint changes, learners, and which members hold at which index. Pure.
+"""Configurations of a group: majorities, joint changes, and the configuration at each index. Pure.
 
 A change of voters goes through a *joint* configuration, in which both the old and the new voters have to
-agree (paper §6). Members count from the moment they are in the log, and are taken back when the
-log is truncated. Changes follow one another: one begins when the one before is committed.
+agree (paper §6). A configuration takes effect as soon as it is in the log, and truncation rolls it back.
+A change begins only after the previous one is committed.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from cache.cluster.raft.messages import Kind, LogEntry, Members, ReplicaId, Snap
 
 
 class VoteResult(Enum):
-    """What a count of votes says."""
+    """The result of counting votes."""
 
     WON = auto()
     LOST = auto()
@@ -50,7 +50,7 @@ def _majority(voters: tuple[str, ...], value_of: Callable[[str], float]) -> floa
 
 
 def count(members: Members, votes: Mapping[ReplicaId, bool]) -> VoteResult:
-    """Return what these votes decide; only those of voters count."""
+    """Return the result of an election with `votes`. Only those of voters count."""
     granted = agreed(members, lambda voter: votes.get(ReplicaId(voter)) is True)
     possible = agreed(members, lambda voter: votes.get(ReplicaId(voter)) is not False)
     if granted == 1:
@@ -59,62 +59,62 @@ def count(members: Members, votes: Mapping[ReplicaId, bool]) -> VoteResult:
 
 
 def joint(now: Members, voters: tuple[str, ...], learners: tuple[str, ...]) -> Members:
-    """Return the first step from the members of now to these: joint when the voters change."""
+    """Return the first step from the configuration `now` to the given one: joint if the voters change."""
     if sorted(now.voters) == sorted(voters):
         return Members(voters, (), learners)
     return Members(voters, now.voters, learners)
 
 
 def settled(members: Members) -> Members:
-    """Return the second step: without the outgoing voters."""
+    """Return the configuration that ends the joint configuration `members`."""
     return Members(members.voters, (), members.learners)
 
 
 class Changes:
-    """The members at every index of the log that may still matter."""
+    """The history of configurations since the latest snapshot."""
 
     def __init__(self, snapshot: Snapshot) -> None:
         self._history: list[tuple[int, Members]] = [(snapshot.index, snapshot.members)]
 
     @property
     def current(self) -> Members:
-        """The latest members in the log, committed or not: those are in force (§6)."""
+        """The current configuration: the latest one in the log, committed or not (§6)."""
         return self._history[-1][1]
 
     @property
     def index(self) -> int:
-        """Index of the entry that made them so."""
+        """Index of the entry with the current configuration."""
         return self._history[-1][0]
 
     def at(self, index: int) -> Members:
-        """Return the members in force at an index."""
+        """Return the configuration at `index`."""
         return next(members for since, members in reversed(self._history) if since <= index)
 
     def since(self, index: int) -> Iterator[Members]:
-        """Return the members in force at an index, and all that the log has after it."""
+        """Yield the configuration at `index` and all later ones."""
         for place, (_, members) in enumerate(self._history):
             if place + 1 == len(self._history) or self._history[place + 1][0] > index:
                 yield members
 
     def take(self, entry: LogEntry) -> bool:
-        """Note an entry that was appended; return whether it changed the members."""
+        """Record an appended entry; return whether it is a configuration."""
         if entry.kind is not Kind.MEMBERS:
             return False
         self._history.append((entry.index, decode_members(entry.data)))
         return True
 
     def truncate(self, last: int) -> bool:
-        """Take back changes above `last`; return whether there were any."""
+        """Roll back the configurations above `last`; return whether there were any."""
         before = len(self._history)
         while self._history[-1][0] > last and len(self._history) > 1:
             self._history.pop()
         return len(self._history) < before
 
     def compact(self, through: int) -> None:
-        """Forget what held before the members at `through`."""
+        """Discard the configurations that precede the one at `through`."""
         while len(self._history) > 1 and self._history[1][0] <= through:
             del self._history[0]
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Begin anew from a leader's snapshot."""
+        """Replace the history with the configuration of a leader's snapshot."""
         self._history = [(snapshot.index, snapshot.members)]

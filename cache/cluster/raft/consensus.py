@@ -1,13 +1,12 @@
-"""One replica of one Raft group, as a machine: messages, requests and time in, outputs out. Pure.
+"""The state machine of one Raft replica: takes messages, requests and time, and returns outputs. Pure.
 
-This module is the frame: it compares terms, changes roles, and puts the outputs in order. The protocols are
-in `election` and `campaign` (who leads), `leadership` (what a leader does), `following` (what the others
-do), `changes` (who takes part), `reads` and `log`. A machine knows only what it was given at its start, which
-is what storage had; everything else it learns from its leader.
+This module compares terms, changes roles and orders the outputs. The sub-protocols are in `election`,
+`leadership`, `following`, `changes` (configurations) and `log`. The machine starts from the stored state and
+learns everything else from its leader.
 
-The order of outputs is the promise. `Persist` comes before everything that rests on what it makes durable.
-Only what a leader sends to its followers goes out before it, while it is being written (dissertation
-§10.2.1): a leader counts its own log after that, and its term was durable when it became one.
+Safety depends on the order of outputs: a `Persist` precedes every output that relies on it. Only a leader's
+messages to its followers leave before the write (dissertation §10.2.1). That is safe because the leader
+counts its own log only after the write, and its term is already durable.
 """
 
 from __future__ import annotations
@@ -73,7 +72,7 @@ LIFE_BITS: Final = 30
 
 
 class Consensus:
-    """The machine. Its shell is to carry out the outputs in order, and to stop it when it cannot."""
+    """The Raft state machine. Its shell must perform the outputs in order, or else stop it."""
 
     def __init__(
         self,
@@ -140,13 +139,13 @@ class Consensus:
             self._ask_first(now)
 
     def next_deadline(self) -> float | None:
-        """Return the instant of the next heartbeat or campaign; None for who may not stand."""
+        """Return the instant of the next heartbeat or election; None if this replica may not start one."""
         if self._leadership is not None:
             return self._leadership.heartbeat_at
         return self._election.due_at if self._campaign.may_stand else None
 
     def take_outputs(self) -> list[Output]:
-        """Return what is to be done, in order."""
+        """Return the pending outputs, in the order in which the shell must perform them."""
         outputs: list[Output] = []
         self._collect(outputs)
         while self._log.stable < self._log.last_index:  # Committing a change appended another.
@@ -163,17 +162,17 @@ class Consensus:
 
     @property
     def role(self) -> Role:
-        """What this replica is at present."""
+        """The current role of this replica."""
         return self._election.role
 
     @property
     def term(self) -> int:
-        """The latest term that this replica heard of."""
+        """The latest term that this replica knows."""
         return self._election.term
 
     @property
     def leader(self) -> ReplicaId | None:
-        """Who leads the present term, if that is known."""
+        """The leader of the current term; None if it is unknown."""
         return self._election.leader
 
     @property
@@ -216,7 +215,7 @@ class Consensus:
         self._replica.drain_outbox(outputs)
         self._take_applied(outputs)
         if leadership is not None and leadership is self._leadership and leadership.is_removed:
-            leadership.transfer(None, self._now)  # Somebody who stays goes on at once.
+            leadership.transfer(None, self._now)  # A remaining voter takes over at once.
             self._follow(None, self._now)
             self._replica.drain_outbox(outputs)
         outputs += self._results
@@ -330,7 +329,7 @@ class Consensus:
         return self._replica.group, self._replica.me, self._election.term
 
     def _on_message(self, message: AnyMessage, now: float) -> None:
-        """Compare terms first (§5.1); what is left belongs to the present one."""
+        """Compare terms (§5.1), then handle the message if it belongs to the current term."""
         if message.group != self._replica.group or message.sender == self._replica.me:
             return None
         match message:
@@ -348,7 +347,7 @@ class Consensus:
         return None
 
     def _answer_stale(self, message: AnyMessage) -> None:
-        """Tell whoever leads or campaigns in a term that is over; the rest is without meaning."""
+        """Send the current term to a stale leader or candidate. Ignore other stale messages."""
         match message:
             case Vote():
                 self._replica.send(message.sender, VoteReply(*self._head, False))
@@ -386,15 +385,15 @@ class Consensus:
 
     def _hear_leader(self, message: Append | Heartbeat | Chunk, now: float) -> None:
         if self._leadership is not None:
-            return  # Two leaders in one term cannot be; whoever claims it is not believed.
+            return  # A term cannot have two leaders, so ignore the message.
         if self._election.leader != message.sender:
             self._follow(message.sender, now)
         self._election.hear(now)
         self._following.hear(message)
 
     def _on_forward(self, message: Forward, now: float) -> None:
-        # It was sent to the leader of this term, which this replica was, even if it restarted since. So a
-        # copy of it may have been appended before: nobody may be told that it was not.
+        # This replica led this term, even if it has restarted since, and may have appended a duplicate of the
+        # proposal. So it must not report the proposal as not applied.
         reason: Reason | None = Reason.LOST
         if self._leadership is not None:
             reason = self._leadership.propose_forwarded(message, now)
@@ -427,7 +426,7 @@ class Consensus:
         self._election.follow(leader, now)
 
     def _end_leadership(self, now: float) -> None:
-        """Give up what was asked of the leader that was: whether it will be committed is unknown."""
+        """Drop the leader and fail the pending requests. Their proposals may still be committed."""
         if self._leadership is not None:
             self._election.note_majority(self._leadership.heard_at(now))
         self._leadership = None
@@ -438,7 +437,7 @@ class Consensus:
             self._fail(request, Reason.NOT_LEADER)
 
     def _lead_on(self, leadership: Leadership, now: float) -> None:
-        """Send heartbeats, unless a majority is silent: then somebody else may lead (§6.2)."""
+        """Send heartbeats, or step down if no majority responds (dissertation §6.2)."""
         heard_at = leadership.heard_at(now)
         self._election.note_majority(heard_at)
         if now - heard_at >= self._replica.config.election_timeout_max:
@@ -462,7 +461,7 @@ class Consensus:
         self._decide(now)
 
     def _decide(self, now: float) -> None:
-        """Go on when the answers decide the campaign, if there is one."""
+        """Change role if the replies decide the current pre-vote or election."""
         role, outcome = self._election.role, self._campaign.outcome()
         if role not in (Role.PRE_CANDIDATE, Role.CANDIDATE) or outcome is VoteResult.OPEN:
             return
@@ -477,10 +476,10 @@ class Consensus:
 
 
 class Waiting:
-    """Requests by the name under which they travel.
+    """The pending requests of one replica, and their unique ids on the wire.
 
-    The shell's own names begin anew when a process restarts, and an entry of the life before may be applied
-    in this one. So names on the wire have a random number of this life in front.
+    The shell's ids restart with its process, but an entry from before the restart may still be applied.
+    Wire ids therefore have a random prefix for each instance.
     """
 
     def __init__(self, rng: Random, limit: int) -> None:
@@ -489,7 +488,7 @@ class Waiting:
         self._requests: dict[int, None] = {}
 
     def add(self, request: int) -> int | None:
-        """Wait for a request; return its name on the wire, or None when too many wait."""
+        """Add a request; return its wire id, or None if too many are pending."""
         if len(self._requests) >= self._limit:
             return None
         assert 0 < request < 1 << REQUEST_BITS, "a request is a number from 1 to 2**32 - 1"
@@ -497,7 +496,7 @@ class Waiting:
         return self._base + request
 
     def take(self, name: int) -> int | None:
-        """Return the request of that name, once; None for any other life's, or a cancelled one's."""
+        """Remove and return the request with the wire id `name`; None if it is not pending here."""
         request = name - self._base
         if request not in self._requests:
             return None
@@ -505,11 +504,11 @@ class Waiting:
         return request
 
     def cancel(self, request: int) -> None:
-        """Wait no longer."""
+        """Remove `request` if it is pending."""
         self._requests.pop(request, None)
 
     def take_all(self) -> list[int]:
-        """Return all requests, oldest first, and wait for none."""
+        """Remove and return all requests, oldest first."""
         requests = list(self._requests)
         self._requests.clear()
         return requests

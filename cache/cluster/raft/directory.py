@@ -21,24 +21,24 @@ from cache.cluster.wire.messages import Reply, Request
 from cache.errors import CacheError
 
 ASK_TIMEOUT_MIN: Final = 1.0
-"""Seconds for a question to a member, at least; longer where elections take longer."""
+"""Minimum timeout of a request to a member, in seconds. Long election timeouts raise it."""
 
 
 class MemberDirectory:
-    """The members, and how to ask them."""
+    """Finds the members that have replicas, and sends requests to them."""
 
     def __init__(
         self, config: ConsistentConfig, membership: MembershipService, rpc: RpcEndpoint
     ) -> None:
         self.timeout = max(ASK_TIMEOUT_MIN, 2 * config.raft.election_timeout_max)
-        """Seconds for one question."""
+        """Timeout of one request, in seconds."""
         self.me = membership.local().id
         self._membership = membership
         self._rpc = rpc
         self._by_name: dict[str, list[Member]] | None = None
-        """Live members, oldest first; None: to be looked up, because something changed."""
+        """Cache of the live members by name, oldest first; None after a membership change."""
         self._disowned: dict[str, MemberId] = {}
-        """By replica: the namesake of its member that refused to answer for it."""
+        """For each replica, a member of the same name that declared the replica not to be its own."""
         membership.subscribe(self._members_changed)
 
     @property
@@ -56,9 +56,9 @@ class MemberDirectory:
         return [one for one in voting if not any(map(one.is_clone_of, self.named(one.name)))]
 
     def member_of(self, replica: str) -> Member | None:
-        """Return the live member that answers for a replica; None if there is none, or clones.
+        """Return the live member that is responsible for `replica`; None if there is none, or it has clones.
 
-        If no member has its store, the latest one of that name answers that the log is gone.
+        If no member has the replica's store, return the newest one of that name. It reports the log as gone.
         """
         named = self.named(replica_member(replica))
         if len(named) > 1:
@@ -69,11 +69,11 @@ class MemberDirectory:
         return member if member is not None and member.live else None
 
     def disown(self, member: MemberId, replica: str) -> None:
-        """Record that a member does not answer for the replica of its namesake."""
+        """Record that `replica` belongs not to `member` but to another member of the same name."""
         self._disowned[replica] = member
 
     def speaks_for(self, member: MemberId, replica: str) -> bool:
-        """Return whether messages of a member about a replica count; gossip may not know it yet."""
+        """Return whether to accept messages from `member` about `replica`, even before gossip knows it."""
         name = member_name(member)
         if name != replica_member(replica):
             return False
@@ -81,7 +81,7 @@ class MemberDirectory:
         return not any(one.id != member and one.store == replica_store(replica) for one in named)
 
     def address_of(self, replica: ReplicaId) -> Address | None:
-        """Return where a replica is now, if its member lives."""
+        """Return the address of the member that has `replica`; None if that member is not live."""
         member = self.member_of(replica)
         return None if member is None else member.address
 
@@ -98,7 +98,7 @@ class MemberDirectory:
         self._disowned.clear()
 
     async def ask(self, member: Member, request: Request) -> Reply | None:
-        """Return what a member answers, or None if it does not."""
+        """Send `request` to `member`; return the response, or None on any failure."""
         try:
             return await self._rpc.call(member.address, request, timeout=self.timeout)
         except CacheError:
@@ -107,22 +107,22 @@ class MemberDirectory:
     async def ask_all(
         self, requests: Mapping[MemberId, tuple[Member, Request]]
     ) -> dict[MemberId, Reply]:
-        """Return what members answer, those that do, by their ids."""
+        """Send `requests` concurrently; return the successful responses by member id."""
         answers = await asyncio.gather(*(self.ask(*request) for request in requests.values()))
         pairs = zip(requests, answers, strict=True)
         return {member: answer for member, answer in pairs if answer is not None}
 
 
 def replica_id(member_name: str, log_id: str) -> ReplicaId:
-    """Return the name of a log."""
+    """Return the id of the replica with the log `log_id` on a member."""
     return ReplicaId(f"{member_name}/{log_id}")
 
 
 def replica_member(replica: str) -> str:
-    """Return the name of the member whose log it is."""
+    """Return the name of the member that has `replica`."""
     return replica.rpartition("/")[0]
 
 
 def replica_store(replica: str) -> str:
-    """Return the `Member.store` of the member whose log it is."""
+    """Return the `Member.store` of the member that has `replica`."""
     return replica.rpartition("/")[2][:STORE_DIGITS]

@@ -1,13 +1,13 @@
-"""Terms, votes and the timer of one replica: who may lead. Pure.
+"""Leader election of one replica. `Election` holds term, vote and timer; `Campaign` sends the messages. Pure.
 
-* *Pre-vote*: a replica asks first whether it could win, so that one that was cut off does not raise the term
-  of those who were not (dissertation §9.6).
-* *Quiet after a leader*: nobody helps to elect another one within `election_timeout_min` of hearing from a
-  leader (§4.2.3). That keeps out removed replicas, and it is what a leader's lease rests on; a replica that
-  restarts may have promised it just before, and keeps quiet, too.
-* Term and vote are one record, durable before any message that follows from them.
+* *Pre-vote*: a replica first checks whether it could win, so that an isolated replica does not raise the term
+  of the others (dissertation §9.6).
+* *Quiet period*: a replica grants no vote within `election_timeout_min` of its last contact with a leader
+  (§4.2.3). That keeps removed replicas out, and the leader's lease depends on it. A replica is also quiet
+  after a restart, because it may have had contact just before.
+* Term and vote are one record, which is durable before any message that depends on them.
 
-Source: Ongaro & Ousterhout 2014, §5.2, §5.4.1; Ongaro's dissertation, 2014, §3.10, §4.2.3, §9.6.
+Source: Ongaro & Ousterhout 2014, §5.2, §5.4.1; Ongaro's dissertation, 2014, §3.10, §4.2.2, §4.2.3, §9.6.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from cache.cluster.raft.replica import Replica
 
 
 class Election:
-    """Term, vote, role, leader, and when to campaign."""
+    """The term, vote, role, leader and election timer of one replica."""
 
     def __init__(self, config: RaftConfig, rng: Random, saved: HardState, now: float) -> None:
         self.term = saved.term
@@ -31,9 +31,9 @@ class Election:
         self.role = Role.FOLLOWER
         self.leader: ReplicaId | None = None
         self.votes: dict[ReplicaId, bool] = {}
-        """Answers in the present campaign."""
+        """The replies in the current election."""
         self.heard_at = now
-        """When a leader was last heard of; at a start this is not known, so: now."""
+        """Time of the last contact with a leader. It is unknown at the start, so it is assumed to be now."""
         self._config = config
         self._rng = rng
         self._saved = saved
@@ -41,7 +41,7 @@ class Election:
         self.restart_timer(now)
 
     def take_hard_state(self) -> HardState | None:
-        """Return term and vote if they are to be written."""
+        """Return term and vote if they changed since the last call and must be stored."""
         state = HardState(self.term, self.vote)
         if state == self._saved:
             return None
@@ -51,14 +51,14 @@ class Election:
     # -- time ------------------------------------------------------------------------------------
 
     def restart_timer(self, now: float) -> None:
-        """Campaign after another random time, if nothing happens before."""
+        """Schedule the next election after a random timeout."""
         config = self._config
         self.due_at = now + self._rng.uniform(
             config.election_timeout_min, config.election_timeout_max
         )
 
     def is_quiet(self, now: float) -> bool:
-        """Return whether a leader may still be counting on this replica."""
+        """Return whether a leader's lease may still depend on this replica."""
         return now < self.heard_at + self._config.election_timeout_min
 
     # -- roles -----------------------------------------------------------------------------------
@@ -71,13 +71,13 @@ class Election:
         self.follow(None, now)
 
     def follow(self, leader: ReplicaId | None, now: float) -> None:
-        """Be a follower; the vote stays, for it belongs to the term."""
+        """Become a follower. The vote stays, because it belongs to the term."""
         if self.role is not Role.FOLLOWER or leader is None:
             self.restart_timer(now)
         self.role, self.leader, self.votes = Role.FOLLOWER, leader, {}
 
     def hear(self, now: float) -> None:
-        """Note a sign of life of this term's leader."""
+        """Record contact with the leader of this term."""
         self.heard_at = now
         self.restart_timer(now)
 
@@ -94,13 +94,13 @@ class Election:
         self.votes[voter] = granted
 
     def begin_pre_vote(self, me: ReplicaId, now: float) -> None:
-        """Ask whether a campaign would be won; nothing durable changes."""
+        """Become a pre-candidate. Term and vote are unchanged."""
         self.role, self.leader = Role.PRE_CANDIDATE, None
         self.votes = {me: True}
         self.restart_timer(now)
 
     def begin_vote(self, me: ReplicaId, now: float) -> None:
-        """Enter a new term as its candidate, with one's own vote."""
+        """Enter the next term as a candidate that votes for itself."""
         self.term += 1
         self.vote = me
         self.role, self.leader = Role.CANDIDATE, None
@@ -108,18 +108,18 @@ class Election:
         self.restart_timer(now)
 
     def win(self, me: ReplicaId) -> None:
-        """Lead the present term."""
+        """Become the leader of the current term."""
         assert self.role is Role.CANDIDATE, "only a candidate wins"
         self.role, self.leader = Role.LEADER, me
 
-    # -- judging others --------------------------------------------------------------------------
+    # -- voting ----------------------------------------------------------------------------------
 
     def ignores(self, request: Vote, now: float) -> bool:
-        """Return whether a request is not even heard, term and all: a leader lives (§4.2.3)."""
+        """Return whether to ignore `request` and its term because of the quiet period (§4.2.3)."""
         return not request.transfer and self.is_quiet(now)
 
     def would_grant(self, request: PreVote, log: Log, now: float) -> bool:
-        """Return whether the sender could have this vote, in that later term."""
+        """Return whether this replica would vote for the sender in the requested term."""
         return (
             request.term > self.term
             and not self.is_quiet(now)
@@ -127,7 +127,7 @@ class Election:
         )
 
     def grant(self, request: Vote, log: Log, now: float) -> bool:
-        """Vote for the sender if it may be voted for; a repeated request gets the same answer."""
+        """Vote for the sender if it is eligible; return whether it has the vote. Repeating is harmless."""
         assert request.term == self.term, "terms were compared before"
         free = self.vote in ("", request.sender)
         if not free or not log.is_up_to_date(request.last_index, request.last_term):
@@ -138,7 +138,7 @@ class Election:
 
 
 class Campaign:
-    """How one replica takes part in elections, as a candidate and as a voter."""
+    """Sends and answers the election messages of one replica."""
 
     def __init__(self, replica: Replica, election: Election) -> None:
         self._replica = replica
@@ -146,15 +146,19 @@ class Campaign:
 
     @property
     def votes(self) -> bool:
-        """Whether this replica is a voter, by the members in force: learners and who was removed are not."""
+        """Whether this replica has a vote. Learners and removed replicas have none."""
         return is_voter(self._replica.members, self._replica.me)
 
     @property
     def may_stand(self) -> bool:
-        """Whether this replica may campaign: as a voter, or until its removal is known to be committed.
+        """Whether this replica may start an election.
 
-        Who has not heard of that removal may need its vote, which its longer log refuses: so it has to lead
-        the others there itself, although its own vote does not count (dissertation §4.2.2).
+        A voter may. A removed voter may, too, until it knows that its removal is committed, because the other
+        replicas may be unable to elect anybody else (dissertation §4.2.2):
+
+        1. Some of them have not received the log entry that removes this replica, so they need its vote.
+        2. It cannot vote for them, because its log is longer than theirs.
+        3. So it has to win the election itself and send them the entry. Its own vote does not count.
         """
         replica = self._replica
         possible = replica.changes.since(replica.log.commit)
@@ -163,7 +167,7 @@ class Campaign:
     # -- as a candidate --------------------------------------------------------------------------
 
     def ask_pre_votes(self, now: float) -> None:
-        """Ask whether a vote would be won; nothing durable changes."""
+        """Ask the other voters whether this replica would win an election. Term and vote are unchanged."""
         replica, log = self._replica, self._replica.log
         self._election.begin_pre_vote(replica.me, now)
         for voter in self._others():
@@ -172,7 +176,11 @@ class Campaign:
             replica.send(voter, request)
 
     def ask_votes(self, now: float, *, transfer: bool) -> None:
-        """Enter a new term, and ask to lead it."""
+        """Start an election: enter the next term and request the votes of the others.
+
+        With `transfer`, the leader has asked this replica to take over. Voters then reply despite recent
+        contact with a leader.
+        """
         replica, log = self._replica, self._replica.log
         self._election.begin_vote(replica.me, now)
         for voter in self._others():
@@ -186,7 +194,7 @@ class Campaign:
         return [ReplicaId(voter) for voter in voters if voter != self._replica.me]
 
     def take(self, message: PreVoteReply | VoteReply) -> None:
-        """Count an answer, if it belongs to the present campaign."""
+        """Count a reply. Replies to earlier elections are ignored."""
         election = self._election
         match message:
             case PreVoteReply(granted=True):
@@ -199,20 +207,20 @@ class Campaign:
             election.record_vote(message.sender, granted=message.granted)
 
     def outcome(self) -> VoteResult:
-        """Return what the answers so far decide."""
+        """Return whether the replies so far win the election, lose it or leave it open."""
         return count(self._replica.members, self._election.votes)
 
     # -- as a voter ------------------------------------------------------------------------------
 
     def answer_pre_vote(self, message: PreVote, now: float) -> None:
-        """Say whether the sender would win a vote; if not, in which term it lags behind."""
+        """Reply whether this replica would vote for the sender. A rejection carries this replica's term."""
         replica = self._replica
         granted = self._election.would_grant(message, replica.log, now)
         term = message.term if granted else self._election.term
         replica.send(message.sender, PreVoteReply(replica.group, replica.me, term, granted))
 
     def answer_vote(self, message: Vote, now: float) -> None:
-        """Vote, or not; the answer goes out when the vote is durable."""
+        """Grant or reject a request for a vote. The reply is sent only after the vote is stored."""
         replica = self._replica
         granted = self._election.grant(message, replica.log, now)
         reply = VoteReply(replica.group, replica.me, self._election.term, granted)

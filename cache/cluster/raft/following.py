@@ -1,4 +1,4 @@
-"""What a replica does with what its leader sends: entries, heartbeats, snapshots. Pure.
+"""The follower side of Raft: handles a leader's entries, heartbeats and snapshots. Pure.
 
 Source: Ongaro & Ousterhout 2014, §5.3 and Figure 2 (AppendEntries), §7 (InstallSnapshot).
 """
@@ -29,7 +29,7 @@ class Following:
         self._incoming = Incoming()
 
     def hear(self, message: Append | Heartbeat | Chunk) -> None:
-        """Do what the leader asks, and answer."""
+        """Handle a message from the leader, and reply."""
         match message:
             case Append():
                 self._replica.send(message.sender, self._append(message))
@@ -45,14 +45,14 @@ class Following:
         return self._replica.group, self._replica.me, term
 
     def _append(self, message: Append) -> AppendReply:
-        """Take in entries. What is reported as held is only what this message proved to be equal."""
+        """Merge the message's entries. The reply confirms only the prefix that is proven to match."""
         log, head = self._replica.log, self._head(message.term)
         last = message.prev_index + len(message.entries)
         if last <= log.commit:
             return AppendReply(*head, True, log.commit)  # Committed, so every leader has it.
         entries, prev_index, prev_term = message.entries, message.prev_index, message.prev_term
         if prev_index < log.commit:
-            entries = entries[log.commit - prev_index :]  # The rest is committed, and maybe gone.
+            entries = entries[log.commit - prev_index :]  # Skip committed, maybe compacted entries.
         elif log.term_at(prev_index) != prev_term:
             return AppendReply(*head, False, prev_index, *log.find_conflict(prev_index, prev_term))
         self._replica.merge(entries)
@@ -62,7 +62,7 @@ class Following:
     def _take_chunk(self, message: Chunk) -> AppendReply | ChunkReply:
         log, head = self._replica.log, self._head(message.term)
         if message.snapshot.index <= log.commit:
-            return AppendReply(*head, True, log.commit)  # Entries were faster.
+            return AppendReply(*head, True, log.commit)  # The log already covers the snapshot.
         held, snapshot = self._incoming.take(message)
         if snapshot is None:
             return ChunkReply(*head, message.snapshot.index, held)
@@ -71,23 +71,26 @@ class Following:
 
 
 class Incoming:
-    """The one snapshot that is being received, if any."""
+    """Assembles a snapshot from its chunks.
+
+    The follower reports how many bytes it has, and the leader continues from there. That handles lost,
+    repeated and late chunks, and a leader that restarts the transfer.
+    """
 
     def __init__(self) -> None:
         self._of: tuple[int, int, int, str] | None = None
         self._parts = bytearray()
 
     def take(self, chunk: Chunk) -> tuple[int, Snapshot | None]:
-        """Add a chunk; return the bytes held of its snapshot, and the snapshot when it is whole.
+        """Add a chunk; return the number of bytes received, and the snapshot once it is complete.
 
-        Chunks of two leaders are never mixed: equal states may be encoded in unequal bytes by
-        different releases.
+        Chunks of two leaders are never mixed, because different releases may encode one state differently.
         """
         identity = (chunk.term, chunk.snapshot.index, chunk.snapshot.term, chunk.sender)
         if self._of is None or identity > self._of:
             self._of, self._parts = identity, bytearray()
         elif identity != self._of:
-            return 0, None  # Late: a newer one is on its way.
+            return 0, None  # A newer snapshot is already being received.
         if chunk.offset == len(self._parts):
             self._parts += chunk.data
         held = len(self._parts)
@@ -98,5 +101,5 @@ class Incoming:
         return held, msgspec.structs.replace(chunk.snapshot, data=data)
 
     def drop(self) -> None:
-        """Forget what came."""
+        """Discard the partly received snapshot."""
         self._of, self._parts = None, bytearray()

@@ -1,4 +1,4 @@
-"""How a node brings a group into being, or finds out that there is one: the questions of `founding`."""
+"""Creates a group or discovers the existing one, by sending the requests that `founding` describes."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ from cache.metrics import Counter
 logger = logging.getLogger(__name__)
 
 RESERVED_FOR: Final = 3
-"""Times the time-out of a question: how long a member is reserved."""
+"""Duration of a member's reservation, in request timeouts."""
 
 Accept = Callable[[GroupReplica, bytes, str, tuple[ReplicaId, ...]], Awaitable[Reply]]
-"""Takes part in a group, here, if this member may."""
+"""Offers a new group to this member."""
 
 
 class Founder:
-    """Founds the groups of one node, when it is its turn."""
+    """Creates missing groups if this member has the lowest id."""
 
     def __init__(
         self,
@@ -63,20 +63,20 @@ class Founder:
         self._rng = rng
         self._accept = accept
         self._foundings = foundings
-        """Groups that this member began to found."""
+        """Counts this member's attempts to create a group."""
         self._reserved_for = RESERVED_FOR * directory.timeout
         self._mistake: Wait | None = None
-        """The last one that was logged."""
+        """The last misconfiguration that was logged."""
 
     def is_idle(self, group: GroupReplica) -> bool:
-        """Say why this member does not found now; return whether that lasts until the members change."""
+        """Return whether creating `group` must wait for a membership change, and record the reason."""
         present = [member.id for member in self._directory.stayers()]
         wait = may_ask(self._directory.me, present, self._config.expected_size)
         group.note_delay("" if wait is None else wait.reason)
         return wait is not None
 
     async def found(self, group: GroupReplica) -> None:
-        """Found the group, if all agree that there is none."""
+        """Create `group` if all members agree that it does not exist."""
         present = {member.id: member for member in self._directory.stayers()}
         answers = await self._ask(group, present)
         if group.witness.known != NO_GROUP:
@@ -89,13 +89,13 @@ class Founder:
                 logger.warning("raft.not_founded group=%s: %s", group.name, decision.reason)
                 self._mistake = decision
             return
-        group.note_delay("the founding is under way")
+        group.note_delay("it is being created")
         await self._reserve(group, [present[member] for member in decision.members])
 
     async def _ask(
         self, group: GroupReplica, present: dict[MemberId, Member]
     ) -> dict[MemberId, GroupView]:
-        """Return what each member knows, and learn of a group that lives."""
+        """Return each member's view of `group`, and learn of the group if it exists."""
         request = FindGroup(group.name)
         others = {
             one: (member, request) for one, member in present.items() if one != self._directory.me
@@ -118,8 +118,8 @@ class Founder:
         for one, answer in (await self._ask_each(others, request)).items():
             if isinstance(answer, Enlisted) and answer.replica:
                 replicas[one] = ReplicaId(answer.replica)
-        # If this member stood still meanwhile the answers may be of any age: of two founders each could
-        # then hold places that the other had held before.
+        # If this member stalled during the requests, the reservations may have expired. Two founders could
+        # then both count on the same members.
         is_late = self._clock.monotonic() - now >= self._reserved_for / 2
         if is_late or len(replicas) < len(chosen):
             group.note_delay("a member is reserved for another founder, or does not answer in time")
@@ -135,7 +135,7 @@ class Founder:
         chosen: list[Member],
         replicas: dict[MemberId, ReplicaId],
     ) -> None:
-        """Give the new group to its voters, to this member last."""
+        """Offer the new group to its voters, and to this member last."""
         candidates = [VoterCandidate(one.id, one.zone, one.host) for one in chosen]
         seated = choose((), candidates, self._config.voters).add
         voters = tuple(sorted(replicas[MemberId(one)] for one in seated))
@@ -147,7 +147,7 @@ class Founder:
             await self._accept(group, uuid, replicas[self._directory.me], voters)
 
     async def offer_again(self, group: GroupReplica) -> None:
-        """Offer an unborn group to those of its voters that may not have it; `birth` tells what they say."""
+        """Offer an unborn group to its other voters again, and record their replies in `group.birth`."""
         birth = group.birth
         assert birth is not None, "or the group is not unborn"
         uuid = group.witness.known
@@ -171,7 +171,7 @@ class Founder:
         answer = await self._directory.ask(member, message)
         if isinstance(answer, OfferAnswer) and answer.reply in tuple(Reply):
             return Reply(answer.reply)
-        return Reply.LATER  # It may have accepted.
+        return Reply.LATER  # The member may have accepted.
 
     async def _ask_each(self, members: list[Member], request: Request) -> dict[MemberId, object]:
         answers = await self._directory.ask_all({one.id: (one, request) for one in members})

@@ -1,27 +1,24 @@
-"""How a group begins, and why there are not two of it. Pure.
+"""The protocol that creates a group without creating two of the same name. Pure.
 
-Two rules carry it. A *life* of a member accepts one group of a name and never another (`Witness`); and a
-member founds only when it reserved `expected_size` members none of which had accepted one. The
-first group lives only if a majority of its v voters accepted it, and a second one needs
-`expected_size` others. So there is one group for certain while fewer than
+It has two rules. An instance of a member accepts only one group of a name (`Witness`). A member creates a
+group only after it reserved `expected_size` members that have accepted none. The first group needs a majority
+of its v voters, and a second one needs `expected_size` other members. So the group is unique if fewer than
 
     expected_size + (v + 1) / 2
 
-lives of members begin before every member has heard of the first group: five, for three members that are
-expected. A member in memory that restarts begins another life; one with a disk does not.
-The leader of a group tells every member of it (`KnowGroup`).
+instances start before every member knows the first group: five, if three members are expected. A restart
+counts as a new instance unless the member has a disk. The leader announces the group to all (`KnowGroup`).
 
-A founding goes like this, for the live member with the lowest id:
+The live member with the lowest id is the *founder*:
 
-1. Every live member that holds data, `expected_size` of them at least, is asked what it knows: no group, and
-   the same `expected_size`. One that does not answer puts the founding off.
-2. The first `expected_size` of them are *reserved*: each for one founder at a time, and for a while only, so
-   that a founder that dies blocks nobody. It tells the name that its log would have.
-3. The voters among them get the group; each writes the first entry of its log before it says yes.
+1. It queries all live members that may vote, at least `expected_size`. Each must respond, know no group and
+   have the same `expected_size`.
+2. It *reserves* the first `expected_size` of them, and each responds with its future replica id. A member has
+   one reservation at a time. The reservation expires, so a dead founder blocks no other.
+3. It offers the group to the voters among them. Each stores the first log entry before it accepts.
 
-The founder may die at any of these points. A group whose first leader is not yet elected is *unborn*: each
-voter that has it offers it to the others, until they accept, or until so many have answered that they
-never will that it cannot live; then it is given up (`Birth`).
+The founder may die at any step. A group is *unborn* until it elects its first leader. Each voter of an unborn
+group offers it to the others, and discards it once their rejections make a majority impossible (`Birth`).
 """
 
 from __future__ import annotations
@@ -38,10 +35,10 @@ from cache.cluster.raft.messages import ReplicaId
 CLOCK_BYTES: Final = 8
 RANDOM_BYTES: Final = 8
 GIVEN_UP_MAX: Final = 16
-"""Groups that were given up and are remembered."""
+"""Number of given-up groups that a member remembers."""
 
 NO_GROUP: Final = b""
-"""In place of a uuid: none is known."""
+"""The uuid that stands for "no known group"."""
 
 
 def new_uuid(wall: float, rng: Random) -> bytes:
@@ -50,65 +47,66 @@ def new_uuid(wall: float, rng: Random) -> bytes:
 
 
 def index_offset(uuid: bytes) -> int:
-    """Return what is added to the indexes of a group's log where they become fencing tokens.
+    """Return the offset that turns a group's log indexes into fencing tokens.
 
-    A group whose members all ended without a disk is gone, and the next one of its name begins at index 1.
-    Its tokens are higher all the same, because no group commits a million entries per second.
+    An in-memory group is lost when all its members stop, and the next one of its name begins at index 1.
+    Its tokens are still higher, because no group commits a million entries per second.
     """
     return int.from_bytes(uuid[:CLOCK_BYTES], "big")
 
 
 class Reply(IntEnum):
-    """What a member says to a group that is offered to it; the numbers are on the wire."""
+    """A member's reply to the offer of a group. The numbers are on the wire."""
 
     ACCEPTED = 1
     LATER = 2
-    """Nothing was heard: it may have accepted."""
+    """No response arrived, so the member may have accepted."""
     NEVER = 3
-    """It has another group, was reserved for another founder since, or the log that was meant is no more."""
+    """The member has another group, has a later reservation, or no longer has the addressed log."""
 
 
 @dataclass(slots=True)
 class Witness:
-    """What one life of a member knows of the groups of one name, and has promised."""
+    """The group and the reservation that one member instance has accepted for one group name."""
 
     known: bytes = NO_GROUP
-    """The group it accepted or heard of; it does not accept another one."""
+    """The uuid of the group that this member accepted or learned of. It accepts no other."""
     given_up: dict[bytes, None] = field(default_factory=dict)
-    """Groups that an operator gave up, the last few: they are not learned of again."""
+    """The latest groups that an operator gave up. This member ignores them."""
     _reserved: bytes = NO_GROUP
     _reserved_until: float = 0.0
 
     def reserve(self, uuid: bytes, now: float, seconds: float) -> bool:
-        """Promise to hold a place for that group for some seconds; return whether that is possible."""
+        """Reserve this member for the group `uuid` for `seconds`; return whether it was available."""
         if self.known != NO_GROUP or self._is_reserved_for_another(uuid, now):
             return False
         self._reserved, self._reserved_until = uuid, now + seconds
         return True
 
     def release(self, uuid: bytes) -> None:
-        """The founding was given up."""
+        """Cancel the reservation for the group `uuid`."""
         if self._reserved == uuid:
             self._reserved = NO_GROUP
 
     def accept(self, uuid: bytes) -> Reply:
-        """Take part in a group that may be unborn: only in the one this life was reserved for last.
+        """Accept a possibly unborn group, but only the one of the latest reservation.
 
-        1. A founder reserves b, c, d, and stands still. 2. When that time is over another one reserves
-        a, b, c, and a and c accept its group. 3. The first one goes on: d accepts, b must not.
+        1. A founder reserves b, c and d, and stalls.
+        2. The reservations expire. Another founder reserves a, b and c; a and c accept its group.
+        3. The first founder resumes. d accepts its group, so b must not.
         """
         if self.known == NO_GROUP and self._reserved == uuid:
             self.known = uuid
         return Reply.ACCEPTED if self.known == uuid else Reply.NEVER
 
     def learn(self, uuid: bytes) -> bool:
-        """Hear of a group that was born; return whether it is the one known here from now on."""
+        """Learn of a group that has had a leader; return whether it is now the known group."""
         if self.known == NO_GROUP and uuid not in self.given_up:
             self.known = uuid
         return self.known == uuid
 
     def give_up(self, uuid: bytes = NO_GROUP) -> None:
-        """Forget a group that can never have lived; with its uuid one that was lost, and for ever."""
+        """Discard the known group. With `uuid`, also ignore that group from now on."""
         self.known = self._reserved = NO_GROUP
         if uuid != NO_GROUP:
             self.given_up[uuid] = None
@@ -121,7 +119,7 @@ class Witness:
 
 @dataclass(frozen=True, slots=True)
 class Known:
-    """What a member says when it is asked whether it knows a group."""
+    """A member's response to the founder: its known group and its `expected_size`."""
 
     uuid: bytes
     expected_size: int
@@ -129,26 +127,26 @@ class Known:
 
 @dataclass(frozen=True, slots=True)
 class Proceed:
-    """Go on with the founding: these are to be reserved."""
+    """The decision to create the group and to reserve `members` for it."""
 
     members: tuple[MemberId, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Do not found now."""
+    """The decision not to create the group now."""
 
     reason: str
     is_mistake: bool = False
-    """Whether it lasts until somebody changes a configuration."""
+    """Whether the cause is a misconfiguration, which only an operator can correct."""
 
 
 def may_ask(me: MemberId, present: Sequence[MemberId], expected_size: int) -> Wait | None:
-    """Return why this member does not begin to found, or None when it is its turn."""
+    """Return why this member must not start creating a group; None if it may."""
     if len(present) < expected_size:
         return Wait(f"waits for {expected_size} members, sees {len(present)}")
     if me != min(present):
-        return Wait(f"waits for {min(present)} to found it")
+        return Wait(f"waits for {min(present)} to create it")
     return None
 
 
@@ -158,19 +156,19 @@ def decide(
     answers: Mapping[MemberId, Known],
     expected_size: int,
 ) -> Proceed | Wait:
-    """Return what follows from what the members said.
+    """Decide from the members' responses whether to create the group.
 
     Args:
         me: this member.
-        present: the live members that hold data and do not leave, this one included.
-        answers: what they know, this one included; one that did not answer is not in it.
-        expected_size: `ConsistentConfig.expected_size` here.
+        present: the live members that may vote and are not leaving, including this one.
+        answers: the responses that arrived, including this member's own.
+        expected_size: this member's `ConsistentConfig.expected_size`.
     """
     if wait := may_ask(me, present, expected_size):
         return wait
     silent = sorted(set(present) - set(answers))
     if silent:
-        return Wait(f"waits for an answer of {silent[0]}")
+        return Wait(f"waits for a response from {silent[0]}")
     for member in sorted(answers):
         answer = answers[member]
         if answer.uuid != NO_GROUP:
@@ -184,18 +182,18 @@ def decide(
 
 @dataclass(slots=True)
 class Birth:
-    """An unborn group, as one of its voters sees it."""
+    """Tracks the voters of a group that has not had a leader yet."""
 
     voters: tuple[ReplicaId, ...]
     never: dict[ReplicaId, None] = field(default_factory=dict)
-    """Those that answered that they will not take part."""
+    """The voters that rejected the group permanently."""
 
     def answered(self, voter: ReplicaId, reply: Reply) -> None:
-        """Take in what a voter said to the group."""
+        """Record a voter's reply to the offer."""
         if reply is Reply.NEVER and voter in self.voters:
             self.never[voter] = None
 
     @property
     def is_hopeless(self) -> bool:
-        """Whether a majority can never come together."""
+        """Whether the rejections make a majority impossible."""
         return (len(self.voters) - len(self.never)) * 2 <= len(self.voters)

@@ -1,12 +1,14 @@
-"""An operator's way out for a group in memory that lost a majority of its logs: give it up, on every member.
+"""Recovery from quorum loss: discards an in-memory group on every member at an operator's request.
 
-Nothing here decides that a majority is gone: a member gives up only when each of so many logs is known not to
-exist any more, because the member of that name lives and said so. What is only out of reach may come back.
+A log counts as lost only if a live member of its name reported that. An unreachable log may still return.
 
-1. Whoever is asked holds a replica, and knows the majority to be gone. 2. It asks every live member what it
-knows; if one follows a leader, nothing happens. 3. It tells all of them, itself last. Each forgets the group
-for ever (`Witness.given_up`), unless the logs that were named are no majority by what its own log says. If it
-dies in the middle nothing is founded, because a member that knows a group refuses; who is asked next goes on.
+1. The operator calls a member that has a replica and knows that the quorum is lost.
+2. That member queries all live members, and aborts if one of them follows a leader.
+3. It has all members discard the group permanently (`Witness.given_up`), itself last. A member rejects that
+   if the remaining logs are a majority in its own configuration.
+
+If the member dies in between, the members that still know the group prevent a new one. Another call resumes
+the work.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ class GivingUp:
         self._rpc = rpc
 
     def listen(self) -> None:
-        """Answer others."""
+        """Start handling the requests of other members."""
         self._rpc.register(ForgetGroup, self._on_forget)
 
     async def give_up(self, name: str, uuid: str) -> None:
@@ -41,7 +43,7 @@ class GivingUp:
         self._require_lost(group, uuid)
         known, gone = group.witness.known, [str(one) for one in group.gone]
         views = await self._ask(FindGroup(name))
-        # What others remember of this replica, which leads no more, or of logs that are gone, is old.
+        # A view that names this replica or a lost log as the leader is outdated.
         over = ("", group.me, *gone)
         leading = [v.leader for v in views.values() if v.uuid == known and v.leader not in over]
         if leading or group.leads:
@@ -54,7 +56,7 @@ class GivingUp:
         if silent or refusing:
             raise RejectedError(
                 f"group {name} is not given up: members that do not answer {silent}, members that "
-                f"know a majority that may live {refusing}; remove the cause and ask again"
+                f"know of a majority that may still exist {refusing}; remove the cause and retry"
             )
         async with group.changing:
             await self._host.forget(group)
@@ -63,7 +65,7 @@ class GivingUp:
         known = group.witness.known
         if known == NO_GROUP or known.hex() != uuid:
             raise RejectedError(
-                f"group {group.name} has the uuid {known.hex() or 'of none'} here, not {uuid!r}"
+                f"group {group.name} has the uuid {known.hex() or '(none)'} here, not {uuid!r}"
             )
         if self._host.has_disk:
             raise RejectedError(
@@ -80,7 +82,7 @@ class GivingUp:
         return {one.id: one for one in directory.live().values() if one.id != directory.me}
 
     async def _ask(self, request: Request) -> dict[str, GroupView]:
-        """Return what the other live members say, by their ids."""
+        """Send `request` to all other live members; return their views by member id."""
         directory = self._host.directory
         live = {one.id: one for one in directory.live().values() if one.id != directory.me}
         answers = await directory.ask_all({one: (member, request) for one, member in live.items()})
@@ -100,7 +102,7 @@ class GivingUp:
 
 
 def _is_lost(group: GroupReplica, gone: Iterable[str]) -> bool:
-    """Return whether a majority is gone by what the log here says; without a log there is nothing to lose."""
+    """Return whether the quorum of the local configuration is lost; True without a local replica."""
     status = group.status()
     if status is None:
         return True

@@ -1,4 +1,4 @@
-"""One group on one node: its replica, if it is here, and the questions that wait for its state."""
+"""One group on one node: the known leader, the local replica if there is one, and the waiting queries."""
 
 from __future__ import annotations
 
@@ -36,17 +36,17 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 HELD_MAX: Final = 10_000
-"""Questions that wait here for one group; further ones are refused."""
+"""Limit of long polls at one leader. Further ones are rejected."""
 
 FOREIGN_MAX: Final = 8
-"""Other groups of the same name that are remembered, for whoever looks into it."""
+"""Number of other groups of the same name that are remembered for diagnosis."""
 
 LOG_ID_BITS: Final = 64
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostContext:
-    """What the groups of a node have in common."""
+    """The services that all groups of a node share."""
 
     member_name: str
     store: Callable[[], str]
@@ -57,41 +57,41 @@ class HostContext:
     scope: Scope
     make_machine: Callable[[], QueryMachine]
     send: Callable[[bytes, ReplicaId, AnyMessage], None]
-    """Of the group with that uuid, best effort."""
+    """Sends a message within the group with the given uuid, best effort."""
     wake: Callable[[GroupId], None]
-    """Something changed in a group: look after it."""
+    """Wakes a group's maintenance task."""
 
 
 class GroupReplica:
-    """A group, as this node knows it."""
+    """Tracks one group on this node, runs its local replica, and serves calls while that replica leads."""
 
     def __init__(self, name: GroupId, context: HostContext) -> None:
         self._context = context
         self.name = name
         self.me = self.new_log()
-        """The log that is here, or would be."""
+        """Id of the local replica, or of the next one if there is none."""
         self.witness = Witness()
         self.replica: RaftGroup | None = None
         self.birth: Birth | None = None
         """The first voters, while the group may be unborn."""
         self.leader: ReplicaId | None = None
-        """Who was said to lead last, in `leader_term`."""
+        """The latest known leader, in `leader_term`."""
         self.leader_term = 0
         self.gone: dict[ReplicaId, None] = {}
         """Members of the group whose log does not exist any more."""
         self.foreign: dict[bytes, None] = {}
         """Other groups of the same name."""
         self.is_wanted = context.config.found_at_start
-        """Whether it is to be founded if there is none."""
+        """Whether to create the group if it does not exist."""
         self.waits_for = ""
-        """Why there is no group yet."""
+        """The reason why the group does not exist yet."""
         self.changing = asyncio.Lock()
-        """Guards what is stored while a replica begins or ends."""
+        """Guards the stored log while a replica is created or removed."""
         self.leaderless_since: float | None = None
         self._machine: QueryMachine | None = None
         self._awaiting_leader: dict[asyncio.Future[bool], None] = {}
         self._asked: dict[asyncio.Future[messages.Reply], ReplicaId] = {}
-        """Calls under way to other members, and whom each takes for the leader."""
+        """Pending remote calls, each with the leader that it was sent to."""
         self._held: dict[bytes, dict[asyncio.Future[bool], None]] = {}
         self._held_count = 0
 
@@ -100,7 +100,7 @@ class GroupReplica:
         self.me = self.new_log()
 
     def new_log(self) -> ReplicaId:
-        """Return a name that no log had before."""
+        """Return a new unique replica id."""
         number = self._context.rng.getrandbits(LOG_ID_BITS)
         return replica_id(self._context.member_name, f"{self._context.store()}{number:016x}")
 
@@ -109,7 +109,7 @@ class GroupReplica:
     def begin(
         self, persisted: Persisted, storage: LogStorage | None, birth: Birth | None = None
     ) -> None:
-        """Take part, from what is stored; `birth` tells the voters of a group that may be unborn."""
+        """Start the local replica from `persisted`. Pass `birth` if the group may be unborn."""
         context = self._context
         self._machine = context.make_machine()
         self.birth = birth
@@ -133,13 +133,13 @@ class GroupReplica:
         logger.info("raft.replica group=%s replica=%s uuid=%s", self.name, self.me, uuid.hex())
 
     def resume(self, kept: StoredLog, storage: LogStorage) -> None:
-        """Take part with the log that a former process of this member left."""
+        """Start the local replica from the log that an earlier process of this member stored."""
         self.me = replica_id(self._context.member_name, kept.log_id)
         self.witness.known = kept.uuid
         self.begin(kept.persisted, storage, _birth_of(kept.persisted))
 
     def end(self, reason: str) -> None:
-        """Take part no longer: the log is no more, and what comes next has another name."""
+        """Stop and discard the local replica. The next one gets a new id."""
         logger.info("raft.replica_ended group=%s replica=%s: %s", self.name, self.me, reason)
         self.close()
         self.replica = self._machine = self.birth = None
@@ -147,37 +147,37 @@ class GroupReplica:
         self.renew_id()
 
     def forget(self) -> None:
-        """Know nothing of the group any more, and never hear of it again."""
+        """Discard everything known about the group, and ignore its uuid from now on."""
         self.witness.give_up(self.witness.known)
         self.leader, self.leader_term = None, 0
         self.gone.clear()
         self.foreign.clear()
 
     def close(self) -> None:
-        """Stop at once."""
+        """Stop the local replica and wake all long polls."""
         if self.replica is not None:
             self.replica.close()
         self._release_all()
 
     def status(self) -> Status | None:
-        """Return the state of the replica here, if it takes part."""
+        """Return the status of the local replica; None unless it is running."""
         replica = self.replica
         return None if replica is None or replica.halted is not None else replica.status()
 
     def digest(self) -> tuple[int, int] | None:
-        """Return the index and a digest of the state of the replica here, if it takes part."""
+        """Return the applied index and state digest of the local replica; None unless it is running."""
         replica = self.replica
         return None if replica is None or replica.halted is not None else replica.digest()
 
     @property
     def leads(self) -> bool:
-        """Whether the replica here believes to lead."""
+        """Whether the local replica has the leader role."""
         status = self.status()
         return status is not None and status.role is Role.LEADER
 
     @property
     def has_state(self) -> bool:
-        """Whether anything was ever put into the group, as far as this node knows."""
+        """Whether the local replica has applied a session, a command or a snapshot."""
         return self.replica is not None and self.replica.has_state
 
     @property
@@ -188,7 +188,7 @@ class GroupReplica:
 
     @property
     def is_lost(self) -> bool:
-        """Whether a majority of the logs does not exist any more: nothing can be agreed on again."""
+        """Whether at least half of the voters' logs are gone, so that nothing can be committed again."""
         status = self.status()
         if status is None:
             return False
@@ -215,15 +215,15 @@ class GroupReplica:
         )
         self._context.wake(self.name)
 
-    # -- what is known ---------------------------------------------------------------------------
+    # -- this node's view ------------------------------------------------------------------------
 
     def hear(self, leader: ReplicaId, term: int) -> None:
-        """Note who leads; what is older than what is known is not believed."""
+        """Record the leader of `term`, unless a later term is known."""
         if term < self.leader_term:
             return
         is_news = term > self.leader_term
         self.leader, self.leader_term = leader, term
-        if is_news:  # Not who was doubted, and is heard of again: callers would wake each other.
+        if is_news:  # Not for a rediscovered leader, because callers would keep waking each other.
             self._wake_held(self._awaiting_leader)
             for call, asked in self._asked.items():
                 if asked != leader and not call.done():
@@ -263,9 +263,9 @@ class GroupReplica:
     async def asked(
         self, leader: ReplicaId, call: asyncio.Future[messages.Reply]
     ) -> messages.Reply:
-        """Return the answer to a call of the leader; it fails when another leader is heard of.
+        """Await a remote call to `leader`; fail it as soon as another leader becomes known.
 
-        A leader that hangs is replaced long before its member is declared dead.
+        The group replaces a stalled leader long before its member is declared dead.
         """
         self._asked[call] = leader
         try:
@@ -274,10 +274,10 @@ class GroupReplica:
             del self._asked[call]
 
     def hear_replica(self) -> None:
-        """Hear of the leader that the replica here knows, if that is news.
+        """Adopt the leader that the local replica knows, if its term is later.
 
-        A replica that was elected says so when its first entry is durable; calls begun before that would go
-        to the former leader, and wait for an answer.
+        A new leader reports its role only after its first entry is durable. Calls before that would go to the
+        previous leader and wait there.
         """
         replica = self.replica
         if replica is None or replica.leader in (None, self.leader):
@@ -287,7 +287,7 @@ class GroupReplica:
             self.hear(status.leader, status.term)
 
     async def await_leader(self, timeout: float) -> None:
-        """Return when one of a later term is heard of, or after so many seconds."""
+        """Wait until the leader of a later term becomes known, at most `timeout` seconds."""
         future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._awaiting_leader[future] = None
         try:
@@ -296,7 +296,7 @@ class GroupReplica:
             del self._awaiting_leader[future]
 
     def learn(self, view: GroupView) -> bool:
-        """Take in what another member knows of the group; return whether it is the same one."""
+        """Merge another member's view; return whether it describes the known group."""
         if view.uuid == NO_GROUP or not view.born:
             return False
         if not self.know(view.uuid):
@@ -306,7 +306,7 @@ class GroupReplica:
         return True
 
     def know(self, uuid: bytes) -> bool:
-        """Hear that a group lives; return whether it is the one known here from now on."""
+        """Record that the group `uuid` exists; return whether it is now the known group."""
         if self.witness.learn(uuid):
             return True
         if uuid not in self.witness.given_up:
@@ -327,7 +327,7 @@ class GroupReplica:
         )
 
     def view(self) -> GroupView:
-        """Return what this node knows of the group."""
+        """Return this node's view of the group."""
         status = self.status()
         uuid, expected = self.witness.known, self._context.config.expected_size
         if status is None:
@@ -347,7 +347,7 @@ class GroupReplica:
         )
 
     def offered(self, uuid: bytes, replica: str) -> Reply:
-        """Return what to say to a group whose first voter this node is to be, by that log."""
+        """Accept or reject the offer to be the initial voter `replica` of the group `uuid`."""
         if replica != self.me:
             return Reply.NEVER
         return self.witness.accept(uuid)
@@ -355,7 +355,7 @@ class GroupReplica:
     # -- calls -----------------------------------------------------------------------------------
 
     def _refusal(self, uuid: bytes) -> GroupAnswer | None:
-        """Return why a call is not for this node, or None if it leads that group."""
+        """Return the rejection of a call to the group `uuid`; None if this node leads it."""
         replica = self.replica
         if uuid != self.witness.known:
             return GroupAnswer(Outcome.NO_GROUP)
@@ -366,17 +366,19 @@ class GroupReplica:
         return None
 
     async def call(self, message: CallGroup) -> GroupAnswer:
-        """Bring an entry into the log, as the leader.
+        """Propose an entry as the leader; return its outcome.
 
         Raises:
-            OverloadedError: not applied.
-            RemoteProtocolError: this kind of entry is not for others to bring.
+            OverloadedError: the entry was not applied.
+            RemoteProtocolError: callers may not propose this kind of entry.
         """
         if message.kind not in CALLABLE:
-            raise RemoteProtocolError(f"an entry of kind {message.kind} may not be brought")
+            raise RemoteProtocolError(
+                f"an entry of kind {message.kind} may not be proposed by a caller"
+            )
         if refusal := self._refusal(message.uuid):
             return refusal
-        assert self.replica is not None, "or it would be refused"
+        assert self.replica is not None, "otherwise the call was rejected"
         try:
             applied = await self.replica.propose(
                 message.data,
@@ -393,16 +395,16 @@ class GroupReplica:
         return GroupAnswer(OUTCOMES[applied.effect], applied.answer)
 
     async def query(self, message: QueryGroup) -> GroupAnswer:
-        """Answer a question from the state, after a barrier; hold it until there is an answer.
+        """Answer a query after a read barrier, long-polling for up to `message.wait` seconds.
 
         Raises:
-            OverloadedError: too many questions wait.
-            NoQuorumError: no majority answered in time.
+            OverloadedError: too many queries are waiting.
+            NoQuorumError: no majority responded in time.
         """
         if refusal := self._refusal(message.uuid):
             return refusal
         replica, machine = self.replica, self._machine
-        assert replica is not None, "or it would be refused"
+        assert replica is not None, "otherwise the call was rejected"
         assert machine is not None, "there is one with each replica"
         try:
             await replica.read(timeout=message.remaining, lease=message.lease)
@@ -416,13 +418,13 @@ class GroupReplica:
         return await self._hold(message, machine)
 
     async def _hold(self, message: QueryGroup, machine: QueryMachine) -> GroupAnswer:
-        """Ask again whenever the object changes.
+        """Evaluate the query again whenever its object changes.
 
-        What was applied here after the barrier is committed, and contains all that was acknowledged
-        before the question: no further barrier is needed.
+        No further barrier is needed, because every later state is committed and contains all writes that were
+        acknowledged before the query.
         """
         if self._held_count >= HELD_MAX:
-            raise OverloadedError(f"group {self.name}: {HELD_MAX} questions wait here already")
+            raise OverloadedError(f"group {self.name}: {HELD_MAX} queries are already waiting")
         ends_at = self._context.clock.monotonic() + message.wait
         topic = machine.topic(message.data)
         self._held_count += 1
@@ -439,7 +441,7 @@ class GroupReplica:
             self._held_count -= 1
 
     async def _changed(self, topic: bytes, timeout: float) -> bool:
-        """Return when an object changed, or this node leads no longer; False when it took too long."""
+        """Wait until the object `topic` changes or leadership is lost; return False on timeout."""
         waiting = self._held.setdefault(topic, {})
         future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         waiting[future] = None
@@ -468,7 +470,7 @@ class GroupReplica:
 
 
 def _birth_of(persisted: Persisted) -> Birth | None:
-    """Return the first voters, if a log holds nothing but them."""
+    """Return the initial voters if the log contains only the initial configuration."""
     if persisted.snapshot.index or len(persisted.entries) != 1:
         return None
     return Birth(tuple(map(ReplicaId, decode_members(persisted.entries[0].data).voters)))

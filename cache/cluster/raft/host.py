@@ -1,8 +1,8 @@
-"""The Raft groups of one node: which replicas are here, what reaches them, and who looks after them.
+"""Hosts the Raft replicas of one node: delivers their messages and maintains their groups.
 
-A node without a group founds one when it is its turn, or hears of one; a leader keeps the voters right; a
-replica that was removed ends. A message for a log that is no more is answered by saying so (`ReplicaGone`),
-which lets the leader replace it at once. That is a hint: every change needs a majority, whatever was said.
+A node creates a missing group or learns of the existing one. A leader maintains the voters. A removed replica
+stops. A member answers a message for a lost log with `ReplicaGone`, so that the leader can replace that log
+at once. This is only a hint, because every change still needs a majority.
 """
 
 from __future__ import annotations
@@ -70,10 +70,10 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 STRAY_AFTER: Final = 2.0
-"""Times `election_timeout_max` without a leader, until a replica asks whether it was removed."""
+"""Time without a leader until a replica checks whether it was removed, in units of `election_timeout_max`."""
 
 NAMESAKES_MAX: Final = 256
-"""Namesakes whose stores a member remembers; the oldest are discarded."""
+"""Number of stores of same-named members that a member remembers; the oldest are discarded."""
 
 M = TypeVar("M")
 
@@ -81,17 +81,17 @@ SINGLE: Final = GroupId("main")
 
 
 def group_names(count: int) -> list[GroupId]:
-    """Return the names of so many groups."""
+    """Return the names of `count` groups."""
     return [SINGLE] if count == 1 else [GroupId(f"{SINGLE}-{number}") for number in range(count)]
 
 
 def group_of(name: str, groups: list[GroupId]) -> GroupId:
-    """Return the group that has the object of that name."""
+    """Return the group that holds the object `name`."""
     return groups[xxh3_64_intdigest(name.encode()) % len(groups)]
 
 
 class RaftHost:
-    """What one node has of every group, and knows of it."""
+    """Connects the groups of one node to its network, membership and storage."""
 
     def __init__(
         self,
@@ -116,7 +116,7 @@ class RaftHost:
         self._closed = False
         self._last: tuple[AnyMessage | None, bytes] = None, b""
         self._logs = logs
-        """Where replicas are kept; None: in memory."""
+        """The storage of the logs; None keeps them in memory."""
         self.has_disk = logs is not None
         foundings = metrics.counter("raft.foundings")
         self.founder = Founder(config, self.directory, clock, rng, self._accept, foundings)
@@ -138,21 +138,21 @@ class RaftHost:
         }
         self._wakes = {name: asyncio.Event() for name in self.groups}
         self._namesakes: dict[MemberId, None] = {}
-        """Other live members of this one's name."""
+        """Other live members with this member's name."""
         self._other_stores: deque[str] = deque(maxlen=NAMESAKES_MAX)
-        """Stores of those that have answered: they are no earlier lives of this member."""
+        """Stores of the namesakes that responded, and so are not earlier instances of this member."""
         self.held_count = 0
-        """Queries of this node that leaders hold."""
+        """Number of this node's long polls in progress at leaders."""
         self._gone_told = metrics.counter("raft.gone_told")
         self._unreachable = metrics.counter("raft.unreachable")
         metrics.gauge("raft.replicas", lambda: sum(h.status() is not None for h in self._all()))
         metrics.gauge("raft.leads", lambda: sum(group.leads for group in self._all()))
 
     async def load(self) -> None:
-        """Take up the logs that a former process of this member left.
+        """Resume the logs that an earlier process of this member stored.
 
-        One that is damaged is forgotten: what it promised is not known any more, so that it never votes
-        again, and this member joins anew, as another replica.
+        A damaged log is discarded, because its votes and acknowledgements are unknown. This member then
+        rejoins the group as a new replica.
 
         Raises:
             CorruptStorageError: a log is damaged, and may be the only one of its group.
@@ -181,7 +181,7 @@ class RaftHost:
                 group.renew_id()
 
     def listen(self) -> None:
-        """Answer others."""
+        """Start handling the requests of other members."""
         register = self._rpc.register
         register(FindGroup, self._on_find)
         register(KnowGroup, self._on_know)
@@ -194,7 +194,7 @@ class RaftHost:
         self._rpc.register_notice(ReplicaGone, self._on_gone)
 
     def start(self) -> None:
-        """Look after the groups, once the members are known: one that joins must not found."""
+        """Start maintaining the groups. Call it after the join, or this member might create duplicates."""
         self._membership.subscribe(self._wake_all)
         self._membership.subscribe(self._find_namesakes)
         self._find_namesakes()
@@ -202,7 +202,7 @@ class RaftHost:
             self._scope.spawn(self._look_after(name), name=f"raft.{name}")
 
     def close(self) -> None:
-        """Take part no longer."""
+        """Stop all replicas."""
         self._closed = True
         for group in self._all():
             group.close()
@@ -210,13 +210,13 @@ class RaftHost:
     def _all(self) -> list[GroupReplica]:
         return list(self.groups.values())
 
-    # -- what others ask of this node ------------------------------------------------------------
+    # -- requests --------------------------------------------------------------------------------
 
     def group(self, name: str) -> GroupReplica:
-        """Return a group as this node knows it.
+        """Return the group `name`.
 
         Raises:
-            RemoteProtocolError: there is none of that name; `ConsistentConfig.groups` differs.
+            RemoteProtocolError: the name is unknown, because `ConsistentConfig.groups` differs.
         """
         group = self.groups.get(GroupId(name))
         if group is None:
@@ -227,13 +227,13 @@ class RaftHost:
 
     @property
     def may_take_part(self) -> bool:
-        """Whether this member may have replicas: it votes, and stays."""
+        """Whether this member may take new replicas: it may vote and is not leaving."""
         local = self._membership.local()
         return local.votes and not local.leaving and not self._closed
 
     @contextmanager
     def holding(self, seconds: float) -> Iterator[None]:
-        """Count a query that the leader holds for `seconds`. It does so even if the caller is cancelled."""
+        """Count a long poll of `seconds`. The leader continues it even if the caller is cancelled."""
 
         def release() -> None:
             self.held_count -= seconds > 0
@@ -282,7 +282,7 @@ class RaftHost:
         async with group.changing:
             if not self.may_take_part:
                 return Enlisted("")
-            if not group.know(message.uuid):  # Only a leader enlists: the group was born.
+            if not group.know(message.uuid):  # Only a leader enlists, so the group exists.
                 return Enlisted("")
             if group.replica is None:
                 await self._begin(group, Persisted())
@@ -296,13 +296,13 @@ class RaftHost:
         group = self.group(message.group)
         voters = tuple(map(ReplicaId, message.voters))
         if message.replica not in voters:
-            raise RemoteProtocolError(f"{message.replica} is no voter of the group it is offered")
+            raise RemoteProtocolError(f"{message.replica} is not a voter of the offered group")
         return OfferAnswer(await self._accept(group, message.uuid, message.replica, voters))
 
     async def _accept(
         self, group: GroupReplica, uuid: bytes, replica: str, voters: tuple[ReplicaId, ...]
     ) -> Reply:
-        """Become one of the first voters; the first entry is durable when this says so."""
+        """Handle the offer to be an initial voter. The first entry is durable before it is accepted."""
         async with group.changing:
             reply = group.offered(uuid, replica)
             if reply is Reply.ACCEPTED and group.replica is None:
@@ -312,7 +312,7 @@ class RaftHost:
     async def _begin(
         self, group: GroupReplica, persisted: Persisted, birth: Birth | None = None
     ) -> None:
-        """Take part with a new log, which is durable when this returns; `changing` is held."""
+        """Store a new log and start its replica. The caller holds `group.changing`."""
         if self._logs is not None:
             log_id = group.me.rpartition("/")[2]
             uuid = group.witness.known
@@ -321,7 +321,7 @@ class RaftHost:
         self._wake(group.name)
 
     async def _end(self, group: GroupReplica, reason: str) -> None:
-        """Take part no longer, and forget the log; `changing` is held."""
+        """Stop the replica and remove its log. The caller holds `group.changing`."""
         replica = group.replica
         group.end(reason)
         if replica is not None:
@@ -330,7 +330,7 @@ class RaftHost:
             await self._logs.forget(group.name)
 
     async def forget(self, group: GroupReplica) -> None:
-        """Give a group up; `changing` is held."""
+        """Discard `group` permanently. The caller holds `group.changing`."""
         await self._end(group, "an operator gave it up")
         group.forget()
         self._wake(group.name)
@@ -344,20 +344,20 @@ class RaftHost:
     def _answer(
         self, serve: Callable[[M], Awaitable[WireReply]], message: M
     ) -> Awaitable[WireReply]:
-        """Serve a request in a task; the coroutine that serves it begins there, or never exists."""
+        """Serve a request in a task. The task creates the coroutine, so none is left unawaited."""
         future: asyncio.Future[WireReply] = asyncio.get_running_loop().create_future()
 
         async def run() -> None:
             try:
                 reply = await serve(message)
-            except Exception as error:  # noqa: BLE001 - the root of a task: this is its answer
+            except Exception as error:  # noqa: BLE001 - the task's root passes it to the caller
                 if not future.done():
                     future.set_exception(error)
             else:
                 if not future.done():
                     future.set_result(reply)
             finally:
-                future.cancel()  # Cancelled itself; otherwise this does nothing.
+                future.cancel()  # This has an effect only if the task was cancelled.
 
         if self._closed:
             raise ClosedError("this member is closing")
@@ -374,7 +374,7 @@ class RaftHost:
             self._rpc.notify(address, RaftNotice(uuid, to, self._encoded(message)))
 
     def _encoded(self, message: AnyMessage) -> bytes:
-        """Return the bytes of a message, which may go to several one after another."""
+        """Encode `message`, once for consecutive sends to several replicas."""
         if self._last[0] is not message:
             self._last = message, encode(message)
         return self._last[1]
@@ -396,7 +396,7 @@ class RaftHost:
         message = decode_message(notice.body)
         if not self.directory.speaks_for(peer.member, message.sender):
             return
-        group.mark_present(message.sender)  # A namesake may have answered while it was away.
+        group.mark_present(message.sender)  # A namesake may have reported it as gone.
         if isinstance(message, Heartbeat) and message.commit > replica.last_index:
             replica.close()
             self._scope.spawn(self._end_rolled_back(group), name="raft.end")
@@ -404,7 +404,7 @@ class RaftHost:
             replica.receive(message)
 
     async def _end_rolled_back(self, group: GroupReplica) -> None:
-        """Discard a log that lacks entries which it acknowledged; a heartbeat commits no others."""
+        """Discard a log that lacks entries it acknowledged, as a heartbeat's commit index has shown."""
         logger.error(
             "raft.log_rolled_back group=%s replica=%s: the log lacks entries that it acknowledged, as an"
             " old copy of a data_dir does. This member joins the group again with a new log",
@@ -414,11 +414,14 @@ class RaftHost:
             await self._end(group, "it lacks entries that it acknowledged")
 
     async def _begin_as(self, group: GroupReplica, notice: RaftNotice) -> None:
-        """Begin with an empty log, where the group counts on this one, and its offer was lost.
+        """Start an empty replica for an initial voter that missed its offer.
 
-        1. A founder offers the group to three. 2. Two accept; the offer to the third is lost. 3. The group
-        elects a leader, so that nobody offers it any more. 4. One of the two dies. This log has
-        promised nothing so far, so that it may vote as one that lags behind.
+        1. A founder offers the group to three members.
+        2. Two accept. The offer to the third is lost.
+        3. The group elects a leader, so the offers stop.
+        4. One of the two dies, and the group needs the third.
+
+        The third has acknowledged nothing, so it may vote like any lagging replica.
         """
         async with group.changing:
             if group.replica is not None or self._closed:
@@ -427,14 +430,14 @@ class RaftHost:
                 await self._begin(group, Persisted())
 
     def _tell_gone(self, notice: RaftNotice, peer: Peer) -> None:
-        """Say that a log of this member is no more; of another member's nothing is known here."""
+        """Report the addressed log as gone, provided that it has this member's name."""
         if replica_member(notice.target) == self.directory.my_name and peer.address is not None:
             self._gone_told.add()
             is_foreign = replica_store(notice.target) in self._other_stores
             self._rpc.notify(peer.address, ReplicaGone(notice.uuid, "", notice.target, is_foreign))
 
     def _on_gone(self, notice: ReplicaGone, peer: Peer) -> None:
-        """Believe a member about its own logs only."""
+        """Record a lost log. Only the log's own member may report it."""
         replica = ReplicaId(notice.replica)
         if peer.member is None or not self.directory.speaks_for(peer.member, replica):
             return
@@ -465,9 +468,9 @@ class RaftHost:
                 self._scope.spawn_if_open(self._meet(other), name="raft.namesake")
 
     async def _meet(self, other: Member) -> None:
-        """Find out whether a namesake runs beside this member, or is its earlier life.
+        """Find out whether the same-named member `other` is running, or is an earlier instance of this one.
 
-        Clones stop their replicas for good. In a later split each of them would vote on its own side.
+        Clones stop their replicas permanently, because in a later split each would vote on its own side.
         """
         while await self.directory.ask(other, StreamPing(target=other.id)) is None:
             await asyncio.sleep(self.directory.timeout)
@@ -484,7 +487,7 @@ class RaftHost:
         for group in self._all():
             group.close()
 
-    # -- looking after the groups ----------------------------------------------------------------
+    # -- maintenance -----------------------------------------------------------------------------
 
     def _wake(self, name: GroupId) -> None:
         self._wakes[name].set()
@@ -510,13 +513,13 @@ class RaftHost:
                     await wake.wait()
 
     async def _step(self, group: GroupReplica) -> float:
-        """Do what a group needs of this node; return the seconds until it should be looked at again."""
+        """Run one maintenance step for `group`; return the seconds until the next one."""
         soon = self.config.raft.election_timeout_min * (1 + self._rng.random())
         status = group.status()
         if group.replica is None:
             return await self._without_replica(group, soon)
         if status is None:
-            return math.inf  # Halted: it says that it is gone, and may be enlisted anew.
+            return math.inf  # A halted replica reports itself as gone.
         keeper = self._keepers[group.name]
         if group.leads:
             beat = self.config.raft.heartbeat_interval
@@ -527,7 +530,7 @@ class RaftHost:
             if is_voter(status.members, group.me):
                 return math.inf
             await self._end_if_removed(group)
-            # One that knows of its removal stays only until somebody confirms it.
+            # A replica that knows of its removal stays only until another member confirms it.
             return self.config.replace_after if group.me in status.members.learners else patience
         if group.is_unborn:
             await self.founder.offer_again(group)
@@ -548,11 +551,11 @@ class RaftHost:
     async def _give_up_if_hopeless(self, group: GroupReplica) -> None:
         async with group.changing:
             if group.birth is not None and group.birth.is_hopeless and group.is_unborn:
-                await self._end(group, "its group was never born, and cannot be any more")
+                await self._end(group, "too many initial voters rejected its group")
                 group.witness.give_up()
 
     async def _end_if_removed(self, group: GroupReplica) -> None:
-        """End a replica that the present leader does not count among the members."""
+        """Remove the local replica if an up-to-date member's configuration no longer contains it."""
         asked = group.status()
         if asked is None:
             return
@@ -569,15 +572,15 @@ class RaftHost:
             later = view.term >= status.term and view.commit >= status.commit
             if later and view.leader and group.me not in (*view.voters, *view.learners):
                 async with group.changing:
-                    await self._end(group, "it is no member any more")
+                    await self._end(group, "it was removed from the group")
                 return
 
     # -- leaving ---------------------------------------------------------------------------------
 
     def voting(self, *, with_state: bool = False) -> list[str]:
-        """Return the groups in which this node still has a vote; `with_state`: and state in memory.
+        """Return the groups in which this node votes; `with_state`: only those with state in memory.
 
-        A group that lost a majority of its logs does not count: nobody can take the vote.
+        Groups that lost their quorum are left out, because they cannot move the vote to another member.
         """
         return [
             group.name

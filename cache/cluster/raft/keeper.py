@@ -1,7 +1,7 @@
-"""What the leader of a group does about its voters: learner first, then a joint change, one step at a time.
+"""Maintains a group's voters on its leader: adds a learner first, then promotes it by a joint change.
 
-Every step rests on the members in force and on who is there *now*: a leader that dies between two of them
-leaves nothing that the next one would have to know.
+Each step depends only on the current configuration and the live members. A new leader can therefore continue
+after any step.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from cache.errors import CacheError, RejectedError
 logger = logging.getLogger(__name__)
 
 DECLINED_FOR: Final = 5.0
-"""Seconds for which a member that could not be enlisted is passed over."""
+"""Seconds for which the leader skips a member that it could not enlist."""
 
 
 class Keeper:
-    """Keeps the voters of one group, while the replica here leads."""
+    """Maintains the voters of one group while the local replica leads."""
 
     def __init__(
         self,
@@ -47,13 +47,13 @@ class Keeper:
         """Members that know the group."""
 
     def forget(self) -> None:
-        """Begin to count anew: somebody else led meanwhile."""
+        """Reset all observations, because this replica does not lead."""
         self._dead_since.clear()
         self._declined.clear()
         self._told.clear()
 
     async def step(self) -> bool:
-        """Do what is next; return whether there is nothing to do until something changes."""
+        """Take the next step; return whether nothing remains to do until something changes."""
         group = self._group
         status, replica = group.status(), group.replica
         if status is None or replica is None or not group.leads:
@@ -84,7 +84,7 @@ class Keeper:
         self._dead_since = {one: at for one, at in self._dead_since.items() if one in known}
 
     async def _tell_all(self) -> bool:
-        """Tell members of the group, lest they found another; return whether all know."""
+        """Announce the group so that no member creates another; return whether all members know it."""
         group = self._group
         live = {member.id: member for member in self._directory.stayers()}
         self._told = {one: None for one in self._told if one in live}
@@ -97,17 +97,17 @@ class Keeper:
         answers = await self._directory.ask_all(requests)
         for one, view in answers.items():
             if isinstance(view, GroupView):
-                group.learn(view)  # It may know another one, which is noted.
+                group.learn(view)  # This records a second group of the same name, if any.
                 self._told[one] = None
         return len(answers) == len(untold)
 
-    # -- who is there ----------------------------------------------------------------------------
+    # -- liveness --------------------------------------------------------------------------------
 
     def _judge(self, replica: ReplicaId) -> Voter:
         return Voter(replica, self._holder(replica), self._fate(replica))
 
     def _holder(self, replica: ReplicaId) -> str:
-        """Return the id of the member that has a replica; the replica's own if that member is away."""
+        """Return the id of the member that has `replica`; the replica id if that member is not live."""
         member = self._directory.member_of(replica)
         return replica if member is None else member.id
 
@@ -144,7 +144,7 @@ class Keeper:
     async def _next(
         self, members: Members, plan: VoterPlan
     ) -> tuple[tuple[str, ...], tuple[str, ...]] | None:
-        """Return the next voters and learners, or None when these are right."""
+        """Enlist missing learners; return the next voters and learners, or None for no change."""
         learning = {self._holder(one): one for one in self._learners(members)}
         new = [member_id for member_id in plan.add if member_id not in learning]
         enlisted = [one for member_id in new if (one := await self._enlist(member_id)) is not None]
@@ -159,7 +159,7 @@ class Keeper:
         return voters, ()
 
     async def _enlist(self, member_id: str) -> ReplicaId | None:
-        """Return the log that a member has, or will have, for this group."""
+        """Have a member start a replica of this group; return its id, or None on failure."""
         member = self._directory.live().get(member_id)
         if member is None:
             return None

@@ -1,7 +1,7 @@
-"""What a replica does while it leads: one object per leadership, gone when it ends. Pure.
+"""The leader side of Raft: replicates and commits entries, confirms reads and changes configurations. Pure.
 
-Nothing of an old leadership can survive into a new one, because nothing is kept. Messages are made by
-`flush`, once for all events of a turn: proposals that came together travel, and are written, together.
+Each term of leadership has its own `Leadership`, so no state survives into the next. `flush` creates the
+messages once per iteration of the event loop, so concurrent proposals are sent and written in one batch.
 
 Source: Ongaro & Ousterhout 2014, §5.3, §5.4.2, §6, §8; dissertation §3.10, §4, §6.4, §10.2.
 """
@@ -37,8 +37,9 @@ from cache.cluster.raft.progress import Followers, Progress, State
 from cache.cluster.raft.replica import Replica
 
 FORWARDS_KNOWN_MAX: Final = 4096
-"""Forwarded proposals remembered, so that one that the network repeats is appended once. Commands that must
-not take effect twice belong to a session."""
+"""Number of forwarded proposals remembered to drop network duplicates. Only a session guarantees that a
+command takes effect once.
+"""
 
 
 class Leadership:
@@ -57,20 +58,20 @@ class Leadership:
         self._durable = 0
         self._transfer_ends_at = 0.0
         self._farewell_ends_at: float | None = None
-        """Until then, who left with the latest change is told that it is committed, so that it rests."""
+        """Until then, removed replicas still get messages, so they learn that the change committed."""
         self._change_request: tuple[str, int] = ("", 0)
         self._forwards: OrderedDict[tuple[str, int], None] = OrderedDict()
         self._made: dict[int, Append] = {}
-        """Messages of the present flush, by their first entry."""
+        """Messages of the current flush, by the index of their first entry."""
         self._followers = Followers(replica.me)
         self._followers.include(replica.members, replica.log.last_index + 1, now)
         self.first_index = self.append(LogEntry(0, 0, kind=Kind.NOOP), now)
-        """Of this term: once it is committed, so is everything before it (§8)."""
+        """Index of this term's first entry. Committing it commits all earlier entries (§8)."""
 
     # -- proposals -------------------------------------------------------------------------------
 
     def append(self, entry: LogEntry, now: float) -> int:
-        """Give an entry its place, term and time; return its index."""
+        """Append `entry` with the next index, this term and the group's time; return its index."""
         place = self._log.last_index + 1
         time = self._time_at(now)
         self._replica.append(msgspec.structs.replace(entry, index=place, term=self.term, time=time))
@@ -80,12 +81,12 @@ class Leadership:
         return self._clock_base + max(0.0, now - self._began_at)
 
     def record_time(self, due_at: float, now: float) -> None:
-        """Append an empty entry if the group's time has passed `due_at` and no entry says so."""
+        """Append an empty entry if the group's time has passed `due_at` but the log's time has not."""
         if self._log.last_time < due_at <= self._time_at(now):
             self.propose(LogEntry(0, 0, kind=Kind.NOOP), now)
 
     def propose(self, entry: LogEntry, now: float) -> Reason | None:
-        """Append a proposal, or say why not."""
+        """Append a proposal, or return the reason for rejecting it."""
         if self.transfer_to is not None:
             return Reason.TRANSFERRING
         if self._log.uncommitted_bytes + len(entry.data) > self._limit(entry):
@@ -98,7 +99,7 @@ class Leadership:
         return max(self._replica.config.uncommitted_bytes_max, len(entry.data))
 
     def propose_forwarded(self, message: Forward, now: float) -> Reason | None:
-        """Append a follower's proposal. One seen before gets no second answer, whatever the first was."""
+        """Append a follower's proposal, or return the reason for rejecting it. Duplicates are ignored."""
         key = (message.entry.origin, message.entry.request)
         if key in self._forwards:
             return None
@@ -114,7 +115,7 @@ class Leadership:
     def change(
         self, request: int, voters: tuple[str, ...], learners: tuple[str, ...], now: float
     ) -> Reason | None:
-        """Begin a change of members, or say why not."""
+        """Begin a configuration change, or return the reason for rejecting it."""
         members, log = self._replica.members, self._log
         under_way = members.outgoing or self._replica.changes.index > log.commit
         if under_way or log.commit < self.first_index:
@@ -131,7 +132,7 @@ class Leadership:
         return None
 
     def _is_ready(self, replica: str) -> bool:
-        """Return whether a replica may vote: one without the log would only stand in the way."""
+        """Return whether a learner has caught up. A lagging voter would delay commits."""
         progress = self._followers.get(replica)
         lag_max = self._replica.config.promotion_lag_max
         return progress is not None and progress.match + lag_max >= self._log.last_index
@@ -145,7 +146,7 @@ class Leadership:
         self._followers.include(members, self._log.last_index, now)
 
     def _members_committed(self) -> None:
-        """Go on with a change, whoever began it: the second step follows the first by itself."""
+        """Continue a committed configuration change, even one that an earlier leader began."""
         members = self._replica.members
         if self._replica.changes.index > self._log.commit:
             return
@@ -162,17 +163,17 @@ class Leadership:
 
     @property
     def is_removed(self) -> bool:
-        """Whether this leader is no voter any more, by committed members: it has to go (§6)."""
+        """Whether a committed configuration removed this leader's vote, so that it must step down (§6)."""
         replica = self._replica
         committed = replica.changes.index <= self._log.commit
         return committed and not is_voter(replica.members, replica.me)
 
-    # -- answers of followers --------------------------------------------------------------------
+    # -- replies of followers --------------------------------------------------------------------
 
     def on_reply(
         self, message: AppendReply | HeartbeatReply | ChunkReply, now: float
     ) -> list[PendingRead]:
-        """Take in what a follower says; return the reads that may be answered now."""
+        """Handle a follower's reply; return the reads that it confirms."""
         progress = self._followers.get(message.sender)
         if progress is None:
             return []
@@ -194,14 +195,14 @@ class Leadership:
         return []
 
     def wrote(self) -> bool:
-        """Count this leader's own log, which is durable before what comes after; return `advance`."""
+        """Count the leader's own log as durable for later outputs; return whether that commits entries."""
         self._durable = self._log.stable
         return self.advance()
 
     def advance(self) -> bool:
-        """Commit what a majority holds, and return whether there was any.
+        """Commit the entries that a majority holds; return whether the commit index rose.
 
-        Only an entry of this term commits by counting; older ones come with it (§5.4.2, Figure 8).
+        Only an entry of this term commits by counting; older ones commit with it (§5.4.2, Figure 8).
         """
         index = agreed(self._replica.members, self._match_of)
         if index <= self._log.commit or self._log.term_at(int(index)) != self.term:
@@ -230,9 +231,9 @@ class Leadership:
     # -- reads -----------------------------------------------------------------------------------
 
     def read(self, origin: ReplicaId, request: int, now: float, *, lease: bool) -> int | None:
-        """Return the index that has to be applied, or None: the read waits for a round.
+        """Return the read index if the lease allows it; otherwise queue the read and return None.
 
-        All that former leaders acknowledged lies below this leader's first entry.
+        All entries that earlier leaders acknowledged lie below this leader's first entry.
         """
         index = max(self._log.commit, self.first_index)
         if lease and self.reads.has_lease(self._replica.members, self._round_of, now):
@@ -262,7 +263,7 @@ class Leadership:
     # -- time ------------------------------------------------------------------------------------
 
     def heard_at(self, now: float) -> float:
-        """Return when a majority of voters had been heard of, as far back as that is."""
+        """Return the latest instant since which a majority of the voters has replied."""
 
         def last_heard(replica: str) -> float:
             progress = self._followers.get(replica)
@@ -271,7 +272,7 @@ class Leadership:
         return agreed(self._replica.members, last_heard)
 
     def heartbeat(self, now: float) -> None:
-        """Tell everybody that this leader lives; give up a transfer that takes too long."""
+        """Send heartbeats, and abort a leadership transfer that has timed out."""
         config = self._replica.config
         self._now = now
         self.heartbeat_at = now + config.heartbeat_interval
@@ -294,10 +295,10 @@ class Leadership:
         return self._replica.group, self._replica.me, self.term
 
     def flush(self, now: float) -> list[PendingRead]:
-        """Make the messages that are due; return the reads that need none, in a group of one."""
+        """Create the messages that are due; return the reads that a single voter confirms by itself."""
         self._now = now
         if self.reads.round_wanted:
-            self._begin_round()  # Not `heartbeat`: reads must not put off what is timed.
+            self._begin_round()  # Not `heartbeat`, because reads must not postpone its timer.
         self._made.clear()
         for replica, progress in self._followers:
             self._send_entries(replica, progress)
@@ -323,11 +324,11 @@ class Leadership:
             progress.sent(message.entries[-1].index, self._now)
             self._send(to, progress, message)
         if not progress.inflight and progress.commit_sent < min(self._log.commit, progress.match):
-            # While entries are on their way, what follows their answer tells: more entries.
+            # Send the commit index alone only when idle; otherwise the next entries carry it.
             self._send(to, progress, self._append_from(progress.next))
 
     def _append_from(self, start: int) -> Append:
-        """Return one message for all that are equally far: it is encoded once."""
+        """Return the `Append` from `start`. Followers at that index share it, so it is encoded once."""
         made = self._made.get(start)
         if made is None:
             prev_term = self._log.term_at(start - 1)
@@ -363,7 +364,19 @@ class PendingRead:
 
 
 class ReadRounds:
-    """The rounds of one leader, and the reads that wait for them."""
+    """Confirms a leader's reads, by a round of heartbeats or by its lease.
+
+    A read must see every write that was acknowledged before it. The leader notes an index that covers those,
+    confirms that it still led *after* the read arrived, and answers once that index is applied.
+
+    * *Round*: a majority replied to a heartbeat that was sent after the read arrived. This needs no clock.
+    * *Lease*: a majority replied to a heartbeat sent less than `lease_duration` ago, so it cannot elect
+      another leader yet. This is correct while no clock is off by more than `clock_drift_max`. Sending
+      `TimeoutNow` ends the lease for the whole term, because that election skips the quiet period and the
+      message may arrive after the transfer was aborted.
+
+    Source: Ongaro's dissertation, 2014, §6.4, §6.4.1, §3.10.
+    """
 
     def __init__(self, lease_duration: float) -> None:
         self.round = 0
@@ -379,11 +392,11 @@ class ReadRounds:
 
     @property
     def round_wanted(self) -> bool:
-        """Whether reads came that no round was begun for."""
+        """Whether any read is waiting for a round to begin."""
         return bool(self._new)
 
     def add(self, read: PendingRead) -> None:
-        """Let a read wait for the next round: one that is under way began too early."""
+        """Queue a read for the next round, because the current round began before the read."""
         self._new.append(read)
 
     def begin_round(self, now: float) -> int:
@@ -410,7 +423,7 @@ class ReadRounds:
         self.lease_broken = True
 
     def has_lease(self, members: Members, round_of: Callable[[str], int], now: float) -> bool:
-        """Return whether nobody else can have been elected yet."""
+        """Return whether the lease is valid, so that no other leader can exist yet."""
         if self.lease_broken:
             return False
         began_at = self._began_at.get(int(max(0, agreed(members, round_of))))

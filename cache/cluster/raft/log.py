@@ -2,9 +2,9 @@
 
     base ≤ applied ≤ commit ≤ last,  stable ≤ last
 
-Entries up to `base` were compacted away; its term is kept, to check what follows it. Entries up to `stable`
-were handed out to be persisted. A conflict truncates, never at or below `commit`: if it had to, two leaders
-would have committed different entries, and stopping is the only answer.
+Entries up to `base` were compacted; its term is kept to check the next entry. Entries up to `stable` were
+passed on to be stored. A conflict truncates the log, but never at or below `commit`. That would mean that two
+leaders committed different entries, so it fails an assertion.
 
 Source: Ongaro & Ousterhout, In Search of an Understandable Consensus Algorithm, 2014, §5.3, §5.4, §7.
 """
@@ -17,7 +17,7 @@ from typing import Final
 from cache.cluster.raft.messages import LogEntry, Snapshot
 
 ENTRY_BYTES: Final = 64
-"""Counted for an entry besides its data, so that entries without any are limited, too."""
+"""Bytes of overhead counted for each entry, so that empty entries are limited too."""
 
 
 def size_of(entry: LogEntry) -> int:
@@ -26,12 +26,12 @@ def size_of(entry: LogEntry) -> int:
 
 
 class Log:
-    """Entries in memory. `take_unstable` says what of them is to be written."""
+    """A replica's entries in memory. `take_unstable` returns those that must be stored."""
 
     def __init__(self, snapshot: Snapshot, entries: Sequence[LogEntry]) -> None:
-        """Take over what storage held.
+        """Create the log from the stored snapshot and entries.
 
-        The oldest entry may become the base: of it, only the term is needed.
+        The oldest entry becomes the base if the snapshot covers it, because only its term is needed.
         """
         self.base_index, self.base_term = snapshot.index, snapshot.term
         if entries and entries[0].index <= snapshot.index:
@@ -49,11 +49,11 @@ class Log:
         self._delete_above: int | None = None
         self.uncommitted_bytes = sum(size_of(e) for e in self._after(self.commit))
 
-    # -- looking ---------------------------------------------------------------------------------
+    # -- reading ---------------------------------------------------------------------------------
 
     @property
     def first_index(self) -> int:
-        """Index of the first entry that is still here."""
+        """Index of the first entry that is not compacted."""
         return self.base_index + 1
 
     @property
@@ -72,7 +72,7 @@ class Log:
         return self._entries[-1].time if self._entries else self._base_time
 
     def term_at(self, index: int) -> int | None:
-        """Return the term of the entry at `index`, or None where nothing is known."""
+        """Return the term at `index`; None outside the log."""
         if index == self.base_index:
             return self.base_term
         if self.base_index < index <= self.last_index:
@@ -88,7 +88,7 @@ class Log:
         return self._entries[index - self.base_index :]
 
     def slice(self, start: int, bytes_max: int) -> tuple[LogEntry, ...]:
-        """Return entries from `start` on, as many as fit in `bytes_max`, but at least one if there is."""
+        """Return the entries from `start` that fit in `bytes_max`. The first one may exceed it."""
         chosen: list[LogEntry] = []
         size = 0
         for place in range(start - self.base_index - 1, len(self._entries)):
@@ -100,13 +100,13 @@ class Log:
         return tuple(chosen)
 
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
-        """Return whether a log that ends there holds all that this one may have committed (§5.4.1)."""
+        """Return whether a log with this last entry is at least as up to date as this log (§5.4.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def find_conflict(self, index: int, term: int) -> tuple[int, int]:
-        """Return the last position at or below `index` whose term is not above `term`.
+        """Return the last index at or below `index` whose term is at most `term`, and that term.
 
-        Nothing above it can be equal in two logs of which one has `term` at `index`: terms only rise.
+        Later entries up to `index` cannot match a log that has `term` at `index`, because terms only rise.
         """
         index = min(index, self.last_index)
         while index > self.base_index:
@@ -119,16 +119,16 @@ class Log:
     # -- growing ---------------------------------------------------------------------------------
 
     def append(self, entry: LogEntry) -> None:
-        """Append one entry of this leader's own."""
+        """Append one entry at the next index."""
         assert entry.index == self.last_index + 1, "an entry out of order"
         assert entry.term >= self.last_term, "terms fall in the log"
         self._entries.append(entry)
         self.uncommitted_bytes += size_of(entry)
 
     def merge(self, entries: Sequence[LogEntry]) -> int | None:
-        """Take in entries that follow a position found equal; return the lowest index that changed.
+        """Merge entries that follow a matching position; return the lowest changed index, or None.
 
-        What is here already is not touched: a message that was late must not undo a later one (§5.3).
+        Matching entries stay untouched, because a delayed message must not undo a later one (§5.3).
         """
         for place, entry in enumerate(entries):
             if self.term_at(entry.index) != entry.term:
@@ -148,7 +148,7 @@ class Log:
             self._stable = self._delete_above = last
 
     def commit_to(self, index: int) -> None:
-        """Know that everything up to `index` is committed; never goes back."""
+        """Raise the commit index to `index`. A lower index has no effect."""
         assert index <= self.last_index, "commit beyond the log"
         if index > self.commit:
             newly = self._entries[self.commit - self.base_index : index - self.base_index]
@@ -164,7 +164,7 @@ class Log:
     # -- shrinking, saving -----------------------------------------------------------------------
 
     def compact(self, through: int) -> None:
-        """Forget the entries up to `through`, which a snapshot covers."""
+        """Discard the entries up to `through`, which a snapshot covers."""
         assert through <= self.applied, "compacted before it was applied"
         if through <= self.base_index:
             return
@@ -172,10 +172,10 @@ class Log:
         del self._entries[: through - self.base_index]
         self.base_index, self.base_term, self._base_time = through, last.term, last.time
         self._stable = max(self._stable, through)
-        self._delete_below = through  # The base itself stays on disk: its term is needed.
+        self._delete_below = through  # The base stays on disk, because its term is needed.
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Become the log that begins after a leader's snapshot; what was here is of no use."""
+        """Discard all entries, and continue after a leader's snapshot."""
         assert snapshot.index > self.commit, "a snapshot of the past"
         self._entries.clear()
         self.base_index, self.base_term = snapshot.index, snapshot.term
@@ -185,7 +185,7 @@ class Log:
         self._delete_below, self._delete_above = snapshot.index + 1, snapshot.index
 
     def take_unstable(self) -> tuple[int | None, int | None, tuple[LogEntry, ...]]:
-        """Return (delete below, delete above, entries to write), and take them as durable from now on."""
+        """Return (delete below, delete above, entries to write), and mark all entries as stable."""
         below, above = self._delete_below, self._delete_above
         entries = tuple(self._after(self._stable))
         self._delete_below = self._delete_above = None

@@ -1,8 +1,8 @@
-"""What the replicas of a Raft group tell each other: typed MessagePack arrays, tags 160 to 189. Pure.
+"""The messages between the replicas of a Raft group: typed MessagePack arrays, tags 160 to 189. Pure.
 
-Every message names its group, its sender and the sender's term. Instants never travel: a `round` is a number
-whose time only the leader knows, and the `time` of an entry is the group's own clock, which stands still
-while there is no leader.
+Every message names its group, its sender and the sender's term. No message contains a local instant. A
+`round` is a number whose time only the leader knows. The `time` of an entry is the group's own clock, which
+pauses while there is no leader.
 """
 
 from __future__ import annotations
@@ -18,25 +18,26 @@ GroupId = NewType("GroupId", str)
 """Names one Raft group; a node holds replicas of many."""
 
 ReplicaId = NewType("ReplicaId", str)
-"""Names one *log*: it lives exactly as long as the disk it is on. A replica in memory needs a new id each
-time its process starts, because it forgot whom it voted for."""
+"""Identifies one *log*, for as long as its disk lasts. An in-memory replica needs a new id at each start,
+because it has lost its vote.
+"""
 
 
 class Kind(IntEnum):
-    """What an entry is; the numbers are on disk and on the wire."""
+    """The kind of a log entry. The numbers are on disk and on the wire."""
 
     NOOP = 0
-    """Appended by each new leader, so that it can commit what older ones left (paper §8)."""
+    """An empty entry. A new leader appends one to commit the entries of earlier terms (paper §8)."""
     MEMBERS = 1
-    """A `Members`: who votes and who learns, in force as soon as it is in the log (paper §6)."""
+    """A configuration (`Members`). It takes effect as soon as it is in the log (paper §6)."""
     COMMAND = 2
     """Bytes for the state machine."""
     OPEN_SESSION = 3
-    """Begins a session, named by this entry's index; `data` is its time to live in seconds, as text."""
+    """Opens a session numbered by this entry's index; `data` is its time to live in seconds, as text."""
     CLOSE_SESSION = 4
-    """Ends `session`."""
+    """Closes `session`."""
     KEEP_SESSION = 5
-    """Lets `session` live on; it has no other effect."""
+    """A keep-alive, which restarts the time to live of `session`."""
 
 
 class _Value(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -44,7 +45,7 @@ class _Value(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
 
 
 class LogEntry(_Value, frozen=True):
-    """One position of the log. Equal (index, term) means equal everything before it, too (§5.3)."""
+    """One entry of the log. Two logs with the same (index, term) are equal up to that entry (§5.3)."""
 
     index: int
     term: int
@@ -53,21 +54,21 @@ class LogEntry(_Value, frozen=True):
     kind: Kind = Kind.NOOP
     data: bytes = b""
     session: int = 0
-    """0: none, a retried command may take effect twice."""
+    """The session number; 0 for none, in which case a retried command may take effect twice."""
     sequence: int = 0
     """Number of a command in its session, from 1; a retry has the same."""
     answered: int = 0
-    """The session's client has the answers up to this sequence; they can be forgotten."""
+    """The client needs no responses up to this sequence number, so the session may discard them."""
     origin: str = ""
-    """The replica that the request came to; it resolves the request when it applies this entry."""
+    """The replica that received the request. It resolves the request when it applies this entry."""
     request: int = 0
-    """The request, as that replica calls it."""
+    """The request's id at `origin`."""
 
 
 class Members(_Value, frozen=True):
-    """Who takes part in a group; the rules are in `changes.py`.
+    """The configuration of a group: its voters and learners. The rules are in `changes.py`.
 
-    While `outgoing` is not empty the change is *joint*: elections and commits need a majority of
+    While `outgoing` is not empty the configuration is *joint*: elections and commits need a majority of
     `voters` and one of `outgoing`.
     """
 
@@ -77,7 +78,7 @@ class Members(_Value, frozen=True):
 
 
 class Snapshot(_Value, frozen=True):
-    """The applied state of a log up to `index`, which was of `term`."""
+    """The applied state after the entry with `index` and `term`."""
 
     index: int = 0
     term: int = 0
@@ -93,18 +94,18 @@ class Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
     group: GroupId
     sender: ReplicaId
     term: int
-    """The sender's term; in a pre-vote, and where it is granted, the term that it would be."""
+    """The sender's term; in a pre-vote and its positive reply, the proposed term."""
 
 
 class PreVote(Message, frozen=True, tag=160):
-    """Would you vote for me in `term`? Changes nothing (dissertation §9.6)."""
+    """Checks whether the receiver would vote for the sender in `term` (dissertation §9.6). No effect."""
 
     last_index: int
     last_term: int
 
 
 class PreVoteReply(Message, frozen=True, tag=161):
-    """Answer to a `PreVote`."""
+    """Reply to a `PreVote`."""
 
     granted: bool
 
@@ -115,11 +116,11 @@ class Vote(Message, frozen=True, tag=162):
     last_index: int
     last_term: int
     transfer: bool = False
-    """The leader asked for this election, so that its lease is no reason to refuse."""
+    """Whether the leader requested this election, so that voters disregard its lease."""
 
 
 class VoteReply(Message, frozen=True, tag=163):
-    """Answer to a `Vote`; the vote is durable."""
+    """Reply to a `Vote`. A granted vote is durable."""
 
     granted: bool
 
@@ -134,22 +135,22 @@ class Append(Message, frozen=True, tag=164):
 
 
 class AppendReply(Message, frozen=True, tag=165):
-    """Answer to an `Append`, or to a finished snapshot; what it accepts is durable."""
+    """Reply to an `Append` or a completed snapshot. The accepted data is durable."""
 
     accepted: bool
     index: int
-    """Accepted: the log equals the leader's up to here. Refused: `prev_index` of the refused message."""
+    """If accepted, the last index that matches the leader's log; otherwise the message's `prev_index`."""
     hint_index: int = 0
-    """Refused: try no later than this index …"""
+    """If rejected, the highest index that may match."""
     hint_term: int = 0
-    """… and no later term."""
+    """If rejected, the highest term that may match."""
 
 
 class Heartbeat(Message, frozen=True, tag=166):
-    """The leader lives; carries no entries, and is answered at once."""
+    """Asserts leadership. It carries no entries, and followers reply at once."""
 
     commit: int
-    """At most what this follower is known to hold."""
+    """The commit index, capped at the last entry that this follower is known to hold."""
     round: int
 
 
@@ -163,9 +164,9 @@ class Chunk(Message, frozen=True, tag=168):
     """A part of a snapshot (InstallSnapshot, paper §7)."""
 
     snapshot: Snapshot
-    """Without its data."""
+    """The snapshot's metadata, without its data."""
     size: int
-    """Bytes of data altogether."""
+    """Total bytes of the snapshot's data."""
     offset: int
     data: bytes
 
@@ -178,14 +179,14 @@ class ChunkReply(Message, frozen=True, tag=169):
 
 
 class TimeoutNow(Message, frozen=True, tag=170):
-    """Campaign at once: the leader wants you to succeed it (dissertation §3.10)."""
+    """Makes the receiver start an election at once, to transfer leadership (dissertation §3.10)."""
 
 
 class Forward(Message, frozen=True, tag=171):
-    """A proposal that came to a follower, with all its fields."""
+    """A proposal that a follower passes to its leader."""
 
     entry: LogEntry
-    """Index, term and time are the leader's to fill in."""
+    """The proposed entry. The leader fills in index, term and time."""
 
 
 class ForwardRefused(Message, frozen=True, tag=172):
@@ -197,7 +198,7 @@ class ForwardRefused(Message, frozen=True, tag=172):
 
 
 class ReadIndex(Message, frozen=True, tag=173):
-    """A read came to a follower: what has to be applied before it may be answered?"""
+    """A follower's request for the index that it must apply before it answers a read."""
 
     request: int
     lease: bool
@@ -241,4 +242,4 @@ def encode(value: AnyMessage | Members | LogEntry | Snapshot) -> bytes:
 
 decode_message: Final = exact_decoder(_MESSAGES, "a Raft message")
 decode_members: Final = exact_decoder(_MEMBERS, "members of a Raft group")
-"""Return what is in bytes of a peer, or raise `RemoteProtocolError`."""
+"""These decode a peer's bytes, or raise `RemoteProtocolError`."""

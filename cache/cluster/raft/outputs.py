@@ -1,8 +1,8 @@
-"""What a Raft machine is told, and what it asks its shell to do. Pure.
+"""The events that the Raft machine handles, and the outputs that its shell performs. Pure.
 
-Outputs are a stream: each is done before the next one begins, and a `Persist` is done when it is *durable*.
-That alone makes promises true: a vote is on disk before the reply that grants it, an entry before it is
-acknowledged or applied. A shell that cannot carry one out stops the replica; it never skips one.
+The shell finishes each output before it starts the next, and a `Persist` is finished when it is *durable*.
+So a vote is on disk before the reply that grants it, and an entry before it is acknowledged or applied.
+A shell that cannot perform an output stops the replica; it never skips one.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from cache.cluster.raft.messages import AnyMessage, Kind, LogEntry, ReplicaId, S
 
 
 class Role(Enum):
-    """What a replica is in its term."""
+    """The role of a replica in its term."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
@@ -24,20 +24,20 @@ class Role(Enum):
 
 
 class Reason(IntEnum):
-    """Why a request failed; the numbers are on the wire."""
+    """The reason why a request failed. The numbers are on the wire."""
 
     NOT_LEADER = 1
-    """Not applied: this replica does not lead and knows nobody who does, or the request is for leaders."""
+    """Not applied: no leader is known, or only a leader handles this request."""
     LOST = 2
-    """Unknown: leadership was lost under it. Only this one is indeterminate."""
+    """Indeterminate, unlike all other reasons: leadership was lost during the request."""
     OVERLOADED = 3
-    """Not applied: too much waits already."""
+    """Not applied: too many requests or bytes are pending."""
     TRANSFERRING = 4
-    """Not applied: leadership is being handed over."""
+    """Not applied: leadership is being transferred."""
     CHANGING = 5
-    """Not applied: another change of members is under way, or the leader is too new to begin one."""
+    """Not applied: another configuration change is in progress, or the leader has not committed yet."""
     BAD_MEMBERS = 6
-    """Not applied: no voters, a replica named twice, or a new voter that is no learner up to date."""
+    """Not applied: no voters, a replica named twice, or a new voter that is not an up-to-date learner."""
 
 
 # -- events --------------------------------------------------------------------------------------
@@ -45,17 +45,17 @@ class Reason(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Received:
-    """A message came."""
+    """A message arrived from another replica."""
 
     message: AnyMessage
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Propose:
-    """Bring a command into the log; a follower forwards it."""
+    """Append a command to the log. A follower forwards it to the leader."""
 
     request: int
-    """The shell's name for it: 0 < request < 2**32, used once in the life of this machine."""
+    """The shell's id of the request: 0 < request < 2**32, unique for this machine instance."""
     data: bytes = b""
     kind: Kind = Kind.COMMAND
     session: int = 0
@@ -65,7 +65,7 @@ class Propose:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Read:
-    """Ask for the instant when the applied state contains all that was acknowledged before this event."""
+    """Request a `ReadReady` once every write acknowledged before this event is applied."""
 
     request: int
     lease: bool = False
@@ -75,16 +75,16 @@ class Read:
 
 @dataclass(frozen=True, slots=True)
 class Cancel:
-    """Nobody waits for this request any longer; it may take effect nevertheless."""
+    """The caller stopped waiting for this request, which may still take effect."""
 
     request: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChangeMembers:
-    """Make these the members, by way of a joint configuration when voters change. Leader only.
+    """Change the configuration, through a joint one if the voters change. Leader only.
 
-    A voter to be added has to be a learner that is up to date (dissertation §4.2.1).
+    A new voter must be an up-to-date learner (dissertation §4.2.1).
     """
 
     request: int
@@ -94,14 +94,14 @@ class ChangeMembers:
 
 @dataclass(frozen=True, slots=True)
 class Transfer:
-    """Hand leadership to `target`, or to the voter that holds most; ignored by others than the leader."""
+    """Transfer leadership to `target`, or to the most up-to-date voter. Only a leader acts on it."""
 
     target: ReplicaId | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotMade:
-    """The answer to `MakeSnapshot`."""
+    """The shell's response to `MakeSnapshot`."""
 
     index: int
     data: bytes
@@ -115,31 +115,31 @@ Event = Received | Propose | Read | Cancel | ChangeMembers | Transfer | Snapshot
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """What a replica must never forget, kept as one record (hashicorp/raft#661)."""
+    """The term and vote of a replica, stored as one record (hashicorp/raft#661)."""
 
     term: int = 0
     vote: str = ""
-    """Whom it voted for in that term, or ""."""
+    """The candidate that got the vote in `term`, or ""."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Persist:
-    """Make this durable, *all of it or nothing*, in the order of the fields."""
+    """Store these changes durably and *atomically*, in the order of the fields."""
 
     hard_state: HardState | None = None
     snapshot: Snapshot | None = None
-    """Replaces the one before."""
+    """Replaces the previous snapshot."""
     delete_below: int | None = None
     """Delete the entries with lower indexes."""
     delete_above: int | None = None
-    """Delete the entries with higher indexes: another leader's."""
+    """Delete the entries with higher indexes, which came from another leader."""
     entries: tuple[LogEntry, ...] = ()
-    """Write these; no others with the same indexes are left."""
+    """Write these entries, replacing any with the same indexes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """Send a message, best effort. Loss, repetition and disorder are harmless."""
+    """Send a message, best effort. Loss, duplication and reordering are harmless."""
 
     to: ReplicaId
     message: AnyMessage
@@ -154,11 +154,11 @@ class Restore:
 
 @dataclass(frozen=True, slots=True)
 class Apply:
-    """Apply these committed entries in order; each index comes once in the life of a machine."""
+    """Apply these committed entries in order. A machine instance emits each index once."""
 
     entries: tuple[LogEntry, ...]
     requests: Mapping[int, int] = field(default_factory=dict)
-    """Requests of this replica that are hereby committed, by index: answer them with what applying gave."""
+    """This replica's requests by index. The shell resolves each with the result of its entry."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,7 +175,7 @@ class Failed:
     request: int
     reason: Reason
     leader: ReplicaId | None = None
-    """Whom to ask instead, when known."""
+    """The current leader, if it is known."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,13 +187,13 @@ class MakeSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class RoleChanged:
-    """This replica has another role, term or leader, or has its vote no more; for watchers and logs."""
+    """Reports a change of this replica's role, term, leader or right to vote."""
 
     role: Role
     term: int
     leader: ReplicaId | None
     votes: bool
-    """Whether it is a voter; if not, it is a learner or was removed."""
+    """Whether the replica is a voter, rather than a learner or removed."""
 
 
 Output = Persist | Send | Restore | Apply | ReadReady | Failed | MakeSnapshot | RoleChanged
@@ -201,9 +201,9 @@ Output = Persist | Send | Restore | Apply | ReadReady | Failed | MakeSnapshot | 
 
 @dataclass(frozen=True, slots=True)
 class Persisted:
-    """What storage gives back after a restart; a fresh one is a replica that takes part in nothing yet."""
+    """The stored state from which a replica starts. The default is a replica that has yet to join."""
 
     hard_state: HardState = field(default_factory=HardState)
     snapshot: Snapshot = field(default_factory=Snapshot)
     entries: tuple[LogEntry, ...] = ()
-    """Without gaps; the first one is at most one above the snapshot."""
+    """Consecutive entries. The first index is at most one above the snapshot's."""

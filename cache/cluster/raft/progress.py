@@ -1,10 +1,10 @@
-"""How far one follower is, as its leader knows it, and what may be sent to it. Pure.
+"""The leader's record of each follower's log, which decides what to send next. Pure.
 
-    PROBE      where the logs part is unknown: one message at a time, until one is accepted
-    REPLICATE  they are equal up to `match`: messages follow each other without waiting, `inflight` of them
-    SNAPSHOT   what the follower needs was compacted away: a snapshot goes out, chunk by chunk
+    PROBE      the last matching index is unknown: one message at a time, until one is accepted
+    REPLICATE  the logs match up to `match`: messages are pipelined and tracked in `inflight`
+    SNAPSHOT   the needed entries were compacted: the leader sends a snapshot in chunks
 
-A follower that is heard of but accepts nothing for a while lost a message: the leader probes again.
+If a follower replies to heartbeats but accepts nothing for a while, the leader assumes a loss and probes.
 
 Source: Ongaro's dissertation, 2014, §10.2.1 (pipelining); the three states are those of etcd's raft.
 """
@@ -22,7 +22,7 @@ from cache.cluster.raft.messages import AppendReply, Members, ReplicaId, Snapsho
 
 
 class State(Enum):
-    """What the leader may send."""
+    """The mode in which the leader sends to a follower."""
 
     PROBE = "probe"
     REPLICATE = "replicate"
@@ -31,31 +31,31 @@ class State(Enum):
 
 @dataclass(slots=True)
 class Progress:
-    """One follower."""
+    """The replication progress of one follower."""
 
     next: int
     """Index of the entry to send next."""
     heard_at: float
-    """When anything of this term came from it; the leader needs a majority of these."""
+    """Time of the follower's last reply in this term. The leader needs recent replies from a majority."""
     acked_at: float
-    """When it last accepted something, or was first sent something to accept."""
+    """Time at which the follower last accepted data, or sending resumed."""
     match: int = 0
-    """Its log is durable, and equal to the leader's, up to here."""
+    """The follower's log is durable and matches the leader's up to this index."""
     round: int = 0
-    """The latest heartbeat round that it answered."""
+    """The latest heartbeat round that the follower replied to."""
     commit_sent: int = 0
     state: State = State.PROBE
     waiting: bool = False
-    """A probe or a chunk is on its way."""
+    """Whether a probe or a chunk is in flight."""
     inflight: deque[int] = field(default_factory=deque)
-    """Index of the last entry of each message on its way."""
+    """Index of the last entry of each message in flight."""
     snapshot: Snapshot | None = None
-    """The one that goes out, even if a later one was made meanwhile."""
+    """The snapshot being sent. A newer one does not interrupt the transfer."""
     offset: int = 0
-    """Bytes of it that arrived."""
+    """Bytes of the snapshot that the follower has confirmed."""
 
     def probe(self) -> None:
-        """Find out anew where the logs part, beginning at what is certain."""
+        """Start probing again after the last matching index."""
         self.state, self.waiting, self.snapshot = State.PROBE, False, None
         self.next = self.match + 1
         self.inflight.clear()
@@ -67,14 +67,14 @@ class Progress:
         self.inflight.clear()
 
     def sent(self, last: int, now: float) -> None:
-        """Note that entries up to `last` are on their way."""
+        """Record that the entries up to `last` are in flight."""
         if not self.inflight:
             self.acked_at = now
         self.inflight.append(last)
         self.next = last + 1
 
     def accept(self, index: int, log: Log, now: float) -> bool:
-        """Note that the follower's log is equal up to `index`; return whether that is news."""
+        """Record that the follower's log matches up to `index`; return whether `match` rose."""
         news = index > self.match
         self.match = max(self.match, index)
         self.next = max(self.next, self.match + 1)
@@ -87,13 +87,13 @@ class Progress:
         return news
 
     def _is_past_snapshot(self, log: Log) -> bool:
-        """Return whether entries can follow; after a snapshot that took long, a newer one may have to."""
+        """Return whether the snapshot being sent is no longer needed. A newer one may have to follow."""
         if self.snapshot is None:
             return False
         return self.match >= min(self.snapshot.index, log.base_index)
 
     def refuse(self, reply: AppendReply, log: Log) -> None:
-        """Step back: the follower has no such entry; late refusals say nothing."""
+        """Lower `next` after a rejected `Append`. Stale rejections are ignored."""
         if reply.index <= self.match or self.state is State.SNAPSHOT:
             return
         if self.state is State.REPLICATE:
@@ -104,10 +104,9 @@ class Progress:
             self.waiting = False
 
     def chunk_arrived(self, index: int, offset: int, now: float) -> None:
-        """Go on with the snapshot after `offset` bytes.
+        """Continue the snapshot at `offset`.
 
-        Only once for each: were every answer answered by a chunk, those that the network repeats would
-        multiply for ever.
+        Each offset counts once, because network duplicates would multiply if every reply triggered a chunk.
         """
         if self.snapshot is None or self.snapshot.index != index:
             return
@@ -117,14 +116,14 @@ class Progress:
             self.waiting = False
 
     def answered_heartbeat(self, round_: int, now: float, patience: float) -> None:
-        """Note an answer, and send again what seems to be lost."""
+        """Record a heartbeat reply, and schedule a resend of data that seems lost."""
         self.round = max(self.round, round_)
         late = now - self.acked_at >= patience
         if self.state is State.PROBE:
             self.waiting = False
         elif self.state is State.SNAPSHOT and late:
             self.waiting = False
-            self.offset = 0  # The follower says how much of it it has.
+            self.offset = 0  # The follower replies with its actual offset.
             self.acked_at = now
         elif self.state is State.REPLICATE and self.inflight and late:
             self.probe()
@@ -141,16 +140,16 @@ class Followers:
         return iter(tuple(self._all.items()))
 
     def get(self, replica: str) -> Progress | None:
-        """Return the progress of a follower, or None for who is none."""
+        """Return the progress of `replica`; None if it is not a follower."""
         return self._all.get(ReplicaId(replica))
 
     def include(self, members: Members, next_index: int, now: float) -> None:
-        """Take in new members. Those that left are kept until `keep_only`: they should learn of it."""
+        """Add new followers. Removed ones stay until `keep_only`, so that they learn of their removal."""
         for replica in everyone(members):
             if replica != self._me and replica not in self._all:
                 self._all[replica] = Progress(next_index, now, now)
 
     def keep_only(self, members: Members) -> None:
-        """Forget those that are no members."""
+        """Remove the followers that are not in `members`."""
         named = everyone(members)
         self._all = {replica: one for replica, one in self._all.items() if replica in named}

@@ -1,4 +1,4 @@
-"""What all sub-protocols of one replica share: who it is, its log, its members, its outbox. Pure."""
+"""The state that all sub-protocols of one replica share: id, log, configuration and outbox. Pure."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cache.cluster.raft.outputs import HardState, Output, Persist, Restore, Send
 
 @dataclass(slots=True)
 class Replica:
-    """One log of one group, whatever its role. Log and members change together, here."""
+    """The role-independent state of a replica. Its methods keep log and configuration in step."""
 
     group: GroupId
     me: ReplicaId
@@ -21,15 +21,15 @@ class Replica:
     log: Log
     changes: Changes
     snapshot: Snapshot
-    """The latest one, with its data."""
+    """The latest snapshot, with its data."""
     outbox: list[Send] = field(default_factory=list)
     snapshot_unsaved: bool = False
     restore_due: bool = False
-    """The applied state is to be replaced by `snapshot`."""
+    """Whether the shell has yet to replace the applied state with `snapshot`."""
 
     @property
     def members(self) -> Members:
-        """The members in force."""
+        """The current configuration."""
         return self.changes.current
 
     def resume(self, entries: tuple[LogEntry, ...]) -> None:
@@ -72,7 +72,7 @@ class Replica:
         self.changes.take(entry)
 
     def merge(self, entries: tuple[LogEntry, ...]) -> None:
-        """Take in a leader's entries."""
+        """Merge a leader's entries into the log."""
         changed = self.log.merge(entries)
         if changed is None:
             return
@@ -82,10 +82,10 @@ class Replica:
                 self.changes.take(entry)
 
     def save(self, index: int, data: bytes) -> None:
-        """Take over a snapshot of the applied state at `index`, and shorten the log."""
+        """Adopt a snapshot of the applied state at `index`, and compact the log."""
         term = self.log.term_at(index)
         if index <= self.snapshot.index or term is None:
-            return  # Answered late: a leader's snapshot came first.
+            return  # A leader's snapshot arrived while this one was being made.
         time = self.log.entry_at(index).time
         self.snapshot = Snapshot(index, term, time, self.changes.at(index), data)
         self.snapshot_unsaved = True
@@ -93,10 +93,10 @@ class Replica:
         self.log.compact(max(self.log.base_index, index - self.config.snapshot_trailing))
 
     def install(self, snapshot: Snapshot) -> None:
-        """Take over a leader's snapshot.
+        """Install a leader's snapshot.
 
-        Where the log has that very position, nothing that follows it is thrown away (§7, rule 6):
-        it may be part of a majority already.
+        If the log contains the snapshot's last entry, keep the log (§7, rule 6), because its later entries
+        may already count towards a majority.
         """
         if self.log.term_at(snapshot.index) == snapshot.term:
             self.log.commit_to(snapshot.index)

@@ -1,4 +1,4 @@
-"""What a node says of its groups: to operators, and in the errors of calls that nobody answers."""
+"""Describes a node's groups, for operators and for timeout errors."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from cache.cluster.raft.status import GroupInfo
 
 
 def why_not(host: RaftHost, name: str) -> str:
-    """Return what is in the way of a group's answering, in words."""
+    """Return a text that explains why the group `name` does not respond."""
     group = host.group(name)
     status = group.status()
     if group.witness.known == NO_GROUP:
         if not group.is_wanted:
-            return "it is founded when it is first used"
+            return "it is created when it is first used"
         host.founder.is_idle(group)
-        return f"it is not founded yet: {group.waits_for or 'the members are being asked'}"
+        return f"it is not created yet: {group.waits_for or 'the members are being queried'}"
     if status is None:
         voting = [one.name for one in host.directory.stayers()]
         return f"no leader was found among {voting}; more than half of the voters have to run"
     voters = status.members.voters
     gone = [voter for voter in voters if voter in group.gone]
     dead = [one for one in voters if one not in gone and host.directory.member_of(one) is None]
-    text = f"{len(voters)} voters, not there: {dead or 'none'}, their log lost: {gone or 'none'}"
+    text = f"{len(voters)} voters, unreachable: {dead or 'none'}, their log lost: {gone or 'none'}"
     if group.is_lost and host.has_disk:
         text += (
             "; a majority of its logs is lost, or stopped by their disks (raft.halted): "
@@ -33,14 +33,14 @@ def why_not(host: RaftHost, name: str) -> str:
         )
     elif group.is_lost:
         text += (
-            "; a majority of its logs is lost, and with it what they held: "
-            "give it up by node.consistent.give_up, to found another"
+            "; a majority of its logs is lost, and with it their data: "
+            "call node.consistent.give_up to create an empty group"
         )
     return text
 
 
 def info(host: RaftHost) -> dict[str, GroupInfo]:
-    """Return what a node has and knows of each group, by name."""
+    """Return the node's view of each group, by name."""
     return {name: _info(host, group) for name, group in host.groups.items()}
 
 
@@ -79,9 +79,9 @@ def digests(host: RaftHost) -> dict[str, list[int]]:
 
 
 def members(host: RaftHost) -> dict[str, list[Any]]:
-    """Return `[replica, voters, outgoing]` as each replica that takes part here has them, by group.
+    """Return `[replica, voters, outgoing]` of each running local replica, by group.
 
-    `outgoing` is empty unless the voters are just being changed: then a majority of both is needed.
+    `outgoing` is empty except in a joint configuration, which needs a majority of both lists.
     """
     # Any: a name, and two lists of names
     found = {name: group.status() for name, group in host.groups.items()}

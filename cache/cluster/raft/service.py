@@ -1,8 +1,8 @@
-"""Runs one replica of a Raft group: feeds the machine, writes what it wants written, resolves requests.
+"""Runs one Raft replica: feeds events to the machine, performs its outputs and resolves requests.
 
-Outputs are done in order, and wait behind each write. When a write fails the replica is *halted*: nothing
-after it is done, no vote and no acknowledgement leaves, and requests end as indeterminate. The disk may be
-full or broken; what the replica promised before is still true, and it promises nothing new.
+Outputs run in order and wait for each write. A failed write *halts* the replica: it performs no further
+output, sends no vote or acknowledgement, and fails pending requests as indeterminate. Its earlier votes and
+acknowledgements remain valid, even if the disk is full or broken.
 """
 
 from __future__ import annotations
@@ -59,16 +59,16 @@ from cache.errors import (
 logger = logging.getLogger(__name__)
 
 INBOX_MAX: Final = 65_536
-"""Events that wait for one turn of the loop; messages beyond are lost, as they may be on the network."""
+"""Limit of events queued for one iteration of the event loop. Further messages are dropped."""
 
 REQUESTS_MAX: Final = (1 << 32) - 1
 
 
 class LogStorage(Protocol):
-    """Where a replica's promises are kept."""
+    """Stores the terms, votes, entries and snapshots of replicas."""
 
     async def write(self, group: GroupId, persist: Persist) -> None:
-        """Return when all of it is durable; after an exception nothing may be.
+        """Store `persist`; return when it is durable. After an exception it may not be stored.
 
         Writes of one group come one at a time; those of several groups may share one sync.
         """
@@ -79,12 +79,12 @@ class RaftGroup:
     """One replica of one group, on one event loop.
 
     Args:
-        persisted: what storage held, or `bootstrap(…)` for the first voters of a new group once that is
-            written, or `Persisted()` for a replica that is to join.
-        storage: None for a replica in memory, which takes another id each time it starts.
+        persisted: the stored state. An initial voter passes `bootstrap(…)` after storing it, and a joining
+            replica passes `Persisted()`.
+        storage: None for an in-memory replica, which needs a new id at each start.
         send: sends a message, best effort; must not raise or block.
-        on_role: called when role, term or leader of this replica changed.
-        on_applied: called when the state has changed.
+        on_role: called when this replica's role, term or leader changes.
+        on_applied: called when the applied state changes.
     """
 
     def __init__(
@@ -105,7 +105,7 @@ class RaftGroup:
     ) -> None:
         self.group = group
         self.halted: str | None = None
-        """Why this replica stopped taking part, or None while it does."""
+        """The reason why this replica stopped; None while it runs."""
         self._storage = storage
         self._state = state
         self._send = send
@@ -123,15 +123,15 @@ class RaftGroup:
         )
 
     def start(self) -> None:
-        """Restore the applied state, and take part."""
+        """Restore the applied state and start the replica."""
         self._driver.wake()
 
     def close(self) -> None:
-        """Take part no longer; requests under way end as unknown."""
+        """Stop the replica. Pending requests fail as indeterminate."""
         self._stop("it was closed")
 
     async def wait_written(self) -> None:
-        """Return when nothing more is written; for a replica that was closed."""
+        """Wait for the last write of a closed replica."""
         if self._write_task is not None:
             await asyncio.wait((self._write_task,))
 
@@ -142,7 +142,7 @@ class RaftGroup:
 
     @property
     def leader(self) -> ReplicaId | None:
-        """Who leads, as far as this replica knows."""
+        """The leader that this replica knows, or None."""
         return self._machine.leader
 
     @property
@@ -159,7 +159,7 @@ class RaftGroup:
         return self._state.index, xxh3_64_intdigest(self._state.snapshot())
 
     def receive(self, message: AnyMessage) -> None:
-        """Take in a message of another replica."""
+        """Queue a message from another replica."""
         self._driver.post(Received(message))
 
     # -- requests --------------------------------------------------------------------------------
@@ -174,11 +174,11 @@ class RaftGroup:
         sequence: int = 0,
         answered: int = 0,
     ) -> Applied:
-        """Return what applying the command on this replica gave; it is committed then.
+        """Commit an entry; return the result of applying it on this replica.
 
         Raises:
-            NotLeaderError, OverloadedError: not applied.
-            OperationTimeoutError, IndeterminateError: it may be applied, now or later.
+            NotLeaderError, OverloadedError: the entry was not applied.
+            OperationTimeoutError, IndeterminateError: the entry may be applied, now or later.
             ClosedError: this replica was closed or halted before the call.
         """
         request, future = self._ask()
@@ -193,12 +193,12 @@ class RaftGroup:
         return await self._await(event, request, future, timeout, OperationTimeoutError)
 
     async def read(self, *, timeout: float, lease: bool = False) -> None:
-        """Return when the applied state contains all that was acknowledged before this call.
+        """Wait until the applied state contains every write acknowledged before this call.
 
-        The caller then reads it without an await in between.
+        The caller then reads the state without an await in between.
 
         Raises:
-            NotLeaderError, NoQuorumError, OverloadedError: ask again; nothing happened.
+            NotLeaderError, NoQuorumError, OverloadedError: the read failed and may be retried.
             ClosedError: this replica was closed or halted.
         """
         request, future = self._ask()
@@ -208,18 +208,18 @@ class RaftGroup:
     async def change_members(
         self, voters: tuple[str, ...], learners: tuple[str, ...] = (), *, timeout: float
     ) -> None:
-        """Return when these are the members. Only the leader does it.
+        """Change the configuration, and wait until the change is committed. Leader only.
 
         Raises:
             NotLeaderError, RejectedError: nothing was changed.
-            OperationTimeoutError, IndeterminateError: it may be changed, now or later.
+            OperationTimeoutError, IndeterminateError: the change may take effect, now or later.
         """
         request, future = self._ask()
         event = ChangeMembers(request=request, voters=voters, learners=learners)
         await self._await(event, request, future, timeout, OperationTimeoutError)
 
     def transfer(self, target: ReplicaId | None = None) -> None:
-        """Hand leadership on, if this replica has it; `on_role` tells when it is gone."""
+        """Start a leadership transfer if this replica leads. `on_role` reports its completion."""
         self._driver.post(Transfer(target))
 
     def _ask(self) -> tuple[int, asyncio.Future[Applied]]:
@@ -238,7 +238,7 @@ class RaftGroup:
         timeout: float,
         timed_out: type[CacheError],
     ) -> Applied:
-        # A timer of its own: `asyncio.wait` and `asyncio.timeout` cost several times as much.
+        # A plain timer, because `asyncio.wait` and `asyncio.timeout` cost several times as much.
         def expire() -> None:
             text = f"group {self.group}: no majority answered within {timeout} s"
             if not future.done():
@@ -261,7 +261,7 @@ class RaftGroup:
             self._perform_all()
 
     def _perform_all(self) -> None:
-        """Carry out what is due, up to the next write; that goes on when it is durable."""
+        """Perform the queued outputs up to the next write. `_write` continues once that is durable."""
         while self._queue and self.halted is None:
             output = self._queue.popleft()
             if not isinstance(output, Persist):
@@ -342,19 +342,19 @@ def _error_of(group: GroupId, reason: Reason, leader: ReplicaId | None) -> Cache
     asked = f"group {group}"
     match reason:
         case Reason.NOT_LEADER:
-            return NotLeaderError(f"{asked}: not the leader; it is {leader or 'not known'}")
+            return NotLeaderError(f"{asked}: not the leader; the leader is {leader or 'unknown'}")
         case Reason.LOST:
-            return IndeterminateError(f"{asked}: leadership was lost under the request")
+            return IndeterminateError(f"{asked}: leadership was lost during the request")
         case Reason.OVERLOADED:
             return OverloadedError(f"{asked}: too many requests wait (RaftConfig.waiting_max)")
         case Reason.TRANSFERRING:
-            return NotLeaderError(f"{asked}: leadership is being handed over; ask again")
+            return NotLeaderError(f"{asked}: leadership is being transferred; retry")
         case Reason.CHANGING:
             return RejectedError(f"{asked}: another change of members is under way")
         case Reason.BAD_MEMBERS:
             return RejectedError(
                 f"{asked}: no voters, a replica named twice, or a new voter that is not a learner "
-                "up to date; let it learn first"
+                "that has caught up; add it as a learner first"
             )
         case _:
             assert_never(reason)

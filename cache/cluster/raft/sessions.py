@@ -1,13 +1,13 @@
 """The applied state of a group: a state machine behind a table of sessions. Pure and deterministic.
 
-A session makes a retried command take effect once. It is opened by an entry, and the index of that entry
-is its name. Its client numbers its commands from 1 and repeats one, under the same number, until it has the
-answer; the table keeps the answer for as long as the client may ask again. The table is part of the
-applied state, so that it goes into snapshots, and is equal on all replicas.
+A session makes a retried command take effect once. Its number is the index of the entry that opened it. The
+client numbers its commands from 1 and retries each under the same number. The table keeps the response for as
+long as the client may retry. The table is part of the applied state, so snapshots include it and it is equal
+on all replicas.
 
-Sessions end by the group's clock (`LogEntry.time`), which every replica reads from the log, and which stands
-still while there is no leader: an election takes nobody's session away. When something is due and nobody
-writes, the leader appends an empty entry.
+Sessions expire by the group's clock (`LogEntry.time`), which every replica reads from the log. That clock
+pauses while there is no leader, so an election expires no session. If an expiry is due and no client writes,
+the leader appends an empty entry.
 
 Source: Ongaro's dissertation, 2014, §6.3.
 """
@@ -25,28 +25,27 @@ import msgspec
 from cache.cluster.raft.messages import Kind, LogEntry
 
 SESSIONS_MAX: Final = 100_000
-"""Open sessions of one group; opening another one is refused."""
+"""Limit of open sessions in one group. Further ones are rejected."""
 
 ANSWERS_MAX: Final = 1024
-"""Answers kept for one session, the oldest go first; a client has fewer commands on their way."""
+"""Responses kept for one session; the oldest are discarded. A client has fewer commands in progress."""
 
 LIFETIME_MAX: Final = 86_400.0
 """Seconds that a session may live without a command."""
 
 
 class StateMachine(Protocol):
-    """What a group replicates. It must be deterministic: everything comes from its arguments."""
+    """The state that a group replicates. It must depend only on the arguments of its methods."""
 
     def apply(self, command: bytes, *, index: int, time: float, session: int) -> bytes:
-        """Apply one command and return its answer.
+        """Apply one command; return its response.
 
-        `index` rises, `time` is the group's clock, and `session` is open; it is 0 for a command that was
-        proposed without one.
+        `index` rises, and `time` is the group's clock. `session` is an open session, or 0 for none.
         """
         ...
 
     def session_ended(self, session: int, *, index: int, time: float) -> None:
-        """Let go of what belongs to a session: it was closed, or its time is over."""
+        """Release the resources of a session that was closed or has expired."""
         ...
 
     @property
@@ -68,26 +67,26 @@ class StateMachine(Protocol):
 
 
 class Effect(Enum):
-    """What became of an entry when it was applied."""
+    """The outcome of applying an entry."""
 
     APPLIED = "applied"
     REPEATED = "repeated"
-    """It had taken effect before; the answer is the one it gave then."""
+    """The command was applied earlier, and the response is the stored one."""
     SESSION_UNKNOWN = "session unknown"
     """Not applied: the session is not, or no longer, open."""
     FORGOTTEN = "forgotten"
-    """It was applied, or given up, long ago; the client had said that it needs no answer."""
+    """The command was applied or abandoned earlier, and its response was discarded."""
     TOO_MANY_SESSIONS = "too many sessions"
     """Not applied: no further session can be opened."""
 
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """What to answer a request with."""
+    """The outcome and response of an applied entry."""
 
     effect: Effect
     answer: bytes = b""
-    """For an opened session: its number, as text."""
+    """The state machine's response, or the number of an opened session as text."""
 
 
 @dataclass(slots=True)
@@ -95,7 +94,7 @@ class _Session:
     lifetime: float
     ends_at: float
     answered: int = 0
-    """All sequences up to this one are over."""
+    """All commands up to this sequence number are finished."""
     answers: dict[int, bytes] = field(default_factory=dict)
 
 
@@ -109,18 +108,18 @@ class AppliedState:
 
     def __init__(self, machine: StateMachine, *, index_offset: int = 0) -> None:
         self.index = 0
-        """Of the last entry that was applied."""
+        """Index of the last applied entry."""
         self.is_used = False
-        """Whether anything but elections and members was applied."""
+        """Whether a session, a command or a snapshot was applied."""
         self._machine = machine
         self._index_offset = index_offset
         self._sessions: dict[int, _Session] = {}
         self._none_ends_before = math.inf
-        """Saves looking at every session for every entry: it is no part of the state."""
+        """Lower bound of all session expiries. It avoids a scan per entry, and snapshots omit it."""
 
     @property
     def session_count(self) -> int:
-        """Sessions that are open."""
+        """Number of open sessions."""
         return len(self._sessions)
 
     @property
@@ -157,7 +156,7 @@ class AppliedState:
         return msgspec.msgpack.encode((self.index, sessions, self._machine.snapshot()))
 
     def restore(self, data: bytes) -> None:
-        """Replace everything by what `snapshot` returned."""
+        """Replace sessions and state with a result of `snapshot`."""
         self.is_used = True
         self.index, sessions, state = _SNAPSHOTS.decode(data)
         self._sessions = {
@@ -229,19 +228,19 @@ class AppliedState:
         return self._machine.apply(entry.data, index=index, time=entry.time, session=entry.session)
 
     def _forget(self, session: _Session, answered: int) -> None:
-        """Drop answers that nobody asks for again; a sequence at or below the bound is never run anew."""
+        """Discard the responses up to `answered`. Commands up to that number never run again."""
         if len(session.answers) > ANSWERS_MAX:
             answered = max(answered, min(session.answers))
         first, session.answered = session.answered + 1, max(session.answered, answered)
         over: Iterable[int] = range(first, session.answered + 1)
-        if session.answered - first >= len(session.answers):  # The bound is the client's to say.
+        if session.answered - first >= len(session.answers):  # A client may send a huge bound.
             over = [one for one in session.answers if one <= session.answered]
         for sequence in over:
             session.answers.pop(sequence, None)
 
 
 def _read_lifetime(data: bytes) -> float:
-    """Return the seconds in `data`; what is no sensible number becomes the longest lifetime there is."""
+    """Return the seconds in `data`; `LIFETIME_MAX` if they are malformed or out of range."""
     try:
         lifetime = float(data)
     except ValueError:

@@ -1,4 +1,4 @@
-"""How a group begins, and what an operator sees of a replica. Pure."""
+"""The initial state of a group, and the status reports of replicas and groups. Pure."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from cache.cluster.raft.outputs import HardState, Persisted, Role
 
 
 def bootstrap(voters: tuple[str, ...]) -> Persisted:
-    """Return what each first voter of a new group begins with; all of them the same.
+    """Return the state from which every initial voter of a new group starts.
 
-    The members are an ordinary entry, so that replicas that join later find it in the log.
+    The configuration is an ordinary entry, so that replicas that join later find it in the log.
     """
     first = LogEntry(1, 1, kind=Kind.MEMBERS, data=encode(Members(tuple(sorted(voters)))))
     return Persisted(HardState(term=1), entries=(first,))
@@ -20,7 +20,7 @@ def bootstrap(voters: tuple[str, ...]) -> Persisted:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Status:
-    """A replica as its operator sees it."""
+    """The role, configuration and log positions of one replica."""
 
     group: GroupId
     replica: ReplicaId
@@ -39,24 +39,24 @@ class Status:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupInfo:
-    """What a member has and knows of one group."""
+    """One member's view of a group."""
 
     group: str
     uuid: str
-    """Which of all groups of that name it is; empty: the member knows of none."""
+    """Distinguishes groups of the same name; empty if the member knows none."""
     replica: str | None
-    """The log that is here, as `member/log`; None: the member is no replica of it."""
+    """Id of the member's replica, as `member/log`; None if it has none."""
     halted: str | None
-    """Why the replica here stopped taking part."""
+    """The reason why the member's replica stopped, or None."""
     role: str | None
-    """`follower`, `candidate` or `leader`; None: it takes no part."""
+    """`follower`, `pre-candidate`, `candidate` or `leader`; None without a running replica."""
     leader: str
-    """The replica that leads in this term, as far as known here; empty: nobody."""
+    """The replica that leads this term; empty if the member knows none."""
     term: int
     voters: list[str]
     learners: list[str]
     gone: list[str]
-    """Of these, whose log does not exist any more."""
+    """The voters and learners whose logs no longer exist."""
     commit: int
     """Index of the last entry that is known here to be committed."""
     applied: int
@@ -69,10 +69,10 @@ class GroupInfo:
     lag: dict[str, int]
     """On the leader, by replica: entries of its log that the replica is not known to hold."""
     waits_for: str
-    """Why there is no group yet."""
+    """The reason why the group does not exist yet."""
     other_groups: list[str]
-    """Groups of the same name that members know who were started apart from this one."""
+    """The uuids of other groups of this name, created by members that started separately."""
     shared_log: str = ""
-    """File that the processes of this host share, in place of replicas; empty: Raft replicates the group."""
+    """Path of the log that the processes of this host share; empty if Raft replicates the group."""
     flushed: int = 0
-    """With a shared log: index up to which everything is on the disk, as far as known here."""
+    """With a shared log, the index up to which the log is known to be on disk."""

@@ -1,17 +1,17 @@
-"""Logs of replicas in a `Storage`: what a `Persist` says becomes one commit, and `Persisted` comes back.
+"""Keeps the logs of replicas in a `Storage`: writes each `Persist` as one commit, and loads `Persisted`.
 
-| of a replica | in the store |
+| part of a replica | in the store |
 | --- | --- |
-| term and vote | hard state of the group, in the record that also says where its log begins and ends |
-| entry | entry of the same index and term; `data` is the whole of it, in MessagePack |
-| snapshot | chunks, then its other fields in MessagePack, which make it valid |
-| which log this is | value of the group in `NAMESPACE`: format, id of the log, uuid of the group |
+| term and vote | the group's hard state, in the same record as the bounds of its log |
+| entry | an entry of the same index and term; `data` is the whole `LogEntry` in MessagePack |
+| snapshot | chunks, then the other fields in MessagePack, which make the snapshot valid |
+| identity | the group's value in `NAMESPACE`: format, id of the log, uuid of the group |
 
-A `Persist` is durable wholly or not at all. Chunks of a snapshot go ahead in commits of their own: they are
-invisible until the one commit with everything else says that they are complete.
+A `Persist` is atomic. The chunks of a snapshot go ahead in separate commits, but stay invisible until the
+final commit marks them as complete.
 
-What is damaged or missing raises `CorruptStorageError` while loading, and is never a part of what is
-returned. Such a log is of no use: `forget` it and join anew, as another log, without its vote.
+Loading raises `CorruptStorageError` if a record is damaged or missing. The member must then `forget` the log
+and rejoin as a new replica, without the old one's vote.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ T = TypeVar("T")
 
 NAMESPACE: Final = "raft.logs"
 FORMAT: Final = 1
-"""Version of what is written here; a later one is refused."""
+"""Version of the stored format. A later version is rejected."""
 
 CHUNK_BYTES: Final = 1024 * 1024
-"""Bytes of a snapshot in one record: several commits, so that other groups' ones are not held up for long."""
+"""Bytes of a snapshot in one commit. Small commits do not delay other groups for long."""
 
 _ENTRIES: Final = msgspec.msgpack.Decoder(LogEntry)
 _SNAPSHOTS: Final = msgspec.msgpack.Decoder(Snapshot)
@@ -45,10 +45,10 @@ _SNAPSHOTS: Final = msgspec.msgpack.Decoder(Snapshot)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredLog:
-    """One log, as it was kept."""
+    """One log, loaded from the store."""
 
     uuid: bytes
-    """Of the group."""
+    """The uuid of the log's group."""
     log_id: str
     persisted: Persisted
 
@@ -72,23 +72,25 @@ class StoredLogs:
     async def groups(self) -> list[GroupId]:
         """Return the groups that have a log here, sorted, damaged ones included."""
         names = set(self._storage.groups())
-        with suppress(CorruptStorageError):  # `load` says of which group.
+        with suppress(CorruptStorageError):  # `load` names the damaged group.
             names |= {key.decode() for key, _ in await self._storage.scan(NAMESPACE)}
         return [GroupId(name) for name in sorted(names)]
 
     async def load(self, group: GroupId) -> StoredLog | None:
-        """Return the log of a group, with all that was acknowledged, or None if there is none.
+        """Return a group's log with every acknowledged write; None if there is no log.
 
         Raises:
-            CorruptStorageError: some of it is damaged or missing; it names the record.
-            StorageMismatchError: a newer version of this library wrote it.
+            CorruptStorageError: a record is damaged or missing; the error names it.
+            StorageMismatchError: a newer version of this library wrote the log.
         """
         kept = await self._storage.get(NAMESPACE, group.encode())
         if kept is None and group not in self._storage.groups():
             return None
         if kept is None or group not in self._storage.groups():
             record = f"{'id' if kept is None else 'state'} of the log of group {group!r}"
-            raise CorruptStorageError(f"{record} is missing; Forget({group!r}) makes room", record)
+            raise CorruptStorageError(
+                f"{record} is missing; Forget({group!r}) resets the group", record
+            )
         log_id, uuid = _read_kept(kept, group)
         state = self._storage.group(group)
         snapshot = await self._load_snapshot(group, state.snapshot)
@@ -104,10 +106,10 @@ class StoredLogs:
     async def create(
         self, group: GroupId, persisted: Persisted, *, uuid: bytes, log_id: str
     ) -> None:
-        """Begin a log; returns when it is durable.
+        """Create a log; return when it is durable.
 
         Raises:
-            ValueError: there is a log of that group, which has to be forgotten first.
+            ValueError: the group already has a log; call `forget` first.
         """
         kept = await self._storage.get(NAMESPACE, group.encode())
         if kept is not None or group in self._storage.groups():
@@ -130,8 +132,8 @@ class StoredLogs:
         """See `LogStorage.write`.
 
         Raises:
-            StorageError: the store has stopped; the replica has to, too.
-            ValueError: it would leave a gap in the log, or there is no log of that group.
+            StorageError: the store has stopped, so the replica must stop too.
+            ValueError: the write would leave a gap in the log, or the group has no log.
         """
         if group not in self._known:
             raise ValueError(f"group {group!r} has no log here; load it, or create it")
@@ -150,7 +152,7 @@ class StoredLogs:
             await self._commit(*writes)
 
     async def _write_chunks(self, group: GroupId, snapshot: Snapshot) -> Write:
-        """Store the data of a snapshot; return the write that makes it the group's."""
+        """Store the data of `snapshot`; return the write that finishes it."""
         count = 0
         for number, data in enumerate(_chunks(snapshot.data, self._chunk_bytes)):
             chunk = store.SnapshotChunk(group, snapshot.index, snapshot.term, number, data)
@@ -161,7 +163,7 @@ class StoredLogs:
         return store.FinishSnapshot(group, finished)
 
     async def _plan_log(self, group: GroupId, persist: Persist) -> list[Write]:
-        """Return the writes that do to the stored log what `persist` says."""
+        """Return the writes that apply `persist` to the stored entries."""
         state, new = self._storage.group(group), persist.entries
         first, last = state.base_index + 1, state.last_index
         if persist.delete_below is not None:
@@ -173,7 +175,7 @@ class StoredLogs:
         writes: list[Write] = []
         if first > last:
             base = new[0].index - 1 if new else max(first - 1, state.base_index)
-            writes += _begin_anew(group, state, base, persist.snapshot)
+            writes += _restart_log(group, state, base, persist.snapshot)
         else:
             if last < state.last_index:
                 writes.append(store.Truncate(group, last + 1, await self._term(group, last)))
@@ -189,7 +191,7 @@ class StoredLogs:
         return (await self._storage.entries(group, index, index))[0].term
 
     async def _commit(self, *writes: Write) -> None:
-        """Commit, once there is room; what has to drain first are commits of other groups."""
+        """Commit `writes`. If the store is overloaded, wait for the commits of other groups first."""
         while True:
             try:
                 future = self._storage.commit(*writes)
@@ -224,14 +226,14 @@ class StoredLogs:
         return entries
 
 
-def _begin_anew(
+def _restart_log(
     group: GroupId, state: GroupState, base: int, snapshot: Snapshot | None
 ) -> Iterator[Write]:
-    """Yield what empties a log and lets it go on after `base`."""
+    """Yield the writes that empty a log and restart it after `base`."""
     if state.last_index > state.base_index:
         yield store.Truncate(group, state.base_index + 1, state.base_term)
     if base != state.base_index:
-        # Only the term of a snapshot is known here; nobody asks for another one's.
+        # Only a snapshot's term is known here. The term of any other base is never read.
         term = snapshot.term if snapshot is not None and snapshot.index == base else 0
         yield store.Compact(group, base, term)
 
@@ -255,7 +257,7 @@ def _read_kept(kept: bytes, group: GroupId) -> tuple[str, bytes]:
 
 
 def _decode(decoder: msgspec.msgpack.Decoder[T], data: bytes, record: str) -> T:
-    """Return what was encoded; its checksum is right, so that other bytes are another version's."""
+    """Decode a record. Its checksum was correct, so a failure means that another version wrote it."""
     try:
         return decoder.decode(data)
     except (msgspec.MsgspecError, ValueError) as error:
@@ -266,5 +268,5 @@ def _decode(decoder: msgspec.msgpack.Decoder[T], data: bytes, record: str) -> T:
 
 def _check_place(found: tuple[int, int], expected: tuple[int, int], record: str) -> None:
     if found != expected:
-        text = f"{record} says that it is {found}, in the place of {expected}; it was not used"
+        text = f"{record} has index and term {found} instead of {expected}; it was not used"
         raise CorruptStorageError(text, record)

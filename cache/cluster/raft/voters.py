@@ -1,14 +1,14 @@
-"""Which replicas of a group should vote, given who is there. Pure.
+"""Chooses the voters of a group from the live members. Pure.
 
-Only the leader asks, and what it is told becomes a change of members that a majority has to agree to: a
-wrong belief about who lives can cost a copy of the log, never two leaders. The rules, in this order:
+The leader turns the choice into a configuration change, which needs a majority. A wrong view of the live
+members can therefore cost a replica, but never cause two leaders. The rules, in order:
 
-1. Nobody who is there, and stays, loses its vote.
-2. Free seats go to members in zones without a voter first, then on hosts without one; learners before others,
-   because they have the log already.
-3. Whoever leaves goes at once, as long as somebody stays. Whoever is gone or dead for too long goes when
-   another member takes the seat, or when there are more voters than there should be.
-4. Those that live are a majority of the result: a dead voter that stood in the way of that loses its vote.
+1. A live voter that is not leaving keeps its vote.
+2. Free seats go to members in zones without a voter first, then on hosts without one. Learners come before
+   other members, because they have the log already.
+3. A leaving voter is removed at once, provided that another member stays. A gone or long-dead voter is
+   removed when another member takes its seat, or when there are too many voters.
+4. Live voters are a majority of the result. Dead voters are removed as far as that requires.
 """
 
 from __future__ import annotations
@@ -21,59 +21,60 @@ from typing import Final, Literal
 from cache.cluster.raft.messages import ReplicaId
 
 SIZES: Final = ((30, 7), (5, 5), (3, 3), (1, 1))
-"""Members that are there, at least, and the voters that "auto" makes of them. Two members have one voter: two
-voters would stop when either of them does."""
+"""Pairs of minimum member count and voter count for "auto". Two members have one voter, because two voters
+would stop when either fails.
+"""
 
 VOTERS_KEPT: Final = 3
-"""A group does not become smaller than this because of members that are away."""
+"""Dead members do not shrink a group below this number of voters."""
 
 
 class Fate(Enum):
-    """What became of the member of a voter."""
+    """The state of a voter's member."""
 
     LIVE = "live"
     MISSING = "missing"
-    """Dead, but not for long."""
+    """Dead for less than `ConsistentConfig.replace_after`."""
     DEAD = "dead"
     GONE = "gone"
-    """Its log does not exist any more: its member came back without it."""
+    """The member restarted without the voter's log."""
     LEAVING = "leaving"
-    """Alive, and on its way out."""
+    """Live, but leaving the cluster."""
 
 
 @dataclass(frozen=True, slots=True)
 class Voter:
-    """One that votes now."""
+    """A current voter."""
 
     replica: ReplicaId
     member_id: str
-    """Identifies its member, as `VoterCandidate.member_id` does."""
+    """Id of the voter's member; the replica id if that member is not live."""
     fate: Fate
 
 
 @dataclass(frozen=True, slots=True)
 class VoterCandidate:
-    """A member that is there, stays, and holds data: it may vote."""
+    """A live member that may vote and is not leaving."""
 
     member_id: str
     zone: str | None = None
     host: str | None = None
     learns: bool = False
-    """Whether it has the log already."""
+    """Whether the member is already a learner."""
 
 
 @dataclass(frozen=True, slots=True)
 class VoterPlan:
-    """Who should vote."""
+    """The voters that a group should have."""
 
     keep: tuple[ReplicaId, ...]
-    """Of those that do."""
+    """The current voters that stay."""
     add: tuple[str, ...] = ()
-    """Members that should, too; each needs the log first."""
+    """Ids of the members to add. Each needs the log first."""
 
 
 def target_size(member_count: int, wanted: Literal["auto"] | int) -> int:
-    """Return how many voters so many members should have: an odd number, or 0 for no members."""
+    """Return the number of voters for `member_count` members: odd, or 0 without members."""
     auto = next((size for least, size in SIZES if member_count >= least), 0)
     if wanted == "auto":
         return auto
@@ -85,16 +86,16 @@ def choose(
     candidates: Sequence[VoterCandidate],
     wanted: Literal["auto"] | int = "auto",
 ) -> VoterPlan:
-    """Return who should vote.
+    """Return the voters that the group should have.
 
     Args:
-        voters: who votes now; none for a group that is to be founded.
-        candidates: every member that may, those that do included, in any order.
+        voters: the current voters; empty for a new group.
+        candidates: all members that may vote, including current voters, in any order.
         wanted: `ConsistentConfig.voters`.
     """
     living = [voter for voter in voters if voter.fate in (Fate.LIVE, Fate.LEAVING)]
     if voters and len(living) * 2 <= len(voters):
-        return VoterPlan(tuple(voter.replica for voter in voters))  # Nothing can be agreed on.
+        return VoterPlan(tuple(voter.replica for voter in voters))  # No quorum for a change.
     live = [voter for voter in voters if voter.fate is Fate.LIVE]
     missing = [voter for voter in voters if voter.fate is Fate.MISSING]
     lost = [voter for voter in voters if voter.fate in (Fate.DEAD, Fate.GONE)]
@@ -112,7 +113,7 @@ def choose(
 def _fill(
     candidates: Sequence[VoterCandidate], live: list[Voter], missing: list[Voter], target: int
 ) -> tuple[list[Voter], tuple[str, ...]]:
-    """Return as many missing voters as may keep their seats (rule 4), and who takes the free ones."""
+    """Return the missing voters that may keep their seats (rule 4), and the members for the free seats."""
     for count in range(len(missing), 0, -1):
         spared = missing[:count]
         add = _seat(candidates, [*live, *spared], max(0, target - len(live) - count))
@@ -124,7 +125,7 @@ def _fill(
 def _seat(
     candidates: Iterable[VoterCandidate], seated: Sequence[Voter], seat_count: int
 ) -> tuple[str, ...]:
-    """Return who takes the free seats, each where the fewest sit already."""
+    """Return the ids of the members for `seat_count` seats, preferring zones and hosts with few voters."""
     by_id = {candidate.member_id: candidate for candidate in candidates}
     sitting = [by_id.get(voter.member_id, VoterCandidate(voter.member_id)) for voter in seated]
     free = [
@@ -142,7 +143,7 @@ def _seat(
 
 
 def _crowding(candidate: VoterCandidate, taken: Sequence[VoterCandidate]) -> tuple[int, int]:
-    """Return how many voters there are in its zone and on its host; members without a zone share one."""
+    """Count the voters in the candidate's zone and on its host. Members without a zone share one."""
     zone = sum(one.zone == candidate.zone for one in taken)
     host = sum(one.host == candidate.host for one in taken if candidate.host is not None)
     return zone, host

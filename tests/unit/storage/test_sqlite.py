@@ -169,7 +169,7 @@ async def test_a_full_store_stops_and_nothing_of_the_commit_is_there(tmp_path: P
     await storage.open()
     await storage.commit(append(1, 3))
 
-    with pytest.raises(StorageFullError, match="free some room"):
+    with pytest.raises(StorageFullError, match="free disk space"):
         await storage.commit(Append("g", [Entry(4, 1, bytes(1_000_000))]), Put("n", b"k", b"v"))
 
     assert StorageState.STOPPED is storage.state

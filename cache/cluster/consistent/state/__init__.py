@@ -1,1 +1,1 @@
-"""The replicated state: one module per structure. Pure; the machine tells them what was agreed on."""
+"""The replicated state, one module per structure. Pure; `ConsistentMachine` passes in committed commands."""

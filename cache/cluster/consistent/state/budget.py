@@ -1,4 +1,4 @@
-"""`StateBudget`: the bytes that the state of a group may use, and what was changed. Pure."""
+"""`StateBudget`: tracks the size of a group's state and the objects that changed. Pure."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ _ENCODER: Final = msgspec.msgpack.Encoder()
 
 
 PIECE: Final = 500
-"""Items encoded at once. Fewer objects live at a time than make Python look at all objects there are."""
+"""Items encoded at once: few enough not to trigger a full garbage collection."""
 
 
 def encode_array(items: Iterable[object], count: int) -> msgspec.Raw:
-    """Return the encoding of a list of `count` items that is never there as a whole.
+    """Encode `count` items as a list, without building the list.
 
-    A thread that encodes a large state so lets others run in between.
+    Working in pieces lets other threads run while a large state is encoded.
     """
     iterator, pieces = iter(items), [_array_head(count)]
     while piece := list(itertools.islice(iterator, PIECE)):
@@ -29,7 +29,7 @@ def encode_array(items: Iterable[object], count: int) -> msgspec.Raw:
 
 
 def _array_head(count: int) -> bytes:
-    """Return what MessagePack puts before the items of a list."""
+    """Return the MessagePack header of a list of `count` items."""
     if count < 1 << 4:
         return bytes((0x90 | count,))
     if count < 1 << 16:
@@ -38,12 +38,12 @@ def _array_head(count: int) -> bytes:
 
 
 def topic_of(kind: StructureKind, name: bytes, key: bytes = b"") -> bytes:
-    """Return what names an object, or a key of a map, in held queries."""
+    """Return the topic under which long polls wait for an object, or for one key of a map."""
     return _ENCODER.encode((int(kind), name, key))
 
 
 class StateBudget:
-    """Counts what is used, and remembers what was changed until somebody asks."""
+    """Counts the bytes of a group's state, and collects the topics of changed objects."""
 
     def __init__(self, limit: int = STATE_BYTES_MAX) -> None:
         self.used = 0
@@ -51,22 +51,22 @@ class StateBudget:
         self._changed: dict[bytes, None] = {}
 
     def has(self, size: int) -> bool:
-        """Return whether something of `size` bytes fits."""
+        """Return whether an item of `size` bytes fits."""
         return self.used + COST + size <= self.limit
 
     def take(self, size: int) -> None:
-        """Something of `size` bytes was added."""
+        """Count an added item of `size` bytes."""
         self.used += COST + size
 
     def give(self, size: int) -> None:
-        """Something of `size` bytes was removed."""
+        """Subtract a removed item of `size` bytes."""
         self.used -= COST + size
 
     def changed(self, kind: StructureKind, name: bytes, key: bytes = b"") -> None:
-        """Queries about it have to be asked again."""
+        """Mark an object as changed, so that its long polls are evaluated again."""
         self._changed[topic_of(kind, name, key)] = None
 
     def take_changed(self) -> list[bytes]:
-        """Return what was changed since the last call."""
+        """Return the topics that changed since the last call."""
         changed, self._changed = list(self._changed), {}
         return changed

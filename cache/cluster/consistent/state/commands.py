@@ -1,10 +1,10 @@
-"""What the replicated machine is told and asked, and what it answers: numbered MessagePack arrays. Pure.
+"""Commands, queries and responses of the replicated state machine, as tagged MessagePack arrays. Pure.
 
-Commands are on disk, and every replica applies the same ones: a number never changes its meaning, and a
-field is only ever added at the end, with a default. A replica that does not know a command refuses it, so
-that a release that adds one may send it only once every voter knows it.
+Commands are stored on disk, and every replica applies the same ones. A tag therefore never changes its
+meaning, and a new field goes at the end, with a default. A replica rejects unknown commands, so a release may
+send a new command only once every voter knows it.
 
-Answers to commands are small: each session keeps up to a thousand of them for retries.
+Responses to commands are small, because each session stores approximately a thousand of them for retries.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ KEY_BYTES_MAX: Final = 1024
 """Bytes of an encoded key of a map."""
 
 VALUE_BYTES_MAX: Final = 256 * 1024
-"""Bytes of an encoded value: all of it is in the memory of every replica, and goes through one log."""
+"""Bytes of an encoded value. Every replica keeps it in memory, and all values pass through one log."""
 
 STATE_BYTES_MAX: Final = 128 * 1024 * 1024
-"""Bytes that all structures of a group may use: a snapshot is made, and sent, in one piece."""
+"""Bytes of all structures of a group. It is limited because a snapshot holds the whole state."""
 
 COST: Final = 64
-"""Bytes that one entry, claim or record counts for besides its content."""
+"""Bytes of overhead counted for each entry, acquire request or record."""
 
 WAITERS_MAX: Final = 1024
-"""Claims that wait for one lock, semaphore or office."""
+"""Limit of waiters for one lock, semaphore or election."""
 
 PERMITS_MAX: Final = 1_000_000
 LEASE_MIN: Final = 0.1
@@ -42,10 +42,10 @@ LEASE_MAX: Final = 86_400.0
 """Seconds of a lease."""
 
 COUNT_MAX: Final = 1_000_000
-"""What a latch may begin with, and identifiers taken at once."""
+"""Limit of a latch's initial count, and of the ids taken at once."""
 
 WITHDRAWN_MAX: Final = 256
-"""Withdrawals of one session that came before the claim they withdraw; the oldest are forgotten."""
+"""Limit of a session's withdrawals that arrived before their acquire request; the oldest are discarded."""
 
 BATCH_MAX: Final = 1000
 """Records of one append or read, entries of one page of a map."""
@@ -55,14 +55,14 @@ BATCH_BYTES_MAX: Final = 1024 * 1024
 
 LOG_ENTRIES_MAX: Final = 1_000_000
 LOG_BYTES_MAX: Final = 64 * 1024 * 1024
-"""What a log may be told to keep."""
+"""Upper bounds of a log's retention limits."""
 
 INT64_MIN: Final = -(2**63)
 INT64_MAX: Final = 2**63 - 1
 
 
 class StructureKind(IntEnum):
-    """Which structure; the numbers are on disk."""
+    """The kind of a structure. The numbers are stored on disk."""
 
     MAP = 1
     COUNTER = 2
@@ -75,11 +75,11 @@ class StructureKind(IntEnum):
 
 
 GRANTED: Final = (StructureKind.LOCK, StructureKind.SEMAPHORE, StructureKind.ELECTION)
-"""Those that are granted to somebody, in turn."""
+"""The kinds that are acquired and released."""
 
 
 class Code(IntEnum):
-    """Why something was refused; nothing was changed."""
+    """The reason why a command was rejected without changing anything."""
 
     MALFORMED = 1
     """Not a command, or not one that this version knows."""
@@ -88,51 +88,51 @@ class Code(IntEnum):
     TOO_LARGE = 3
     """A key, value or batch is over its limit."""
     FULL = 4
-    """The group's state has no room."""
+    """The group's state has reached its size limit."""
     RANGE = 5
-    """A number is outside of what is allowed."""
+    """A number is out of range."""
     NO_SESSION = 6
-    """What is held needs a session to be held by."""
+    """The command requires a session."""
     HELD = 7
-    """Others have it, and the caller did not want to wait."""
+    """The permits are not free, and the caller chose not to wait."""
     WAITERS = 8
-    """Too many wait for it."""
+    """The object has too many waiters."""
     MISMATCH = 9
-    """It exists with another number of permits, or another count."""
+    """The object exists with another number of permits or another count."""
     WITHDRAWN = 10
-    """The caller withdrew this claim before it arrived."""
+    """The caller withdrew this acquire request before it arrived."""
     CLAIMED = 11
-    """The same owner holds or awaits it."""
+    """The same owner already holds or awaits the object."""
 
 
 class Command(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Base of the commands; `name` is the object's."""
+    """Base of the commands; `name` identifies the object."""
 
     name: bytes
 
 
 class MapSet(Command, frozen=True, tag=1):
-    """Store a value. Answer: Outcome(True, version)."""
+    """Store a value. Response: `CommandResult(True, version)`."""
 
     key: bytes
     value: bytes
 
 
 class MapDelete(Command, frozen=True, tag=2):
-    """Remove a key. Answer: Outcome(it was there, its version or 0)."""
+    """Remove a key. Response: `CommandResult(was present, its version or 0)`."""
 
     key: bytes
 
 
 class MapPutIfAbsent(Command, frozen=True, tag=3):
-    """Store a value where there is none. Answer: Outcome(stored, version that is there now)."""
+    """Store a value if the key is absent. Response: `CommandResult(stored, current version)`."""
 
     key: bytes
     value: bytes
 
 
 class MapExchange(Command, frozen=True, tag=4):
-    """Replace a value by another if it equals `expected`; None is absent. Answer: as above."""
+    """Replace a value that equals `expected`; None is absent. Response: `CommandResult(done, version)`."""
 
     key: bytes
     expected: bytes | None
@@ -140,7 +140,7 @@ class MapExchange(Command, frozen=True, tag=4):
 
 
 class MapExchangeVersion(Command, frozen=True, tag=5):
-    """Replace a value if its version is `expected`; 0 is absent. Answer: as above."""
+    """Replace a value whose version is `expected`; 0 is absent. Response: `CommandResult(done, version)`."""
 
     key: bytes
     expected: int
@@ -148,22 +148,22 @@ class MapExchangeVersion(Command, frozen=True, tag=5):
 
 
 class CounterAdd(Command, frozen=True, tag=6):
-    """Add to a counter. Answer: Outcome(True, sum)."""
+    """Add to a counter. Response: `CommandResult(True, sum)`."""
 
     delta: int
 
 
 class CounterExchange(Command, frozen=True, tag=7):
-    """Replace a count if it is `expected`. Answer: Outcome(replaced, count now)."""
+    """Replace a count that equals `expected`. Response: `CommandResult(replaced, current count)`."""
 
     expected: int
     value: int
 
 
 class Acquire(Command, frozen=True, tag=8):
-    """Claim permits of a lock, semaphore or office, for an owner of the session.
+    """Request permits of a lock, semaphore or election for one owner in the session.
 
-    Answer: Granted, Queued, or Failure(HELD) when `wait` is False.
+    Response: `Granted`, `Queued`, or `CommandFailure(HELD)` in place of `Queued` if `wait` is False.
     """
 
     kind: StructureKind
@@ -174,11 +174,11 @@ class Acquire(Command, frozen=True, tag=8):
     lease: float = 0.0
     """Seconds of the group's clock; 0: as long as the session."""
     value: bytes = b""
-    """What a leader wants known of it."""
+    """The value that a candidate publishes once it leads."""
 
 
 class Release(Command, frozen=True, tag=9):
-    """Give back what was granted with a token. Answer: Outcome(it was held, 0)."""
+    """Release the grant with `token`. Response: `CommandResult(was held)`."""
 
     kind: StructureKind
     owner: int
@@ -186,14 +186,14 @@ class Release(Command, frozen=True, tag=9):
 
 
 class Withdraw(Command, frozen=True, tag=10):
-    """End the claim of an owner, whether it holds, waits or has yet to arrive. Answer: Outcome(found, 0)."""
+    """Cancel an owner's request, whether granted, queued or in transit. Response: `CommandResult(found)`."""
 
     kind: StructureKind
     owner: int
 
 
 class Renew(Command, frozen=True, tag=11):
-    """Begin a lease anew. Answer: Outcome(it was held, 0)."""
+    """Restart a lease. Response: `CommandResult(was held)`."""
 
     kind: StructureKind
     owner: int
@@ -201,20 +201,20 @@ class Renew(Command, frozen=True, tag=11):
 
 
 class CountDown(Command, frozen=True, tag=13):
-    """Count a latch down that begins with `count`. Answer: Outcome(open, what is left)."""
+    """Count down a latch that starts at `count`. Response: `CommandResult(is open, remaining count)`."""
 
     count: int
     by: int = 1
 
 
 class TakeIds(Command, frozen=True, tag=14):
-    """Take identifiers that nobody had. Answer: Outcome(True, the first of `count`)."""
+    """Reserve `count` new ids. Response: `CommandResult(True, first id)`."""
 
     count: int
 
 
 class AppendRecords(Command, frozen=True, tag=15):
-    """Append records, and keep as much as these limits say. Answer: Outcome(True, offset of the first)."""
+    """Append records and trim the log to the limits. Response: `CommandResult(True, first offset)`."""
 
     values: list[bytes]
     entries_max: int
@@ -222,7 +222,7 @@ class AppendRecords(Command, frozen=True, tag=15):
 
 
 class Destroy(Command, frozen=True, tag=16):
-    """Forget an object of a kind that nobody holds. Answer: Outcome(it was there, 0)."""
+    """Remove an object whose kind is not in `GRANTED`. Response: `CommandResult(existed)`."""
 
     kind: StructureKind
 
@@ -247,31 +247,31 @@ AnyCommand = (
 
 
 class Query(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Base of the queries; `name` is the object's."""
+    """Base of the queries; `name` identifies the object."""
 
     name: bytes
 
 
 class MapGet(Query, frozen=True, tag=1):
-    """Answer: Entry. Held until the version is another than `unless`, if that is not negative."""
+    """Read a key; wait while its version equals `unless`. Response: `MapEntry`."""
 
     key: bytes
     unless: int = -1
 
 
 class MapPage(Query, frozen=True, tag=2):
-    """Answer: Page, of the keys after one, in the order of their bytes."""
+    """Read the entries after the key `after`, in byte order. Response: `Page`."""
 
     after: bytes
     limit: int
 
 
 class CounterGet(Query, frozen=True, tag=3):
-    """Answer: Outcome(it was ever changed, count)."""
+    """Read a counter. Response: `CommandResult(exists, count)`."""
 
 
 class AwaitGrant(Query, frozen=True, tag=4):
-    """Answer: Granted, or Ended when there is no such claim. Held while it waits."""
+    """Wait while an acquire request is queued. Response: `Granted`, or `Ended` if it does not exist."""
 
     kind: StructureKind
     session: int
@@ -279,46 +279,46 @@ class AwaitGrant(Query, frozen=True, tag=4):
 
 
 class Look(Query, frozen=True, tag=5):
-    """Answer: Seats. Held until the latest token is another than `unless`, if that is not negative."""
+    """Read an object's holders; wait while the latest token equals `unless`. Response: `Seats`."""
 
     kind: StructureKind
     unless: int = -1
 
 
 class LatchGet(Query, frozen=True, tag=6):
-    """Answer: Outcome(open, what is left), -1 for a latch that nobody counted. Held until open, if wanted."""
+    """Read a latch, or wait `until_open`. Response: `CommandResult(is open, remaining or -1 if unused)`."""
 
     until_open: bool = False
 
 
 class LogRead(Query, frozen=True, tag=7):
-    """Answer: Records from an offset on. Held until there is one, if wanted."""
+    """Read records from `offset` on; with `until_some`, wait for one. Response: `Records`."""
 
     offset: int
     limit: int
     until_some: bool = False
     generation: int = 0
-    """The query is held only while the log has this generation."""
+    """The query waits only while the log has this generation."""
 
 
 AnyQuery = MapGet | MapPage | CounterGet | AwaitGrant | Look | LatchGet | LogRead
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Base of the answers."""
+    """Base of the responses."""
 
 
 class CommandFailure(Answer, frozen=True, tag=1):
-    """Refused."""
+    """The command or query was rejected."""
 
     code: int
     """A `Code`."""
     limit: int = 0
-    """The limit, or the number that is there already."""
+    """The exceeded limit, or the object's existing number for `Code.MISMATCH`."""
 
 
 class CommandResult(Answer, frozen=True, tag=2):
-    """What the command or query says."""
+    """A flag and a number. Each command or query documents their meaning."""
 
     done: bool
     number: int = 0
@@ -339,29 +339,29 @@ class Page(Answer, frozen=True, tag=4):
 
 
 class Granted(Answer, frozen=True, tag=5):
-    """The claim is granted."""
+    """The acquire request is granted."""
 
     token: int
     session: int
 
 
 class Queued(Answer, frozen=True, tag=6):
-    """The claim waits."""
+    """The acquire request is queued."""
 
     session: int
     ahead: int
-    """Claims that wait before it."""
+    """Number of earlier waiters."""
 
 
 class Ended(Answer, frozen=True, tag=7):
-    """There is no such claim: it was withdrawn, or its session or lease ended."""
+    """The acquire request does not exist: it was withdrawn, or its session or lease expired."""
 
 
 class Seats(Answer, frozen=True, tag=8):
-    """Who has a lock, a semaphore or an office."""
+    """The holders and waiters of a lock, semaphore or election."""
 
     token: int
-    """Of the latest grant that is held; 0: nobody holds it."""
+    """Fencing token of the latest holder; 0 if there is none."""
     session: int
     value: bytes
     taken: int
@@ -377,7 +377,7 @@ class Records(Answer, frozen=True, tag=9):
     end: int
     """Offset that the next record will have."""
     offset: int
-    """Of the first one here."""
+    """Offset of the first record in `values`."""
     values: list[bytes]
     generation: int
     """Index of the entry that created the log; 0 if there is no log."""
@@ -397,12 +397,12 @@ _query_of: Final[Callable[[bytes], AnyQuery]] = exact_decoder(
 
 
 def encode(value: Command | Query | Answer) -> bytes:
-    """Return the bytes of a command, query or answer."""
+    """Return the bytes of a command, query or response."""
     return _ENCODER.encode(value)
 
 
 def decode_command(data: bytes) -> AnyCommand | None:
-    """Return the command, or None: no command of this version."""
+    """Return the command in `data`; None if it is malformed or unknown."""
     try:
         return _command_of(data)
     except RemoteProtocolError:
@@ -410,7 +410,7 @@ def decode_command(data: bytes) -> AnyCommand | None:
 
 
 def decode_query(data: bytes) -> AnyQuery | None:
-    """Return the query, or None: no query of this version."""
+    """Return the query in `data`; None if it is malformed or unknown."""
     try:
         return _query_of(data)
     except RemoteProtocolError:
@@ -420,4 +420,4 @@ def decode_query(data: bytes) -> AnyQuery | None:
 decode_answer: Final[Callable[[bytes], AnyAnswer]] = exact_decoder(
     msgspec.msgpack.Decoder(AnyAnswer), "an answer of a consistent structure"
 )
-"""Return the answer in bytes of a member, or raise `RemoteProtocolError`."""
+"""Decodes a member's response, or raises `RemoteProtocolError`."""

@@ -20,7 +20,7 @@ from cache.cluster.consistent.state.commands import (
 
 
 class Numbers:
-    """A number for each name of one kind; what has never been set is not there."""
+    """Stores one number for each object of one kind. An object exists once it is set."""
 
     def __init__(self, kind: StructureKind, budget: StateBudget) -> None:
         self._kind = kind
@@ -32,7 +32,7 @@ class Numbers:
         return self._numbers.get(name)
 
     def set(self, name: bytes, number: int) -> CommandFailure | None:
-        """Set it, or return why not."""
+        """Set the number of `name`; return a failure if the state is full."""
         if name not in self._numbers:
             if not self._budget.has(len(name)):
                 return CommandFailure(Code.FULL, self._budget.limit)
@@ -42,7 +42,7 @@ class Numbers:
         return None
 
     def destroy(self, name: bytes) -> bool:
-        """Forget it; return whether it was there."""
+        """Remove the number of `name`; return whether it existed."""
         if self._numbers.pop(name, None) is None:
             return False
         self._budget.give(len(name))
@@ -50,11 +50,11 @@ class Numbers:
         return True
 
     def state(self) -> list[tuple[bytes, int]]:
-        """Return everything, in one order."""
+        """Return all names and numbers, sorted."""
         return sorted(self._numbers.items())
 
     def restore(self, state: list[tuple[bytes, int]]) -> None:
-        """Add what `state` returned to what is empty."""
+        """Load a result of `state` into this empty instance."""
         for name, number in state:
             self._budget.take(len(name))
             self._numbers[name] = number
@@ -62,13 +62,13 @@ class Numbers:
 
 
 class Counters(Numbers):
-    """Counts, of 64 bits; those that are not there are 0."""
+    """Signed 64-bit counters. An absent counter reads as 0."""
 
     def __init__(self, budget: StateBudget) -> None:
         super().__init__(StructureKind.COUNTER, budget)
 
     def apply(self, command: CounterAdd | CounterExchange) -> CommandResult | CommandFailure:
-        """Add, or replace a count that is the expected one; return the count that is there then."""
+        """Add to or compare-and-set a counter; return the resulting count."""
         held = self.get(command.name) or 0
         if isinstance(command, CounterAdd):
             return self._store(command.name, held + command.delta)
@@ -88,15 +88,15 @@ class Counters(Numbers):
 
 
 class Latches(Numbers):
-    """What is left to count down; a latch at 0 is open and stays so."""
+    """The remaining counts of latches. A latch at 0 is open and stays open."""
 
     def __init__(self, budget: StateBudget) -> None:
         super().__init__(StructureKind.LATCH, budget)
         self._counts = Numbers(StructureKind.LATCH, budget)
-        """What each began with."""
+        """The initial count of each latch."""
 
     def count_down(self, command: CountDown) -> CommandResult | CommandFailure:
-        """Count down; return what is left."""
+        """Count a latch down; return the remaining count."""
         if not (1 <= command.count <= COUNT_MAX and 0 <= command.by <= COUNT_MAX):
             return CommandFailure(Code.RANGE, COUNT_MAX)
         began = self._counts.get(command.name)
@@ -115,28 +115,28 @@ class Latches(Numbers):
         return failure
 
     def look(self, query: LatchGet) -> CommandResult | None:
-        """Return what is left, -1 if nobody counted yet; None while it is not open, if that is awaited."""
+        """Return the remaining count, or -1 for an unused latch; None if the query has to wait."""
         left = self.get(query.name)
         if query.until_open and left != 0:
             return None
         return CommandResult(left == 0, -1 if left is None else left)
 
     def destroy(self, name: bytes) -> bool:
-        """Forget it; it begins anew when it is counted."""
+        """Remove a latch; return whether it existed. The next count-down recreates it."""
         self._counts.destroy(name)
         return super().destroy(name)
 
     def counts(self) -> list[tuple[bytes, int]]:
-        """Return what each began with, in one order."""
+        """Return all names and initial counts, sorted."""
         return self._counts.state()
 
     def restore_counts(self, counts: list[tuple[bytes, int]]) -> None:
-        """Add what `counts` returned to what is empty."""
+        """Load a result of `counts` into this empty instance."""
         self._counts.restore(counts)
 
 
 class Sequences(Numbers):
-    """Identifiers: the next one, from 1."""
+    """The next id of each id generator, starting at 1."""
 
     def __init__(self, budget: StateBudget) -> None:
         super().__init__(StructureKind.IDS, budget)

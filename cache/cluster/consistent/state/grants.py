@@ -1,12 +1,11 @@
-"""Grants: what one of several claims has at a time. Locks, semaphores and offices of a leader. Pure.
+"""The replicated state of locks, semaphores and elections. Pure.
 
-A claim belongs to an *owner* of a session, a number that its client uses once. Claims wait in the order of
-the log; the first one goes before all others, also when a later one would need fewer permits. What a claim
-is granted with is its *token*: the index of the entry that granted it. Indices rise for ever, so tokens do,
-whatever became of the object meanwhile. (Of two grants by one entry the first is over within it: nobody
-can have seen its token.)
+A *claim* is one acquire request, queued or granted. A session and an *owner* number, which the caller uses
+once, identify it. Claims are granted in log order, even if a later one needs fewer permits.
 
-An object that nobody holds or awaits is not there: nothing has to be remembered for its next token.
+The fencing token is the index of the entry that made the grant, so tokens rise whatever happens to the
+object. If one entry grants a lock twice, it also ends the first grant, whose token no caller can have seen.
+An object without holders and waiters is removed, because its next token needs no state.
 """
 
 from __future__ import annotations
@@ -46,9 +45,9 @@ from cache.cluster.consistent.state.commands import (
 Holder = tuple[int, int]
 """Session and owner."""
 Place = tuple[StructureKind, bytes]
-"""What is claimed."""
+"""Kind and name of an object."""
 Saved = tuple[int, int, int, float, bytes, int, float]
-"""A claim: session, owner, permits, lease, value, token, end of its lease (0: none)."""
+"""A claim in a snapshot: session, owner, permits, lease, value, token, lease expiry (0: none)."""
 State = tuple[
     float,
     list[tuple[StructureKind, bytes, int, list[Saved], list[Saved]]],
@@ -69,21 +68,21 @@ class _Claim:
 
 @dataclass(slots=True)
 class _Object:
-    """Capacity, who holds some of it, and who waits; both in their order."""
+    """One lock, semaphore or election: its capacity, and its holders and waiters in order."""
 
     capacity: int
     holding: dict[Holder, _Claim] = field(default_factory=dict)
     waiting: dict[Holder, _Claim] = field(default_factory=dict)
     taken: int = 0
-    """Permits of those who hold."""
+    """Number of permits held."""
 
     def hold(self, holder: Holder, claim: _Claim) -> None:
-        """The claim is granted."""
+        """Add `claim` to the holders."""
         self.holding[holder] = claim
         self.taken += claim.permits
 
     def drop(self, holder: Holder) -> _Claim | None:
-        """Take a claim away, if it is there."""
+        """Remove and return a holder's or waiter's claim; None if there is none."""
         claim = self.holding.pop(holder, None)
         if claim is None:
             return self.waiting.pop(holder, None)
@@ -92,15 +91,15 @@ class _Object:
 
 
 class Grants:
-    """All locks, semaphores and offices of a group."""
+    """All locks, semaphores and elections of a group."""
 
     def __init__(self, budget: StateBudget) -> None:
         self._budget = budget
         self._objects: dict[Place, _Object] = {}
         self._sessions: dict[int, dict[tuple[StructureKind, bytes, int], None]] = {}
-        """The claims of each session; found in the objects, and no part of the state."""
+        """Index of the claims by session. It is derived from the objects, so snapshots omit it."""
         self._leases: SortedDict[tuple[float, StructureKind, bytes, Holder], None] = SortedDict()
-        """The ends of leases; no part of the state either."""
+        """Index of the leases by expiry. Snapshots omit it."""
         self._withdrawn: dict[int, dict[tuple[StructureKind, bytes, int], None]] = {}
         self._time = 0.0
 
@@ -121,7 +120,7 @@ class Grants:
                 return self._renew(command, session)
 
     def _acquire(self, command: Acquire, session: int, index: int) -> Answer:
-        """Claim; granted at once if nobody waits and enough is free."""
+        """Queue a claim. Grant it at once if there are no waiters and enough free permits."""
         if failure := _refusal(command, session):
             return failure
         if self._take_withdrawn(session, (command.kind, command.name, command.owner)):
@@ -148,7 +147,7 @@ class Grants:
         return Queued(session, len(held.waiting) - 1)
 
     def _release(self, command: Release, session: int, index: int) -> Answer:
-        """Give back what has this token."""
+        """Release the grant with the command's token."""
         claim = self._held(command, session)
         if claim is None:
             return CommandResult(False)
@@ -156,7 +155,7 @@ class Grants:
         return CommandResult(True)
 
     def _withdraw(self, command: Withdraw, session: int, index: int) -> Answer:
-        """End a claim, also one that comes only later: its caller gave up before it was here."""
+        """Remove a claim. If it has not arrived yet, remember to reject it."""
         if session == 0:
             return CommandFailure(Code.NO_SESSION)
         place, holder = (command.kind, command.name), (session, command.owner)
@@ -169,14 +168,14 @@ class Grants:
         return CommandResult(False)
 
     def _renew(self, command: Renew, session: int) -> Answer:
-        """Begin a lease anew."""
+        """Restart a lease."""
         claim = self._held(command, session)
         if claim is None:
             return CommandResult(False)
         self._lease((command.kind, command.name), (session, command.owner), claim)
         return CommandResult(True)
 
-    # -- what ends by itself ---------------------------------------------------------------------
+    # -- expiry ----------------------------------------------------------------------------------
 
     @property
     def due_at(self) -> float:
@@ -184,7 +183,7 @@ class Grants:
         return self._leases.peekitem(0)[0][0] if self._leases else math.inf
 
     def advance(self, time: float, index: int) -> None:
-        """The group's clock says `time`: leases end."""
+        """Set the group's time, and expire the leases that are due."""
         self._time = time
         while self._leases:
             ends_at, kind, name, holder = self._leases.peekitem(0)[0]
@@ -193,9 +192,9 @@ class Grants:
             self._leave((kind, name), holder, index)
 
     def session_ended(self, session: int, index: int) -> None:
-        """Nothing of a session is left; the next in turn are granted.
+        """Remove all claims of `session`, and grant their permits to the next waiters.
 
-        What one claim of it frees may go to another one of it, which ends a moment later in the same entry.
+        Another claim of the same session may get the permits first; the same entry then removes it too.
         """
         for kind, name, owner in list(self._sessions.get(session, ())):
             self._leave((kind, name), (session, owner), index)
@@ -204,7 +203,7 @@ class Grants:
     # -- queries ---------------------------------------------------------------------------------
 
     def await_grant(self, query: AwaitGrant) -> Answer | None:
-        """Return what became of a claim; None while it waits."""
+        """Return `Granted` or `Ended` for a claim; None while it is queued."""
         held = self._objects.get((query.kind, query.name))
         holder = (query.session, query.owner)
         if held is not None and holder in held.waiting:
@@ -214,7 +213,7 @@ class Grants:
         return Granted(held.holding[holder].token, query.session)
 
     def look(self, query: Look) -> Answer | None:
-        """Return who holds it; None while the latest token is the one that the caller knows."""
+        """Return an object's holders; None while the latest token equals `query.unless`."""
         seats = self._seats(query.kind, query.name)
         return None if seats.token == query.unless else seats
 
@@ -225,10 +224,10 @@ class Grants:
         (session, _), latest = next(reversed(held.holding.items()))
         return Seats(latest.token, session, latest.value, held.taken, len(held.waiting))
 
-    # -- the whole -------------------------------------------------------------------------------
+    # -- snapshots -------------------------------------------------------------------------------
 
     def state(self) -> State:
-        """Return everything, in one order; claims in theirs."""
+        """Return the whole state, with objects sorted and claims in queue order."""
         objects = [
             (kind, name, held.capacity, _saved(held.holding), _saved(held.waiting))
             for (kind, name), held in sorted(self._objects.items(), key=lambda item: item[0])
@@ -237,7 +236,7 @@ class Grants:
         return self._time, objects, withdrawn
 
     def restore(self, state: State) -> None:
-        """Add what `state` returned to what is empty."""
+        """Load a result of `state` into this empty instance."""
         self._time, objects, withdrawn = state
         self._withdrawn = {session: dict.fromkeys(claims) for session, claims in withdrawn}
         for kind, name, capacity, holding, waiting in objects:
@@ -284,7 +283,7 @@ class Grants:
         self._sessions.setdefault(session, {})[*place, owner] = None
 
     def _leave(self, place: Place, holder: Holder, index: int) -> bool:
-        """Take a claim away, and grant what is free then; return whether it was there."""
+        """Remove a claim and grant the freed permits; return whether the claim existed."""
         held = self._objects.get(place)
         claim = None if held is None else held.drop(holder)
         if held is None or claim is None:
@@ -302,7 +301,7 @@ class Grants:
         return True
 
     def _grant(self, place: Place, held: _Object, index: int) -> None:
-        """Grant to those who wait, from the first on, for as long as there is enough for it."""
+        """Grant permits to the waiters in order, until one needs more than are free."""
         self._budget.changed(*place)
         while held.waiting:
             holder, claim = next(iter(held.waiting.items()))
@@ -322,7 +321,7 @@ class Grants:
 
 
 def claim_key(holder: Holder) -> bytes:
-    """Return the key under which a claim's changes are reported, so that a hand-over wakes one waiter."""
+    """Return the key under which a claim's changes are reported, so that a release wakes one waiter."""
     return b"%d/%d" % holder
 
 

@@ -1,4 +1,4 @@
-"""Logs: records under offsets that rise by one, from 0; the oldest go when there are too many. Pure."""
+"""The replicated state of logs: records at consecutive offsets from 0, trimmed oldest first. Pure."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class _Log:
     first: int = 0
     size: int = 0
     values: dict[int, bytes] = field(default_factory=dict)
-    """By offset: any of them is found at once."""
+    """The records by offset, for constant-time lookup."""
 
     @property
     def end(self) -> int:
@@ -49,14 +49,14 @@ class _Log:
 
 
 class Logs:
-    """All logs of a group. One that was created is there until it is destroyed, also when it is empty."""
+    """All logs of a group. A log exists until it is destroyed, even if it is empty."""
 
     def __init__(self, budget: StateBudget) -> None:
         self._budget = budget
         self._logs: dict[bytes, _Log] = {}
 
     def append(self, command: AppendRecords, index: int) -> CommandResult | CommandFailure:
-        """Append, and drop what is over the limits of this append, but never what it brings."""
+        """Append records, then trim older records to the command's limits."""
         if failure := _refusal(command):
             return failure
         log = self._logs.get(command.name)
@@ -75,7 +75,7 @@ class Logs:
         return CommandResult(True, offset)
 
     def read(self, query: LogRead) -> Records | None:
-        """Return records from an offset on, or from the oldest one that is kept; None while there is none."""
+        """Return records from the offset or the oldest retained one; None if the query has to wait."""
         log = self._logs.get(query.name) or _Log()
         if query.until_some and query.offset >= log.end and query.generation == log.generation:
             return None
@@ -91,7 +91,7 @@ class Logs:
         return Records(log.first, log.end, offset, values, log.generation)
 
     def destroy(self, name: bytes) -> bool:
-        """Forget a log; the next one of that name begins at offset 0."""
+        """Remove a log; return whether it existed. The next log of that name starts at offset 0."""
         log = self._logs.pop(name, None)
         if log is None:
             return False
@@ -102,14 +102,14 @@ class Logs:
         return True
 
     def state(self) -> State:
-        """Return everything, in one order."""
+        """Return all logs, sorted by name."""
         return [
             Saved(name, log.first, list(log.values.values()), log.generation)
             for name, log in sorted(self._logs.items())
         ]
 
     def restore(self, state: State) -> None:
-        """Add what `state` returned to what is empty."""
+        """Load a result of `state` into this empty instance."""
         for name, first, values, generation in state:
             log = self._logs[name] = _Log(generation, first)
             self._budget.take(len(name))

@@ -1,6 +1,6 @@
-"""Maps: keys with values, each with the version of its latest change. Pure.
+"""The replicated state of maps: keys with values and versions. Pure.
 
-A version is the index of the entry that made the change, so that it rises for ever, also across a delete.
+A version is the index of the entry that made the change, so it always rises, even across a delete.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Maps:
         self._maps: dict[bytes, SortedDict[bytes, MapEntry]] = {}
 
     def apply(self, command: MapCommand, index: int) -> CommandResult | CommandFailure:
-        """Apply a command; the answer's number is the version that the key has then, or had when removed."""
+        """Apply a command. The result has the key's resulting version; for `MapDelete`, its last one."""
         if len(command.key) > KEY_BYTES_MAX:
             return CommandFailure(Code.TOO_LARGE, KEY_BYTES_MAX)
         held = self._get(command.name, command.key)
@@ -69,7 +69,7 @@ class Maps:
         return self._put(command.name, command.key, command.value, index)
 
     def get(self, query: MapGet) -> MapEntry | None:
-        """Return an entry; None while its version is the one that the caller knows."""
+        """Return an entry; None while its version equals `query.unless`."""
         entry = self._get(query.name, query.key)
         return None if entry.version == query.unless else entry
 
@@ -97,14 +97,14 @@ class Maps:
         return bool(keys)
 
     def state(self) -> State:
-        """Return everything, in one order."""
+        """Return all maps, sorted by name and key."""
         return [
             (name, [(key, entry.value or b"", entry.version) for key, entry in entries.items()])
             for name, entries in sorted(self._maps.items())
         ]
 
     def encoded_state(self) -> msgspec.Raw:
-        """Return the encoding of `state`, which is never there as a whole."""
+        """Return the encoding of `state` without building that list."""
         maps = (
             (
                 name,
@@ -118,7 +118,7 @@ class Maps:
         return encode_array(maps, len(self._maps))
 
     def restore(self, state: State) -> None:
-        """Add what `state` returned to what is empty."""
+        """Load a result of `state` into this empty instance."""
         for name, entries in state:
             for key, value, version in entries:
                 self._store(name, key, MapEntry(value, version))

@@ -351,7 +351,7 @@ def test_a_lease_ends_for_its_holder_first() -> None:
         assert second > first
         assert not second.lost.is_set()
         for call in (lock.renew, lock.release):
-            with pytest.raises(LockLostError, match="lease ended"):
+            with pytest.raises(LockLostError, match="lease expired"):
                 await call()
 
     play(scene)

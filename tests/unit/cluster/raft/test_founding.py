@@ -85,7 +85,7 @@ def test_the_lowest_member_founds_when_enough_are_there() -> None:
     """One that is present, so that the founding of one that dies is taken over."""
     assert may_ask(A, (A, B, C), 3) is None
     assert Wait("waits for 3 members, sees 2") == may_ask(A, (A, B), 3)
-    assert Wait("waits for a to found it") == may_ask(B, (C, B, A), 3)
+    assert Wait("waits for a to create it") == may_ask(B, (C, B, A), 3)
 
 
 def test_a_founding_takes_the_expected_members_of_all_that_agree() -> None:

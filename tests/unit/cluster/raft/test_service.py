@@ -200,7 +200,7 @@ def test_without_a_majority_a_write_is_unknown_and_a_read_refused() -> None:
             await leader.propose(b"x=1", timeout=0.1)
         with pytest.raises(IndeterminateError, match="lost"):
             await leader.propose(b"x=2", timeout=5.0)
-        with pytest.raises(NotLeaderError, match="not known"):
+        with pytest.raises(NotLeaderError, match="leader is unknown"):
             await leader.propose(b"x=3", timeout=5.0)
         trio.cut = set()
         assert Effect.APPLIED is (await (await trio.leader()).propose(b"y=1", timeout=2.0)).effect
@@ -255,7 +255,7 @@ def test_members_change_through_the_leader_only() -> None:
         with pytest.raises(NotLeaderError):
             await trio.groups[gone].change_members(rest, timeout=1.0)
         await leader.propose(b"x=1", timeout=1.0)
-        with pytest.raises(RejectedError, match="learn first"):
+        with pytest.raises(RejectedError, match="learner first"):
             await leader.change_members((*NAMES, "z"), timeout=1.0)
         await leader.change_members(rest, timeout=1.0)
         assert rest == leader.status().members.voters
