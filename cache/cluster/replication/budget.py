@@ -37,6 +37,8 @@ class MemoryBudget:
 
     def __init__(self, limit: int | None, policies: Policies | None = None) -> None:
         self.usage = Usage(limit, policies)
+        self.full_bytes = math.inf if limit is None else FULL_FACTOR * limit
+        """Memory use above which writes are rejected."""
         self._held: Counter[MemberId] = Counter()
         self.copies = 1
         """The largest number of replicas that any member holds."""
@@ -58,11 +60,6 @@ class MemoryBudget:
         self.copies = copies
         if self.usage.limit is not None:
             self.share = self.usage.limit / copies
-
-    @property
-    def full(self) -> bool:
-        """Whether writes must be rejected for lack of memory."""
-        return self.usage.limit is not None and self.usage.bytes > FULL_FACTOR * self.usage.limit
 
     def evict(
         self, replica: PartitionReplica, written: Iterable[tuple[str, bytes]]

@@ -177,7 +177,7 @@ class Commits:
         wall, deadline = self._clock.wall(), self._clock.monotonic() + self._timeout
         stamps = replication.hlc.stamps(wall, len(keys))
         origin, serving, owned = replication.origin, replication.serving, replication.owned
-        written = Written(len(keys))
+        written, count = Written(len(keys)), len(serving)
         batches: dict[tuple[MemberId, ...], PendingBatch] = {}
         replication.callers.advance(over)
         common = (expires_at, deadline, self._confirmed, self._split, first)
@@ -186,7 +186,7 @@ class Commits:
         columns = enumerate(zip(partitions, keys, values, stamps, strict=True))
         try:
             for place, (partition, key, value, stamp) in columns:
-                if not 0 <= partition < len(serving) or (replica := serving[partition]) is None:
+                if not 0 <= partition < count or (replica := serving[partition]) is None:
                     text = f"partition {partition} is not served by {replication.member}"
                     written.alone[place] = NotOwnerError(text)
                     continue

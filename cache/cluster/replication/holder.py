@@ -135,7 +135,8 @@ class Holder:
             if not replica.apply(name, key, entry) and replica.is_later(name, key, entry):
                 held = replica.records_for([(name, key)], now)
                 newer.append((place, Replicated(held, replica.operations.about(held))))
-        replication.unsorted.add(_without(message, refused), message.partitions, message.keys)
+        numbers = _without(message, refused) if refused else message.operations
+        replication.unsorted.add(numbers, message.partitions, message.keys)
         return ReplicatedEach(sorted(refused.items()) if refused else [], newer)
 
     def _unfit(self, message: ReplicateEach, wall: float) -> dict[int, Failure]:
@@ -188,9 +189,10 @@ class Holder:
         return newer
 
     def _check_epoch(self, partition: int, epoch: int, peer: Peer) -> None:
-        row = self._replication.partitions.table.rows[partition]
+        table = self._replication.partitions.table
+        row = table.rows[partition]
         stale = epoch < max(row.epoch, self._fences.get(partition, 0))
-        usurper = epoch == row.epoch and row.owner not in (None, peer.member)
+        usurper = epoch == row.epoch and table.owners[partition] not in (None, peer.member)
         if stale or usurper:
             self._fenced.add()
             raise NotOwnerError(
@@ -264,7 +266,5 @@ class Holder:
 
 def _without(message: ReplicateEach, refused: Mapping[int, Failure]) -> Numbers:
     """Return the operation numbers of the writes, with 0 for each rejected one."""
-    if not refused:
-        return message.operations
     numbers = [first + place for first, places in message.operations for place in places]
     return [(0 if at in refused else number, (0,)) for at, number in enumerate(numbers)]

@@ -135,6 +135,7 @@ class Sender:
     ) -> None:
         self._replication = replication
         self._handover = handover
+        self._owned = replication.owned
         self._rpc = replication.rpc
         self._clock = replication.clock
         self._reported_at: dict[MemberId, float] = {}
@@ -153,21 +154,17 @@ class Sender:
     def send(self, pending: PendingWrite, *, plain: bool) -> None:
         """Send a write to every holder it waits for. A `plain` write is one new entry and nothing else."""
         if plain and (self._is_due or self._in_flight or not self._was_alone):
-            self._gather(pending)
+            name, _, entry = pending.changes[0]
+            if (size := len(entry.value or b"")) < BATCH_BYTES_MAX:
+                self._add(pending, name, 1, size)
+            else:
+                self._send_all(pending)
         else:
             self._send_all(pending)
         if pending.needed is not None:
             pending.settle()
 
     # -- gathered writes -------------------------------------------------------------------------
-
-    def _gather(self, pending: PendingWrite) -> None:
-        name, _, entry = pending.changes[0]
-        size = len(entry.value or b"")
-        if size >= BATCH_BYTES_MAX:
-            self._send_all(pending)
-        else:
-            self._add(pending, name, 1, size)
 
     def send_batch(self, batch: PendingBatch) -> None:
         """Send plain writes to their holders, batched with the others of this loop iteration."""
@@ -231,7 +228,8 @@ class Sender:
         return awaited
 
     def _is_awaited(self, holder: MemberId, pending: PendingWrite) -> bool:
-        return holder in pending.waiting and self._is_owned(pending.ownership)
+        ownership = pending.ownership
+        return holder in pending.waiting and self._owned.get(ownership.partition) is ownership
 
     def _send_each(
         self, holder: MemberId, address: Address, name: str, sent: list[Pending]
@@ -252,7 +250,7 @@ class Sender:
             columns.ttls if len(set(columns.ttls)) > 1 else columns.ttls[:1],
             self._replication.callers.lowest(columns.operations[0][0]),
         )
-        call = self._rpc.call(address, message, timeout=self._timeout(sent[0], address))
+        call = self._rpc.call(address, message, timeout=self._timeout(sent[0], address, now))
         if call.done():
             for write in _apart(sent):
                 self._send_later(holder, write)
@@ -321,15 +319,16 @@ class Sender:
         if address is None:
             self._missed(holder, pending)
             return
-        call = self._rpc.call(address, message, timeout=self._timeout(pending, address))
+        now = self._clock.monotonic()
+        call = self._rpc.call(address, message, timeout=self._timeout(pending, address, now))
         if call.done():
             self._send_later(holder, pending)
         self._in_flight += 1
-        sent = (self._clock.monotonic(), message.epoch)
+        sent = (now, message.epoch)
         call.add_done_callback(partial(self._answered, holder, pending, sent))
 
-    def _timeout(self, pending: Pending, address: Address) -> float:
-        left = pending.deadline - self._clock.monotonic()
+    def _timeout(self, pending: Pending, address: Address, now: float) -> float:
+        left = pending.deadline - now
         return max(
             TIMEOUT_MIN, min(CONFIRM_TIMEOUT + self._replication.round_trips.to(address), left)
         )
@@ -349,7 +348,7 @@ class Sender:
         self._outcome(holder, pending, sent, outcome)
 
     def _is_owned(self, ownership: Ownership) -> bool:
-        return self._replication.owned.get(ownership.partition) is ownership
+        return self._owned.get(ownership.partition) is ownership
 
     # -- outcomes --------------------------------------------------------------------------------
 
@@ -445,7 +444,7 @@ class Sender:
                 self._resend(holder, pending)
 
     def _resend(self, holder: MemberId, pending: PendingWrite) -> None:
-        if holder in pending.waiting and self._is_owned(pending.ownership):
+        if self._is_awaited(holder, pending):
             self._resent.add()
             self._send(holder, pending, self._message(pending))
 
@@ -455,7 +454,7 @@ class Sender:
         if now - self._reported_at.get(holder, -CONFIRM_TIMEOUT) < CONFIRM_TIMEOUT:
             return
         self._reported_at[holder] = now
-        owned, table = self._replication.owned, self._replication.partitions
+        owned, table = self._owned, self._replication.partitions
         partitions = [p for p, ownership in owned.items() if holder in ownership.row.replicas]
         self._replication.scope.spawn_if_open(
             table.report_unreachable(holder, partitions), name="report_unreachable"

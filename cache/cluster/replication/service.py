@@ -238,7 +238,7 @@ class ReplicationService:
 
     def check_capacity(self) -> None:
         """Raise `OverloadedError` when too much memory is held or too many writes are unconfirmed."""
-        if self.budget.full:
+        if self.budget.usage.bytes > self.budget.full_bytes:
             raise OverloadedError(
                 f"{self.member} holds {self.budget.usage.bytes} bytes, far over "
                 f"limits.memory_bytes_max={self.budget.usage.limit}"

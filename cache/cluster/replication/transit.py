@@ -58,15 +58,16 @@ class RoundTrips:
 
     def __init__(self) -> None:
         self._last: dict[Address, tuple[float, float]] = {}
+        """For each address: the time that counts, and the last measurement."""
 
     def note(self, address: Address, seconds: float) -> None:
         """Record the duration of a request to `address`."""
         _, before = self._last.get(address, (seconds, seconds))
-        self._last[address] = (before, seconds)
+        self._last[address] = (min(before, seconds), seconds)
 
     def to(self, address: Address | None) -> float:
         """Return the round-trip time in seconds, or 0 if it is unknown."""
-        return min(self._last.get(address, (0.0,))) if address is not None else 0.0
+        return self._last[address][0] if address in self._last else 0.0
 
     def keep(self, addresses: Iterable[Address]) -> None:
         """Discard the measurements of all other addresses."""
