@@ -68,7 +68,7 @@ class ConsensusService:
             ttl, boot = config.consistent.session_ttl, host_label()
             self._shared = {
                 name: SharedGroup(
-                    name, log_folder, ttl=ttl, boot=boot, clock=clock, scope=scope, home=rpc.home
+                    name, log_folder, ttl=ttl, boot=boot, clock=clock, scope=scope, guard=rpc.guard
                 )
                 for name in self.host.groups
             }

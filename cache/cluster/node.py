@@ -241,7 +241,7 @@ class Node:
             metrics=self._metrics,
             scope=self._scope,
         )
-        self._rpc.home = self._guard
+        self._rpc.guard = self._guard
         self._transport = transport
         bound = await transport.listen(self._on_packet, self._rpc.accept)
         self._address = _reachable(bound, self.config.advertise)

@@ -110,7 +110,7 @@ class _Life(Generic[L]):
 
     def __init__(self, name: str) -> None:
         self.loop = asyncio.get_running_loop()
-        self.home = LoopGuard(name)
+        self.guard = LoopGuard(name)
         self.scope = Scope(f"cache.{name}")
         self.link: L | None = None
         self.ready: asyncio.Future[DistributedMap[Any]] = self.loop.create_future()  # Any: of V
@@ -213,7 +213,7 @@ class OpenedCache(ForwardingCache[V], Generic[V, L]):
             life = self._life = _Life(self.name)
             life.scope.spawn(self._live(life), name="life")
         else:
-            life.home.check()
+            life.guard.check()
         return await asyncio.shield(life.ready)
 
     async def _live(self, life: _Life[L]) -> None:
@@ -273,7 +273,7 @@ class OpenedCache(ForwardingCache[V], Generic[V, L]):
         """
         life = self._life
         if life is not None and not life.loop.is_closed():
-            life.home.check()
+            life.guard.check()
         self._closed = True
         if life is None:
             return

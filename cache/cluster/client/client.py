@@ -121,7 +121,7 @@ class ClusterClient:
         if self._state != "new":
             raise ClosedError(f"{self!r} was started before; create a new one")
         self._state = "starting"
-        self._home = LoopGuard(self._name)
+        self._guard = LoopGuard(self._name)
         watch(self, ClusterClient._forked)
         try:
             self.config = await self._finder.enter(self.config)
@@ -142,7 +142,7 @@ class ClusterClient:
             metrics=self._metrics,
             scope=self._scope,
         )
-        self._rpc.home = self._home
+        self._rpc.guard = self._guard
         self._site = ClientSite(
             finder=self._finder,
             rpc=self._rpc,
@@ -150,7 +150,7 @@ class ClusterClient:
             rng=seed("client"),
             metrics=self._metrics,
             scope=self._scope,
-            home=self._home,
+            guard=self._guard,
         )
         view = await self._site.connect(self.config.join_timeout)
         try:
@@ -178,8 +178,8 @@ class ClusterClient:
         """Close all connections; calls under way fail with `ClosedError`. Idempotent."""
         if self._state in ("closed", "forked"):
             return
-        if hasattr(self, "_home"):
-            self._home.check()
+        if hasattr(self, "_guard"):
+            self._guard.check()
         self._state = "closed"
         if hasattr(self, "_maps"):
             await self._maps.close()
@@ -202,7 +202,7 @@ class ClusterClient:
         """Reject all calls in a forked child, because the client belongs to the parent process."""
         if self._state != "closed":
             self._state = "forked"
-            self._home.forked()
+            self._guard.forked()
 
     # -- use -------------------------------------------------------------------------------------
 
@@ -231,7 +231,7 @@ class ClusterClient:
 
     def _require_open(self) -> None:
         if self._state == "forked":
-            self._home.check()
+            self._guard.check()
         if self._state != "open":
             raise ClosedError(f"{self!r}: start it (or create a new one)")
 

@@ -81,7 +81,7 @@ class ClientSite:
         rng: Random,
         metrics: Metrics,
         scope: Scope,
-        home: LoopGuard,
+        guard: LoopGuard,
     ) -> None:
         self.member = MemberId("")
         self.rpc = rpc
@@ -95,7 +95,7 @@ class ClientSite:
         self._finder = finder
         self._clock = clock
         self._rng = rng
-        self._home = home
+        self._guard = guard
         self._hooks: list[Callable[[Table, Table], None]] = []
         self._silent_until: dict[Address, float] = {}
         self._followed: dict[Address, None] = {}
@@ -115,7 +115,7 @@ class ClientSite:
 
     def check_member_quorum(self) -> None:
         """Raise unless called in the client's event loop and process. Members check the quorum."""
-        self._home.check()
+        self._guard.check()
 
     def on_table(self, hook: Callable[[Table, Table], None]) -> None:
         """Call `hook(old, new)` after each change of the table."""

@@ -210,8 +210,8 @@ class GroupCaller(SessionKeeper):
             self._lose(self._session)
 
     def _begin(self, deadline: float | None) -> _Call:
-        if self._rpc.home is not None:
-            self._rpc.home.check()
+        if self._rpc.guard is not None:
+            self._rpc.guard.check()
         if self._closed:
             raise ClosedError(f"group {self.name}: this node is closed")
         now = self._clock.monotonic()

@@ -61,7 +61,7 @@ class SharedGroup(SessionKeeper):
         boot: identifies the current boot of the machine.
         clock: its monotonic time must be the same in all processes of the host.
         scope: owns the tasks.
-        home: checks the event loop of each call; None allows any.
+        guard: checks the event loop of each call; None allows any.
     """
 
     def __init__(
@@ -73,12 +73,12 @@ class SharedGroup(SessionKeeper):
         boot: str,
         clock: Clock,
         scope: Scope,
-        home: LoopGuard | None = None,
+        guard: LoopGuard | None = None,
     ) -> None:
         super().__init__(name, ttl=ttl, retry_interval=RETRY_INTERVAL, clock=clock, scope=scope)
         self._folder = folder
         self._boot = boot
-        self._home = home
+        self._guard = guard
         self._closed = False
         self._rejection: str | None = None
         """The reason why calls are currently rejected, or None."""
@@ -186,8 +186,8 @@ class SharedGroup(SessionKeeper):
 
     def _check(self) -> None:
         """Reject a call that cannot be served. The first call starts the maintenance task."""
-        if self._home is not None:
-            self._home.check()
+        if self._guard is not None:
+            self._guard.check()
         if self._closed:
             raise ClosedError(f"group {self.name}: this node is closed")
         if self._rejection is not None:

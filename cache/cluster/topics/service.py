@@ -263,8 +263,8 @@ class TopicService:
         """
         if self._closed:
             raise ClosedError("the node is closed")
-        if self._rpc.home is not None:
-            self._rpc.home.check()
+        if self._rpc.guard is not None:
+            self._rpc.guard.check()
         self._published.add()
         reached = 0
         for member, count in self.interest.receivers(topic).items():

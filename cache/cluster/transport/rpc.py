@@ -67,7 +67,7 @@ class RpcEndpoint:
     ) -> None:
         self.address: Address | None = None
         """Advertised address, set by the node once it is bound."""
-        self.home: LoopGuard | None = None
+        self.guard: LoopGuard | None = None
         """Where calls may come from, set by the node; a client is not so particular."""
         self.on_refused: Callable[[Address], None] | None = None
         """Called with an address when a connection to it is refused by the operating system."""
@@ -180,10 +180,10 @@ class RpcEndpoint:
             OperationTimeoutError, ConnectionLostError: sent, outcome unknown.
 
         Raises:
-            WrongLoopError, ForkedProcessError: not at home; these are raised at once.
+            WrongLoopError, ForkedProcessError: called from another thread or process; raised at once.
         """
-        if self.home is not None:
-            self.home.check()
+        if self.guard is not None:
+            self.guard.check()
         now = self._clock.monotonic()
         deadline = now + timeout
         self._context.calls.value += 1
@@ -213,10 +213,10 @@ class RpcEndpoint:
             False: dropped here, and counted in `rpc.notices_dropped`. True says little: it may be lost.
 
         Raises:
-            WrongLoopError, ForkedProcessError: not at home.
+            WrongLoopError, ForkedProcessError: called from another thread or process.
         """
-        if self.home is not None:
-            self.home.check()
+        if self.guard is not None:
+            self.guard.check()
         now = self._clock.monotonic()
         self._context.notices.add()
         try:
