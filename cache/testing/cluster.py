@@ -1,10 +1,14 @@
-"""`TestCluster`: grow a cluster in a test, break it, and look at who holds what.
+"""`TestCluster`: start a cluster in a test, inject faults, and inspect its members.
 
-One helper, four worlds, the same calls: `simulated` (virtual time, seeded, every fault), `sockets`
-(several nodes in this process on real loopback sockets), `processes` (each node its own process;
-SIGKILL, SIGSTOP) and `namespaces` (the same on a network that can be cut). In `sockets` and `processes` a
-network fails by the fault-injecting proxy, where a test asks for it. Every wait raises on time-out and
-says what each member saw. A fault that a world cannot inject skips the test.
+The same calls work in four worlds:
+
+- `simulated`: virtual time, seeded, with every fault.
+- `sockets`: several nodes in this process, on real loopback sockets.
+- `processes`: one process per node, with SIGKILL and SIGSTOP.
+- `namespaces`: processes on a real network that can be cut.
+
+In `sockets` and `processes`, network faults need the fault-injecting proxy (`faults=True`). A fault that a
+world cannot inject skips the test. Every wait raises on timeout and reports what each member saw.
 """
 
 from __future__ import annotations
@@ -30,14 +34,14 @@ T = TypeVar("T")
 POLL_INTERVAL: Final = 0.02
 
 ANSWER_TIMEOUT: Final = 2.0
-"""Seconds after which a member that does not answer is not alive."""
+"""Seconds that `is_alive` waits for a member's response."""
 
 UNFINISHED: Final = ("migrating", "under_replicated", "orphans", "unsettled")
-"""Readings of a member's status that are 0 once a cluster has settled."""
+"""Fields of a member's status that are 0 once the cluster has converged."""
 
 
 class TestCluster:
-    """Members of one cluster, by index in order of start."""
+    """A cluster for a test to grow, break and inspect. Members are indexed in the order of their start."""
 
     __test__ = False
 
@@ -78,7 +82,7 @@ class TestCluster:
             await self._world.close()
 
     def _check_faults(self) -> None:
-        """Hold the faults that a test leaves behind to what `heal` and `mend` ask of those it undoes."""
+        """Undo the remaining network faults, and assert that they affected traffic."""
         for source, target in list(self._links):
             self.mend(source, target)
         if self._cuts:
@@ -96,11 +100,11 @@ class TestCluster:
         return self._members[index]
 
     async def add_member(self, *, copy_of: int | None = None, **overrides: Any) -> MemberHandle:
-        """Start one more member, with every running one as a peer, and return when it serves.
+        """Start a member with all running members as its peers, and return it once it serves.
 
-        A `data_dir` only says that it has a disk: the folder is one of its own, and ends with the cluster.
-        With `copy_of` it gets the name of that member and a copy of its disk. `overrides` are fields of
-        `ClusterConfig`, hence Any.
+        `overrides` are fields of `ClusterConfig`. Any `data_dir` gives the member a temporary folder of its
+        own, which is removed with the cluster. With `copy_of`, the new member gets that member's name and a
+        copy of its disk.
         """
         peers = overrides.pop("peers", None)
         if peers is None:
@@ -127,10 +131,7 @@ class TestCluster:
         return member
 
     async def client(self, **settings: Any) -> ClientHandle:
-        """Start a client that knows the addresses of all running members (or `seeds`), and no member.
-
-        `settings` are those of `ClusterClient`.
-        """
+        """Start a `ClusterClient` with `settings`. Its `seeds` default to all running members."""
         # Any: settings, checked by ClusterClient.
         given: dict[str, Any] = {
             "cluster_name": self._config.cluster_name,
@@ -149,21 +150,21 @@ class TestCluster:
             raise
 
     async def remove_member(self, index: int) -> Mapping[str, Any]:  # Any: receipt fields
-        """Let a member leave gracefully; return its receipt."""
+        """Let a member leave gracefully, and return its drain result."""
         receipt = await self._members[index].drain()
         del self._members[index]
         await self._world.forget(index)
         return receipt
 
     async def kill(self, index: int, *, power_loss: bool = False) -> None:
-        """Stop a member without a goodbye; with `power_loss` its disk loses what it did not sync, too."""
+        """Crash a member. With `power_loss`, its disk may also lose data that was not synced."""
         del self._members[index]
         await _supported(self._world.kill(index, power_loss=power_loss))
 
     async def restart(self, index: int, *, keep_disk: bool | None = None) -> MemberHandle:
-        """Start a stopped member again, on its address, with empty memory.
+        """Restart a stopped member at its old address, with empty memory.
 
-        It finds what it kept in its `data_dir`, if it has one; with `keep_disk=False` the disk is a new one.
+        The member keeps its `data_dir`, if it has one. With `keep_disk=False` it gets an empty disk.
         """
         assert index not in self._members, f"member {index} is running"
         has_disk = self._configs[index].data_dir is not None
@@ -183,11 +184,11 @@ class TestCluster:
         await _supported(self._world.pause(index))
 
     async def resume(self, index: int) -> None:
-        """Let a frozen member run on."""
+        """Resume a paused member."""
         await _supported(self._world.resume(index))
 
     def cut(self, source: int, target: int) -> None:
-        """Drop what `source` sends to `target`; the other direction stays."""
+        """Block traffic from `source` to `target`, but not in the other direction."""
         self.set_cuts([*self._cuts, (source, target)])
 
     def partition(self, *groups: Sequence[int]) -> None:
@@ -208,10 +209,10 @@ class TestCluster:
         """Undo every cut.
 
         Returns:
-            How many packets and stream segments cuts have stopped since the last time.
+            The number of packets and stream segments that were blocked since the last `heal`.
 
         Raises:
-            AssertionError: the cuts stopped nothing, so that the test shows nothing.
+            AssertionError: the cuts blocked nothing, so the test proves nothing.
         """
         affected = _supported_value(self._world.heal)
         assert not self._cuts or affected > 0, f"the cuts {self._cuts} stopped no traffic"
@@ -224,19 +225,19 @@ class TestCluster:
         self._cuts = list(cuts)
 
     def slow(self, index: int, seconds: float) -> None:
-        """Let each piece of work on a member's event loop take so long; 0 ends it."""
+        """Make each callback on a member's event loop take `seconds`. 0 restores normal speed."""
         _skip_if_unsupported(lambda: self._world.slow(index, seconds))
 
     def mend(self, source: int, target: int, *, may_be_idle: bool = False) -> None:
-        """Let one direction fare as it did before `link`.
+        """Undo `link` for one direction.
 
         Args:
-            source: who sends.
-            target: to whom.
-            may_be_idle: whether there may have been nothing to affect, as when random faults end a member.
+            source: index of the sender.
+            target: index of the receiver.
+            may_be_idle: accept a fault that affected nothing, for example because the member was killed.
 
         Raises:
-            AssertionError: in a world that counts it, what `link` did affected nothing.
+            AssertionError: the fault affected no traffic, in a world that counts it.
         """
         affected = _supported_value(lambda: self._world.mend(source, target))
         self._links.pop((source, target), None)
@@ -252,11 +253,11 @@ class TestCluster:
         _skip_if_unsupported(lambda: self._world.clock(index, **shifts))
 
     def disk(self, index: int, **faults: Any) -> None:  # Any: fields of DiskFaults
-        """Set faults of a member's disk, which it has by a `data_dir`, until `mend_disk`.
+        """Inject faults into the disk of a member with a `data_dir`, until `mend_disk`.
 
-        `full=True`; as parts of all occasions, 0 to 1: `eio` (a sync fails), `lie` (a sync only says that it
-        happened), `flip` (a read gets a bit wrong), `torn` (a loss of power ends inside a commit); and
-        `latency`, the least and most seconds of a sync.
+        `full=True` fills the disk. `latency` is the minimum and maximum seconds of a sync. The other faults
+        are probabilities from 0 to 1: `eio` (a sync fails), `lie` (a sync falsely reports success), `flip`
+        (a read has a wrong bit) and `torn` (a power loss interrupts a commit).
         """
         assert self._configs[index].data_dir is not None, f"member {index} has no data_dir"
         _skip_if_unsupported(lambda: self._world.disk(index, **faults))
@@ -264,17 +265,17 @@ class TestCluster:
             self._faulty_disks.append(index)
 
     def mend_disk(self, index: int, *, may_be_idle: bool = False) -> Mapping[str, int]:
-        """End the faults of a member's disk; leaving the cluster does it for all of them.
+        """Remove the faults of a member's disk. Leaving the cluster's block does this for all members.
 
         Args:
-            index: whose disk.
-            may_be_idle: whether there may have been nothing to affect, as when random faults end a member.
+            index: index of the member.
+            may_be_idle: accept a fault that never occurred, for example because the member was killed.
 
         Returns:
-            How often each that was set has happened.
+            How often each injected fault occurred.
 
         Raises:
-            AssertionError: one of them never did, so that the test shows nothing.
+            AssertionError: a fault never occurred, so the test proves nothing.
         """
         assert index in self._faulty_disks, f"member {index} has a disk without faults"
         self._faulty_disks.remove(index)
@@ -285,12 +286,10 @@ class TestCluster:
         return happened
 
     def rot(self, index: int, text: str) -> str:
-        """Damage a record on a member's disk for good: the first one with this text in its name.
-
-        Names are as in `CorruptStorageError.record`: "entry 7 of group 'main'".
+        """Permanently corrupt the first record on a member's disk whose name contains `text`.
 
         Returns:
-            The whole name.
+            The record's full name, as in `CorruptStorageError.record`: "entry 7 of group 'main'".
         """
         try:
             return self._world.rot(index, text)
@@ -298,10 +297,10 @@ class TestCluster:
             _skip(error)
             raise
 
-    # -- waiting and looking -----------------------------------------------------------------
+    # -- waiting and inspecting --------------------------------------------------------------
 
     def now(self) -> float:
-        """Seconds of the world's clock."""
+        """Return the world's time in seconds."""
         return self._world.now()
 
     async def sleep(self, seconds: float) -> None:
@@ -316,7 +315,7 @@ class TestCluster:
         what: str = "the condition",
         describe: Callable[[], Awaitable[Sequence[str]]] | None = None,
     ) -> None:
-        """Wait until `probe` is true; raises `AssertionError` saying what each member saw."""
+        """Wait until `probe` returns true. On timeout, raise `AssertionError` with each member's view."""
         await eventually(
             self._world,
             probe,
@@ -327,9 +326,9 @@ class TestCluster:
         )
 
     async def wait_for_convergence(self, count: int | None = None, timeout: float = 60.0) -> None:
-        """Wait until all members see the same members and table, with every copy complete.
+        """Wait until all members see the same members and table, and every replica is complete.
 
-        `count` is how many members there must be, by default the running ones.
+        `count` is the expected number of members, by default the number of running ones.
         """
         wanted = len(self._members) if count is None else count
         await self.eventually(
@@ -351,7 +350,7 @@ class TestCluster:
         return len(set(tables)) == 1
 
     async def is_alive(self, index: int) -> bool:
-        """Return whether a member runs, and answers with its status within 2 s."""
+        """Return whether a member is running and reports its status within 2 s."""
         member = self._members.get(index)
         if member is None:
             return False
@@ -360,8 +359,8 @@ class TestCluster:
                 return await _ask(member, "status") is not None
         return False
 
-    # -- groups of consensus -----------------------------------------------------------------
-    # `among` are the members that are looked at, as on one side of a split; by default all that run.
+    # -- Raft groups -------------------------------------------------------------------------
+    # `among` selects the members to query, such as one side of a split. The default is all running members.
 
     def _view(self, group: str, among: Sequence[int] | None) -> GroupView:
         return GroupView(self, group, among)
@@ -369,59 +368,59 @@ class TestCluster:
     async def leader(
         self, *, among: Sequence[int] | None = None, group: str = "main"
     ) -> int | None:
-        """Return the member that says it leads; of several the one of the highest term."""
+        """Return the index of the member that claims leadership in the highest term, or None."""
         return await self._view(group, among).leader()
 
     async def wait_for_leader(
         self, timeout: float = 30.0, *, among: Sequence[int] | None = None, group: str = "main"
     ) -> int:
-        """Wait until a member says that it leads; return its index."""
+        """Wait until a member claims leadership, and return its index."""
         return await self._view(group, among).wait_for_leader(timeout)
 
     async def wait_for_no_leader(
         self, timeout: float = 30.0, *, among: Sequence[int] | None = None, group: str = "main"
     ) -> None:
-        """Wait until no member says that it leads."""
+        """Wait until no member claims leadership."""
         await self._view(group, among).wait_for_no_leader(timeout)
 
     async def wait_for_consensus(
         self, timeout: float = 60.0, *, among: Sequence[int] | None = None, group: str = "main"
     ) -> int:
-        """Wait until every member answers, and all replicas name one leader and one term.
+        """Wait until every member responds and all replicas agree on the leader and the term.
 
         Returns:
-            Who leads: one of these members, which says so itself.
+            The index of the leader, which is one of the queried members and confirms its role.
         """
         return await self._view(group, among).wait_for_consensus(timeout)
 
     async def wait_for_voters(
         self, count: int, timeout: float = 60.0, *, group: str = "main"
     ) -> list[str]:
-        """Wait until so many running members vote, each with its log, and nobody learns.
+        """Wait until the group has `count` running voters, each with its log, and no learner.
 
         Returns:
-            Their names, sorted.
+            The sorted names of the voters.
         """
         return await self._view(group, None).wait_for_voters(count, timeout)
 
     async def wait_for_equal_states(
         self, timeout: float = 60.0, *, among: Sequence[int] | None = None, group: str = "main"
     ) -> list[int]:
-        """Wait until all replicas have applied equally much; return the members that have one.
+        """Wait until all replicas have the same applied index. Return the members that hold a replica.
 
         Raises:
-            AssertionError: they have not in time, or applied equally much and differ.
+            AssertionError: the wait timed out, or the states differ at the same index.
         """
         return await self._view(group, among).wait_for_equal_states(timeout)
 
     async def has_quorum(self, *, among: Sequence[int] | None = None, group: str = "main") -> bool:
-        """Return whether these members are more than half of the voters, as the latest of them knows."""
+        """Return whether the members are a majority of the voters that the most up-to-date one knows."""
         return await self._view(group, among).has_quorum()
 
     # -- data --------------------------------------------------------------------------------
 
     async def copies(self, map_name: str, key: Key) -> list[int]:
-        """Return the indexes of the members that really hold a live copy of `key`."""
+        """Return the indexes of the members that actually store a live entry for `key`."""
         return [m.index for m in self.members if await m.holds(map_name, key)]
 
     async def key_copies(self, map_name: str) -> dict[bytes, list[int]]:

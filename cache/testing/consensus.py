@@ -1,6 +1,6 @@
-"""What the members of a test cluster say of their groups of consensus, and waiting for it.
+"""Queries the Raft groups of a test cluster, and waits for them to reach a state.
 
-A member that cannot be asked has said nothing; a wait for all of them goes on then.
+A wait that needs all members continues while any of them does not respond.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from cache.testing.members import MemberHandle
 LEADER: Final = "leader"
 
 Infos = dict[int, GroupInfo | None]
-"""By index of the member; None for one that did not answer."""
+"""Group information by member index. None for a member that did not respond."""
 
 
 class Waiting(Protocol):
@@ -24,7 +24,7 @@ class Waiting(Protocol):
 
     @property
     def members(self) -> list[MemberHandle]:
-        """Those that were started and neither removed nor killed."""
+        """The members that were started and neither removed nor killed."""
         ...
 
     async def eventually(
@@ -35,7 +35,7 @@ class Waiting(Protocol):
         what: str,
         describe: Callable[[], Awaitable[Sequence[str]]] | None = None,
     ) -> None:
-        """Wait until `probe` is true.  # Any: only its truth counts."""
+        """Wait until `probe` returns true."""
         ...
 
 
@@ -53,15 +53,15 @@ class GroupView:
         return [m for m in self._cluster.members if among is None or m.index in among]
 
     async def infos(self) -> Infos:
-        """Ask each of them."""
+        """Query each member about the group."""
         return {member.index: await _ask(member, self._group) for member in self._members}
 
     async def leader(self) -> int | None:
-        """Return the member that says it leads, in the highest term of all that do."""
+        """Return the index of the member that claims leadership in the highest term, or None."""
         return _leader(await self.infos())
 
     async def wait_for_leader(self, timeout: float) -> int:
-        """Wait until somebody says that it leads; return who."""
+        """Wait until a member claims leadership, and return its index."""
         found: list[int] = []
 
         async def leads() -> bool:
@@ -73,7 +73,7 @@ class GroupView:
         return found[0]
 
     async def wait_for_no_leader(self, timeout: float) -> None:
-        """Wait until nobody says that it leads."""
+        """Wait until no member claims leadership."""
 
         async def headless() -> bool:
             return await self.leader() is None
@@ -81,7 +81,7 @@ class GroupView:
         await self._wait(headless, timeout, "an end of the leadership")
 
     async def wait_for_consensus(self, timeout: float) -> int:
-        """Wait until all replicas name one leader and term; return who leads."""
+        """Wait until all replicas agree on the leader and the term. Return the leader's index."""
         found: list[int] = []
 
         async def agreed() -> bool:
@@ -92,7 +92,7 @@ class GroupView:
         return found[0]
 
     async def wait_for_voters(self, count: int, timeout: float) -> list[str]:
-        """Wait until so many members vote, each with its log; return their names."""
+        """Wait until `count` members vote, each with its log. Return their names."""
         found: list[str] = []
 
         async def settled() -> bool:
@@ -103,10 +103,10 @@ class GroupView:
         return found
 
     async def wait_for_equal_states(self, timeout: float) -> list[int]:
-        """Wait until all replicas have applied equally much; return who has one.
+        """Wait until all replicas have the same applied index. Return the members that hold a replica.
 
         Raises:
-            AssertionError: they have not in time, or their states differ.
+            AssertionError: the wait timed out, or the states differ.
         """
         found: list[int] = []
 
@@ -136,7 +136,7 @@ class GroupView:
         return states or None
 
     async def has_quorum(self) -> bool:
-        """Return whether more than half of the voters, as the latest member knows them, take part."""
+        """Return whether the members are a majority of the voters that the most up-to-date one knows."""
         known = [info for info in (await self.infos()).values() if info is not None]
         latest = max(known, key=lambda info: (info.commit, info.term), default=None)
         voters = [] if latest is None else latest.voters
@@ -153,7 +153,7 @@ class GroupView:
 
 
 def is_quorum(alive: int, size: int) -> bool:
-    """Return whether so many of `size` voters are a majority: more than half."""
+    """Return whether `alive` voters are more than half of `size`."""
     return 2 * alive > size
 
 
@@ -165,13 +165,13 @@ async def _ask(member: MemberHandle, group: str) -> GroupInfo | None:
 
 
 def _leader(infos: Infos) -> int | None:
-    """Return who says it leads; of several the one with the highest term, the others do not know yet."""
+    """Return the index of the leader with the highest term. Leaders of lower terms are stale."""
     leading = [(info.term, index) for index, info in infos.items() if info and info.role == LEADER]
     return max(leading)[1] if leading else None
 
 
 def _agreed(infos: Infos) -> list[int]:
-    """Return who leads, alone in a list, if all name it."""
+    """Return a list with the leader's index if all replicas agree on it, or else an empty list."""
     leader = _leader(infos)
     if leader is None or None in infos.values():
         return []
@@ -183,7 +183,7 @@ def _agreed(infos: Infos) -> list[int]:
 
 
 def _settled(infos: Infos, count: int) -> list[str]:
-    """Return the names of the voters, if there are so many, all there, and nobody learns."""
+    """Return the voters' names if there are `count`, all are running, and there is no learner."""
     there = [info for info in infos.values() if info is not None]
     leading = [info for info in there if info.role == LEADER]
     if len(leading) != 1 or leading[0].learners or len(leading[0].voters) != count:

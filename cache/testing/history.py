@@ -1,19 +1,18 @@
-"""What clients did to a system and what they were told: the only thing that checkers look at.
+"""Histories of client operations and their results, which are the only input of the checkers.
 
-One format for all. An operation is *invoked* and ends `ok` (it took effect, this is the answer),
-`fail` (it did not take effect and never will) or `unknown` (it may take effect at any time after its
-invocation, or never). One that has no end is unknown. Instants are seconds of one monotonic clock,
-shared by all clients of a history.
+An operation is *invoked* and ends as `ok` (it took effect and has a result), `fail` (it did not take effect
+and never will) or `unknown` (it may take effect at any time after its invocation, or never). An operation
+without an end is unknown. Times are seconds of one monotonic clock that all clients share.
 
-A file of a history has one event per line, as JSON, in any order (`read_history` sorts them by time):
+A history file has one JSON event per line, in any order (`read_history` sorts them by time):
 
 ```
 {"event": "invoke", "client": 2, "op": 7, "name": "write", "key": "x", "argument": 1, "at": 0.25}
 {"event": "ok", "client": 2, "op": 7, "result": null, "at": 0.31}
 ```
 
-`op` is a number that a client uses once. Processes that write a file each (`Recorder`) need no other
-arrangement: give `read_history` all the files. Bytes are written as `{"base64": "…"}`.
+`op` is unique per client. Each process may write its own file (`Recorder`); pass all files to `read_history`.
+Bytes are written as `{"base64": "…"}`.
 """
 
 from __future__ import annotations
@@ -37,13 +36,13 @@ INCR: Final = "incr"
 
 
 class Outcome(Enum):
-    """What the caller was told."""
+    """The outcome of an operation, as its caller saw it."""
 
     OK = "ok"
     FAIL = "fail"
-    """Not applied, for certain; here that is `RejectedError`."""
+    """Certainly not applied. In this library, that is a `RejectedError`."""
     UNKNOWN = "unknown"
-    """Anything else, also when the process died under the call."""
+    """Possibly applied: any other error, or the process died during the call."""
 
 
 @dataclass(slots=True)
@@ -51,20 +50,20 @@ class Operation:
     """One call."""
 
     name: str
-    """What was called; the models of `cache.testing.models` say which names they know."""
+    """Name of the operation. Each model in `cache.testing.models` lists the names that it knows."""
     key: str = ""
-    """What it was called on. Operations on different keys do not touch each other."""
+    """Key of the operation. Operations on different keys are independent."""
     argument: Any = None  # Any: what the call took, hashable (read_history makes tuples of lists)
     started_at: float = 0.0
     ended_at: float = math.inf
     outcome: Outcome = Outcome.UNKNOWN
     result: Any = None  # Any: what the call returned, hashable; only when it ended ok
     client: int | str = 0
-    """Who called."""
+    """Id of the caller."""
     member: int = -1
-    """Through which member of a cluster."""
+    """Index of the member that the caller used."""
     ttl: float | None = None
-    """Seconds to live of what was written; None is for ever."""
+    """Time to live of the written value in seconds, or None if it does not expire."""
 
     def __str__(self) -> str:
         argument = "" if self.argument is None else repr(self.argument)
@@ -87,7 +86,7 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class Wipe:
-    """At `at` every copy of these keys was destroyed, and that is no violation."""
+    """A fault that destroyed every replica of `keys` at time `at`, so that losing them is not a violation."""
 
     at: float
     keys: frozenset[str]
@@ -95,46 +94,46 @@ class Wipe:
 
 @dataclass(slots=True)
 class History:
-    """Everything of one run: the operations, and what befell the cluster meanwhile."""
+    """The operations of one run and the faults that occurred during it."""
 
     operations: list[Operation] = field(default_factory=list)
     final_counters: dict[str, int] = field(default_factory=dict)
     divided: list[Span] = field(default_factory=list)
-    """When members could not all reach each other, up to the convergence after it: each side serves."""
+    """Network splits, each until the convergence after it. Both sides serve during that time."""
     wipes: list[Wipe] = field(default_factory=list)
     stalls: list[tuple[int, Span]] = field(default_factory=list)
-    """Which member stood still, or was slow, and when."""
+    """Index and time span of each paused or slow member."""
     receipts: list[Mapping[str, Any]] = field(default_factory=list)
-    """Of members that left gracefully.  Any: fields of the receipt."""
+    """Drain results of the members that left gracefully."""
     ownership: dict[tuple[int, int], dict[str, None]] = field(default_factory=dict)
     """Owners seen in any member's table, by (partition, epoch)."""
     lag: float = 0.0
-    """Seconds by which a copy may lag behind acknowledged writes, and its times to live with it."""
+    """Seconds by which a replica, and its times to live, may lag behind acknowledged writes."""
     slow_links: list[tuple[Span, float]] = field(default_factory=list)
     """When a link delayed messages, and by how many seconds."""
     clocks_disagree: bool = False
-    """Wall clocks were set apart: which side of a split wins is then theirs to say."""
+    """Whether wall clocks were skewed, in which case the skew decides which side of a split wins."""
 
     def was_divided(self, start: float, end: float) -> bool:
         """Return whether members could not all reach each other at any time from start to end."""
         return any(span.overlaps(start, end) for span in self.divided)
 
     def was_wiped(self, key: str, start: float, end: float) -> bool:
-        """Return whether every copy of a key was destroyed at any time from start to end."""
+        """Return whether every replica of a key was destroyed at any time from start to end."""
         return any(key in wipe.keys and start <= wipe.at <= end for wipe in self.wipes)
 
     def was_stalled(self, member: int, start: float, end: float) -> bool:
-        """Return whether a member stood still, or was slow, at any time from start to end."""
+        """Return whether a member was paused or slow at any time from start to end."""
         return any(index == member and span.overlaps(start, end) for index, span in self.stalls)
 
     @property
     def writes(self) -> list[Operation]:
-        """Writes of a map; a delete is one of None."""
+        """Sets and deletes of a map. A delete counts as a write of None."""
         return [operation for operation in self.operations if operation.name in (SET, DELETE)]
 
     @property
     def reads(self) -> list[Operation]:
-        """Reads of a map that were answered."""
+        """Successful reads of a map."""
         return [o for o in self.operations if o.name == GET and o.outcome is Outcome.OK]
 
     @property
@@ -148,7 +147,7 @@ class History:
         return [operation for operation in self.operations if operation.name == INCR]
 
     def counts(self) -> dict[str, int]:
-        """Return how many writes and increments ended how, and how many reads were answered."""
+        """Return the number of writes and increments by outcome, and the number of successful reads."""
         by_outcome = {outcome.value: 0 for outcome in Outcome}
         for operation in (*self.writes, *self.increments):
             by_outcome[operation.outcome.value] += 1
@@ -156,10 +155,10 @@ class History:
 
 
 class Recorder:
-    """Notes one client's operations as they happen, in memory or, event by event, in a file.
+    """Records one client's operations in memory, and optionally in a file, event by event.
 
-    `begin` before the call, `end` after it; a process that dies in between leaves an operation of
-    unknown end: what was written before a SIGKILL is in the file.
+    Call `begin` before an operation and `end` after it. Events are flushed at once and survive SIGKILL. A
+    process that dies between the two calls leaves an operation with an unknown outcome.
     """
 
     def __init__(
@@ -175,7 +174,7 @@ class Recorder:
         self._file = file
 
     def begin(self, name: str, key: str = "", argument: Any = None) -> Operation:
-        """Note that a call is about to be made.  # Any: what it takes, JSON values or bytes."""
+        """Record the invocation of an operation. `argument` consists of JSON values or bytes."""
         operation = Operation(
             name, key, freeze(argument), started_at=self._clock(), client=self.client
         )
@@ -185,7 +184,7 @@ class Recorder:
         return operation
 
     def end(self, operation: Operation, outcome: Outcome, result: Any = None) -> None:
-        """Note how it ended.  # Any: its answer, JSON values or bytes."""
+        """Record the outcome of an operation. `result` consists of JSON values or bytes."""
         operation.ended_at = self._clock()
         operation.outcome = outcome
         operation.result = freeze(result)
@@ -218,10 +217,10 @@ def write_history(operations: Iterable[Operation], path: Path) -> None:
 def read_history(*paths: Path) -> list[Operation]:
     """Return the operations of one or more files, in the order of their invocations.
 
+    An incomplete last line is ignored, because the file's writer may have been killed.
+
     Raises:
-        CodecError: a line is no event of a history; the message names file and line. The last line of
-        a file may
-            be incomplete, for its writer may have been killed: it is left out.
+        CodecError: a line is not a valid event. The message names the file and the line.
     """
     events = [event for path in paths for event in _events(path)]
     open_operations: dict[tuple[int | str, int], Operation] = {}
@@ -248,7 +247,7 @@ def read_history(*paths: Path) -> list[Operation]:
 
 
 def freeze(value: Any) -> Any:
-    """Return the value with lists and dictionaries as tuples, so that it can be hashed.  # Any: JSON."""
+    """Return a JSON value with its lists and dictionaries as tuples, so that it is hashable."""
     if isinstance(value, list | tuple):
         return tuple(freeze(item) for item in value)
     if isinstance(value, dict):

@@ -1,8 +1,7 @@
-"""Is a history linearizable? For this library's tests and for yours, of any system.
+"""Checks whether a history of any system is linearizable.
 
-*Linearizable*: every operation seems to take effect at one instant between its invocation and its end,
-as if one client at a time had called. The checker looks for such instants; `models` says what one
-client at a time would see.
+*Linearizable* means that every operation appears to take effect at one instant between its invocation and its
+end. The checker searches for such instants. A model from `models` specifies the sequential behaviour.
 
 ```python
 recorder = Recorder(client=1)                       # one for each client
@@ -11,16 +10,14 @@ operation = recorder.begin("write", "x", 5)
 recorder.end(operation, Outcome.OK)
 
 report = check(recorder.operations, Register())     # all clients' operations together
-report.require()                                    # AssertionError with a timeline if it is not
-linearizable
+report.require()                                    # a violation raises AssertionError with a timeline
 ```
 
-A search can take longer than anybody waits. Then the verdict is *undecided*, which is neither a pass
-nor a failure:
-`require` refuses it unless you say how many you accept, and the command line has an exit code for it.
+If a search exceeds its budget, the verdict is *undecided*. `require` rejects that verdict unless you pass
+`undecided_max`.
 
-From a shell, for files of `history.py`'s format: `python -m cache.testing.linearizability FILE --model
-register` ends with 0 (linearizable), 1 (not), 2 (bad input) or 3 (undecided).
+`python -m cache.testing.linearizability FILE --model register` checks files in the format of `history.py`. It
+exits with 0 (linearizable), 1 (not linearizable), 2 (bad input) or 3 (undecided).
 """
 
 from __future__ import annotations
@@ -42,21 +39,22 @@ from cache.testing.search import Budget, Search
 from cache.testing.timeline import draw
 
 STEPS_MAX: Final = 2_000_000
-"""Steps of the search for one key, unless told otherwise: ten seconds or so."""
+"""Default search steps per key, approximately ten seconds."""
 
 SHRINK_STEPS_MAX: Final = 1_000_000
-"""Steps for all attempts to do without some operations; then the smallest history found so far is shown.
-Steps, not seconds: a loaded machine prints the same timeline."""
+"""Total steps for shrinking a violation, after which the smallest history so far is shown. Counting steps
+instead of seconds gives the same timeline on a loaded machine.
+"""
 
 ATTEMPT_STEPS_MAX: Final = 200_000
-"""Steps for one of these attempts."""
+"""Steps for one shrinking attempt."""
 
 EXIT_CODES: Final = (0, 1, 2, 3)
-"""Linearizable, not, bad input, undecided."""
+"""Exit codes for linearizable, not linearizable, bad input and undecided."""
 
 
 class Verdict(Enum):
-    """What the checker says of one key."""
+    """The checker's verdict on one key."""
 
     LINEARIZABLE = "linearizable"
     VIOLATION = "not linearizable"
@@ -66,7 +64,7 @@ class Verdict(Enum):
 
 @dataclass(frozen=True, slots=True)
 class KeyReport:
-    """What was found out about one key."""
+    """The result of checking one key."""
 
     key: str
     verdict: Verdict
@@ -74,14 +72,13 @@ class KeyReport:
     step_count: int
     """Steps that the search took."""
     order: list[Operation] = field(default_factory=list)
-    """If linearizable: an order that explains every answer."""
+    """For a linearizable key, an order that explains every result."""
     blocked: Operation | None = None
-    """If not: the history up to the end of this operation is the smallest prefix that has no such order."""
+    """For a violation, the operation whose end completes the shortest prefix that is not linearizable."""
     prefix: list[Operation] = field(default_factory=list)
-    """If not: that prefix. Operations that were still under way at its end are unknown."""
+    """For a violation, the history up to the end of `blocked`. Operations still running then are unknown."""
     core: list[Operation] = field(default_factory=list)
-    """If not: what is left of it when everything is taken out that makes no difference, whether it happened
-    or not, and whenever."""
+    """For a violation, `prefix` without the operations whose effect and timing make no difference."""
 
     def __str__(self) -> str:
         name = f"key {self.key!r}" if self.key else "the history"
@@ -105,7 +102,7 @@ class KeyReport:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What was found out about a history."""
+    """The result of checking a history."""
 
     keys: list[KeyReport]
 
@@ -115,18 +112,17 @@ class Report:
 
     @property
     def is_linearizable(self) -> bool:
-        """Whether every key is, for certain."""
+        """Whether every key was proven linearizable."""
         return len(self.of(Verdict.LINEARIZABLE)) == len(self.keys)
 
     def require(self, *, undecided_max: int = 0) -> None:
         """Raise unless the history is linearizable.
 
         Args:
-            undecided_max: keys that may be undecided.
+            undecided_max: number of keys that may be undecided.
 
         Raises:
-            AssertionError: a key is not linearizable, or too many are undecided; the text has the
-            timelines.
+            AssertionError: a key is not linearizable, or too many are undecided. The text has the timelines.
         """
         undecided = len(self.of(Verdict.UNDECIDED))
         if self.of(Verdict.VIOLATION) or undecided > undecided_max:
@@ -149,11 +145,11 @@ def check(
     """Check a history, key by key.
 
     Args:
-        operations: of all clients, in any order.
-        model: what one client at a time would see; see `cache.testing.models`.
-        steps_max: of the search for one key. Steps, unlike seconds, give the same verdict on every machine.
-        timeout: seconds for everything, as a second bound. It lets a busy machine decide less.
-        shrink: whether to look for the operations that matter in what is not linearizable.
+        operations: the operations of all clients, in any order.
+        model: the sequential specification; see `cache.testing.models`.
+        steps_max: search steps per key. Steps, unlike seconds, give the same verdict on every machine.
+        timeout: total seconds, as a second limit. A busy machine may then leave more keys undecided.
+        shrink: whether to reduce a violation to the operations that matter.
 
     Raises:
         ConfigError: the model does not know an operation of the history.
@@ -200,11 +196,10 @@ def _check_key(
 def _first_unexplained(
     operations: Iterable[Operation], model: Model, reached: Operation, steps_max: int
 ) -> Operation:
-    """Return the operation with whose end the history stops being linearizable.
+    """Return the operation at whose end the history stops being linearizable.
 
-    The search reached the end of `reached`, and may have stopped there for the sake of later
-    operations. Every longer prefix of what is not linearizable is not linearizable either, so the
-    place is found by bisection.
+    The search got to the end of `reached`, but may have stopped there because of later operations. Bisection
+    finds the exact point, because every extension of a non-linearizable prefix is non-linearizable too.
     """
     ends = [o for o in operations if o.outcome is Outcome.OK and o.ended_at >= reached.ended_at]
     ends.sort(key=lambda o: o.ended_at)
@@ -224,7 +219,7 @@ def _first_unexplained(
 
 
 def _prefix(operations: Iterable[Operation], blocked: Operation) -> list[Operation]:
-    """Return the history up to the end of `blocked`; what had not ended by then is unknown."""
+    """Return the history up to the end of `blocked`. Operations still running then become unknown."""
     prefix = []
     for operation in operations:
         if operation.started_at > blocked.ended_at or operation.outcome is Outcome.FAIL:
@@ -235,16 +230,15 @@ def _prefix(operations: Iterable[Operation], blocked: Operation) -> list[Operati
 
 
 def _weakened(operation: Operation) -> Operation:
-    """Return the operation as one of which nothing is known but that it was invoked."""
+    """Return a copy of the operation with an unknown outcome."""
     return replace(operation, outcome=Outcome.UNKNOWN, ended_at=math.inf, result=None)
 
 
 def _core(prefix: list[Operation], model: Model, deadline: float) -> list[Operation]:
-    """Leave out what makes no difference.
+    """Return the operations of `prefix` that the violation needs.
 
-    Taking a write out could make a fault of the reads that saw it. So what is to be left out stays, as an
-    operation of unknown end: if even then nothing explains the rest, it is of no importance whether
-    and when it took effect.
+    Removing a write could turn the reads that saw it into violations, so candidates get an unknown outcome
+    instead. If the history is still not linearizable, it does not matter whether or when they took effect.
 
     Source: delta debugging, Zeller & Hildebrandt 2002, without its complements.
     """
@@ -256,7 +250,7 @@ def _core(prefix: list[Operation], model: Model, deadline: float) -> list[Operat
             fewer = kept[:start] + kept[start + size :]
             budget = Budget(ATTEMPT_STEPS_MAX)
             is_violated = _is_violated(prefix, fewer, model, budget)
-            steps -= ATTEMPT_STEPS_MAX - budget.steps + len(prefix)  # To lay it out is work, too.
+            steps -= ATTEMPT_STEPS_MAX - budget.steps + len(prefix)  # Set-up counts as work.
             if is_violated:
                 kept, removed = fewer, True
             else:

@@ -17,14 +17,14 @@ from cache.keys import K, Key
 R = TypeVar("R")
 
 Runner = Callable[[Coroutine[Any, Any, Any]], Coroutine[Any, Any, Any]]
-"""Runs a coroutine somewhere else and returns its result. Any: of every type."""
+"""Runs a coroutine on another event loop and returns its result."""
 
 
 class Caller(Protocol):
-    """Who has a map: a member, or a client."""
+    """A member or client on which map methods can be called."""
 
     async def call(self, map_name: str, method: str, arguments: Mapping[str, Any]) -> Any:
-        """Run a map method there.  # Any: values, as the map takes them."""
+        """Call a map method and return its result."""
         ...
 
 
@@ -32,11 +32,11 @@ class Backend(Caller, Protocol):
     """One member, as its world runs it."""
 
     async def inspect(self, what: str) -> Any:
-        """Ask the member about itself.  # Any: MessagePack values."""
+        """Query the member's state; see `Node.inspect`."""
         ...
 
     async def drain(self) -> Mapping[str, Any]:
-        """Let the member leave gracefully; return its receipt.  # Any: MessagePack values."""
+        """Let the member leave gracefully, and return its drain result."""
         ...
 
 
@@ -123,7 +123,7 @@ class MapHandle:
 
     async def decr(self, key: Key, delta: float = 1) -> Any:
         """See `DistributedMap.decr`."""
-        # Any: as above
+        # Any: `int` or `float`, as the delta
         return await self._call("decr", key=key, delta=delta)
 
     async def get_many(self, keys: Iterable[K]) -> dict[K, Any]:  # Any: the stored values
@@ -169,7 +169,7 @@ class MemberHandle:
 
     @property
     def node(self) -> Node:
-        """The node itself, where it lives in this process and event loop (the `sockets` world)."""
+        """The member's `Node`. Available only if it runs on this event loop (the `sockets` world)."""
         node = getattr(self._backend, "node", None)
         if not isinstance(node, Node):
             raise TypeError(
@@ -182,15 +182,15 @@ class MemberHandle:
         return MapHandle(self._backend, name)
 
     async def inspect(self, what: str) -> Any:  # Any: MessagePack values
-        """Ask the member about itself; see `Node.inspect`."""
+        """Query the member's state; see `Node.inspect`."""
         return await self._backend.inspect(what)
 
     async def run(self, function: Callable[[Node], Coroutine[Any, Any, R]]) -> R:
-        """Run `function(node)` on the member's event loop, where that is in this process.
+        """Run `function(node)` on the member's event loop, which must be in this process.
 
         Raises:
-            TypeError: the member is a process of its own.
-            ProcessKilledError: the simulated process was killed before it was done.
+            TypeError: the member runs in another process.
+            ProcessKilledError: the simulated process was killed before the function returned.
         """
         # Any: what coroutines send and yield.
         run: Callable[[Any], Coroutine[Any, Any, R]] | None = getattr(self._backend, "run", None)
@@ -199,7 +199,7 @@ class MemberHandle:
         return await run(function)
 
     async def raft(self, group: str = "main") -> GroupInfo:
-        """Return what this member has and knows of a group of consensus."""
+        """Return this member's view of a Raft group."""
         return GroupInfo(**(await self.inspect("consensus"))[group])
 
     async def members(self) -> list[str]:
@@ -207,12 +207,12 @@ class MemberHandle:
         return sorted(member["id"] for member in await self.inspect("members"))
 
     async def holds(self, map_name: str, key: Key) -> bool:
-        """Return whether this very member holds a live copy of `key`."""
+        """Return whether this member itself stores a live entry for `key`."""
         answer = await self.inspect(f"copies:{map_name}:{encode_key(key).hex()}")
         return bool(answer["held"])
 
     async def drain(self) -> Mapping[str, Any]:  # Any: MessagePack values
-        """Let the member leave gracefully; return its receipt."""
+        """Let the member leave gracefully, and return its drain result."""
         return await self._backend.drain()
 
 
@@ -224,27 +224,27 @@ class LoopClient:
         self._run_there = run_there
 
     async def run(self, function: Callable[[ClusterClient], Coroutine[Any, Any, R]]) -> R:
-        """Run `function(client)` where the client lives.  # Any: what coroutines send and yield."""
+        """Run `function(client)` on the client's event loop."""
         coroutine = function(self.client)
         return await (coroutine if self._run_there is None else self._run_there(coroutine))
 
     async def call(self, map_name: str, method: str, arguments: Mapping[str, Any]) -> Any:
-        """Run a map method on the client.  # Any: as the map's method."""
+        """Call a map method on the client and return its result."""
 
-        async def call(client: ClusterClient) -> Any:  # Any: as above
+        async def call(client: ClusterClient) -> Any:  # Any: the method's result
             return await getattr(client.map(map_name), method)(**arguments)
 
         return await self.run(call)
 
 
 class ClientHandle:
-    """One client of a test cluster. `index` names it in cuts, links and clocks, as those of members do."""
+    """One client of a test cluster. Use `index` like a member's index in `cut`, `link` and `clock`."""
 
     def __init__(self, index: int, backend: LoopClient) -> None:
         self.index = index
         self._backend = backend
         self.run = backend.run
-        """Run an async function of the `ClusterClient` where it lives."""
+        """Runs an async function with the `ClusterClient`, on the client's event loop."""
 
     def __repr__(self) -> str:
         return f"<client {self.index}>"
@@ -254,7 +254,7 @@ class ClientHandle:
         return MapHandle(self._backend, name)
 
     def stats(self) -> ClientStats:
-        """Return its snapshot."""
+        """Return the client's statistics."""
         return self._backend.client.stats()
 
     async def close(self) -> None:

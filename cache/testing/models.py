@@ -1,6 +1,6 @@
-"""What a correct object does when one client at a time calls it: models for the linearizability checker.
+"""Sequential specifications for the linearizability checker.
 
-A model of your own is one method, the sequential specification. It may not change anything:
+A custom model needs an initial state and one method, which must not mutate anything:
 
 ```python
 class Stack(Model):
@@ -20,8 +20,8 @@ class Stack(Model):
         raise self.unknown(operation)
 ```
 
-States are hashable and compared with `==`. Where the right answer is not one value (a fencing token is
-*any* larger number), override `step`, which sees the answer.
+States are hashable and compared with `==`. If several results are correct (a fencing token is *any* larger
+number), override `step`, which sees the recorded result.
 """
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ from cache.errors import ConfigError
 from cache.testing.history import Operation, Outcome
 
 State = Any
-"""Any: whatever a model likes, hashable."""
+"""The state of a model: any hashable value."""
 
 
 class Special(Enum):
-    """What is neither a state nor an answer."""
+    """Sentinels that a model returns instead of a state or a result."""
 
     ANY = auto()
-    """As an answer: whatever the caller was told is right."""
+    """A result that matches any recorded result."""
     REFUSED = auto()
-    """As a state: the operation cannot have had this answer here."""
+    """Returned instead of a state if the recorded result is impossible."""
 
 
 ANY: Final = Special.ANY
@@ -57,24 +57,24 @@ class Model(ABC):
     """A sequential specification of one key (or of the whole, when keys are not used)."""
 
     names: ClassVar[frozenset[str]] = frozenset()
-    """Operations it knows; empty when `apply` itself says which."""
+    """Names of the supported operations. Leave it empty if `apply` rejects unknown names itself."""
     reads: ClassVar[frozenset[str]] = frozenset()
-    """Those that never change the state: the search takes them as early as it can."""
+    """Names of the operations that never change the state. The search applies them as early as possible."""
     knows_clients: ClassVar[bool] = False
-    """Whether who calls makes a difference."""
+    """Whether the behaviour depends on which client calls."""
 
     @abstractmethod
     def initial(self) -> State:
         """Return the state before the first operation."""
 
     def apply(self, state: State, operation: Operation) -> tuple[State, Any]:
-        """Return the state after the operation, and the answer (or `ANY`).  # Any: the answer."""
+        """Return the state after the operation, and the expected result or `ANY`."""
         raise self.unknown(operation)
 
     def step(self, state: State, operation: Operation) -> State:
-        """Return the state after the operation, or `REFUSED` when its answer is wrong in `state`.
+        """Return the state after the operation, or `REFUSED` if its result is impossible in `state`.
 
-        An operation of unknown end has no answer that could be wrong.
+        An operation with an unknown outcome has no result to check.
         """
         after, answer = self.apply(state, operation)
         if operation.outcome is Outcome.OK and answer is not ANY and answer != operation.result:
@@ -82,32 +82,32 @@ class Model(ABC):
         return after
 
     def is_read(self, operation: Operation) -> bool:
-        """Return whether the operation, with the answer it had, never changes a state."""
+        """Return whether the operation, given its result, never changes the state."""
         return operation.name in self.reads
 
     def key(self, operation: Operation) -> str:
-        """Return what the operation is about; different keys are checked apart."""
+        """Return the operation's key. Each key is checked separately."""
         return operation.key
 
     def prune(self, operations: Sequence[Operation]) -> list[Operation]:
-        """Leave out operations of unknown end that cannot make a difference; by default none.
+        """Return the operations without those unknown ones that cannot matter. By default all are kept.
 
-        Only speed depends on it. Leaving out one that does make a difference would be a false alarm.
+        This is an optimisation. Dropping an operation that matters causes false violations.
         """
         return list(operations)
 
     def needs(self, operations: Sequence[Operation]) -> Mapping[State, list[Operation]]:
-        """Return states that are reached once at most, each with what can only take effect in it.
+        """Return states that occur at most once, each with the operations that can take effect only in it.
 
-        Only speed depends on it: the search does not leave such a state before those have taken effect.
+        This is an optimisation: the search stays in such a state until those operations have taken effect.
         """
         del operations
         return {}
 
     def hides(self, operations: Sequence[Operation]) -> list[Operation]:
-        """Return what nobody can see when an operation that overwrites comes right after it.
+        """Return the operations that are unobservable if an overwriting operation directly follows them.
 
-        Only speed depends on it: the search lets such operations take effect there.
+        This is an optimisation: the search applies them at that point.
         """
         del operations
         return []
@@ -118,15 +118,15 @@ class Model(ABC):
         return False
 
     def dead_ends(self, operations: Sequence[Operation]) -> Callable[[State], bool]:
-        """Return what tells states from which the answers of `operations` cannot follow; by default none.
+        """Return a predicate for states that cannot lead to the recorded results. By default none match.
 
-        Only speed depends on it. To call a state dead from which they can follow would be a false alarm.
+        This is an optimisation. A predicate that matches a viable state causes false violations.
         """
         del operations
         return lambda _: False
 
     def check(self, operation: Operation) -> None:
-        """Raise what `unknown` returns if the model does not know the operation."""
+        """Raise `ConfigError` if the model does not know the operation."""
         if self.names and operation.name not in self.names:
             raise self.unknown(operation)
 
@@ -148,7 +148,7 @@ class Register(Model):
         return None
 
     def apply(self, state: State, operation: Operation) -> tuple[State, Any]:
-        """See the class.  # Any: the answer."""
+        """Return the register's next value and the expected result."""
         match operation.name:
             case "read":
                 return state, state
@@ -158,19 +158,19 @@ class Register(Model):
                 return _exchanged(state, operation)
 
     def is_read(self, operation: Operation) -> bool:
-        """Return True for reads, and for exchanges that were answered with False."""
+        """Return True for reads, and for a `cas` that returned False."""
         return operation.name == "read" or _was_refused(operation, "cas")
 
     def prune(self, operations: Sequence[Operation]) -> list[Operation]:
         """Leave out unknown writes of values that nobody saw or expected."""
         if any(_was_refused(operation, "cas") for operation in operations):
-            return list(operations)  # Any write may be why.
+            return list(operations)  # Any write may have caused the failed `cas`.
         seen = {o.result for o in operations if o.name == "read"}
         seen |= {o.argument[0] for o in operations if o.name == "cas"}
         return [o for o in operations if o.outcome is Outcome.OK or _written(o) in seen]
 
     def needs(self, operations: Sequence[Operation]) -> Mapping[State, list[Operation]]:
-        """Return who saw or expected each value that was written once (None: never)."""
+        """Return each value that the register held only once, with the operations that saw or expected it."""
         makers = Counted(_written(o) for o in operations if not self.is_read(o))
         makers[None] += 1
         needs: dict[State, list[Operation]] = {}
@@ -224,7 +224,7 @@ class CasMap(Model):
         return None
 
     def apply(self, state: State, operation: Operation) -> tuple[State, Any]:
-        """See the class.  # Any: the answer."""
+        """Return the key's next value and the expected result."""
         match operation.name:
             case "get":
                 return state, state
@@ -238,13 +238,13 @@ class CasMap(Model):
                 return _exchanged(state, operation)
 
     def is_read(self, operation: Operation) -> bool:
-        """Return True for reads, and for what was answered with False."""
+        """Return True for reads, and for conditional writes that returned False."""
         refused = any(_was_refused(operation, name) for name in self.conditional)
         return operation.name == "get" or refused
 
 
 class Counter(Model):
-    """A number, 0 at first: `get()`, `add(amount) -> the sum` (an answer of None is not compared)."""
+    """A number, initially 0: `get()`, `add(amount) -> the sum`. A sum recorded as None is not checked."""
 
     names = frozenset({"get", "add"})
     reads = frozenset({"get"})
@@ -254,7 +254,7 @@ class Counter(Model):
         return 0
 
     def apply(self, state: State, operation: Operation) -> tuple[State, Any]:
-        """See the class.  # Any: the answer."""
+        """Return the counter's next value and the expected result."""
         if operation.name == "get":
             return state, state
         after = state + operation.argument
@@ -278,7 +278,7 @@ class FencedLock(Model):
         return None, None, 0
 
     def step(self, state: State, operation: Operation) -> State:
-        """See the class; an acquisition of unknown end holds a token that nobody knows."""
+        """Return the lock's next state, or `REFUSED`. An unknown acquisition holds an unknown token."""
         holder, _, latest = state
         known = operation.outcome is Outcome.OK
         match operation.name:
@@ -308,7 +308,7 @@ class FencedLock(Model):
         return None, None, max(latest, token)
 
     def is_read(self, operation: Operation) -> bool:
-        """Return True for what was refused, too."""
+        """Return True for `validate`, and for an unsuccessful `acquire` or `release`."""
         refused = operation.outcome is Outcome.OK and operation.result is None
         return (
             operation.name == "validate"
@@ -327,7 +327,7 @@ class Queue(Model):
         return ()
 
     def apply(self, state: State, operation: Operation) -> tuple[State, Any]:
-        """See the class.  # Any: the answer."""
+        """Return the queue's next content and the expected result."""
         if operation.name == "enqueue":
             return (*state, operation.argument), ANY
         return (state[1:], state[0]) if state else (state, None)
@@ -338,11 +338,11 @@ class Queue(Model):
         return known and operation.name == "dequeue" and operation.result is None
 
     def dead_ends(self, operations: Sequence[Operation]) -> Callable[[State], bool]:
-        """Return what finds a last element that was certainly taken out before one that stands before it."""
+        """Return a predicate for queues whose last element was certainly dequeued before an earlier one."""
         taken: dict[Any, Operation] = {}  # Any: elements
         for operation in operations:
             if operation.name == "dequeue" and operation.outcome is not Outcome.OK:
-                return lambda _: False  # It may have taken any.
+                return lambda _: False  # It may have dequeued any element.
             if operation.name == "dequeue" and operation.result is not None:
                 taken[operation.result] = operation
         added = Counted(o.argument for o in operations if o.name == "enqueue")
@@ -396,7 +396,7 @@ class Log(Model):
         return None
 
     def apply(self, state: State, operation: Operation) -> tuple[State, Any]:
-        """See the class.  # Any: the answer."""
+        """Return the log's next state and the expected result."""
         length = 0 if state is None else state.length
         match operation.name:
             case "append":
@@ -424,4 +424,4 @@ MODELS: Final[Mapping[str, type[Model]]] = MappingProxyType(
         "log": Log,
     }
 )
-"""By the name that the command line knows."""
+"""The models by their names on the command line."""

@@ -31,7 +31,7 @@ WorldName = Literal["simulated", "sockets", "processes", "namespaces"]
 Scenario = Callable[[TestCluster], Awaitable[None]]
 
 ALL_WORLDS: Final[tuple[WorldName, ...]] = ("simulated", "sockets", "processes")
-"""Where a test runs that names no world; `namespaces` needs root, and is asked for by name."""
+"""Default worlds of a test. `namespaces` needs root, so a test must request it by name."""
 
 SIMULATED_PARTITIONS: Final = 128
 """Partitions in the simulated world, fewer than the default so that many runs fit in a second."""
@@ -102,11 +102,11 @@ async def _run(scenario: Scenario, world: ClusterWorld, size: int, config: Clust
 def cluster_test(
     *worlds: WorldName, size: int = 3, faults: bool = False, **config: Any
 ) -> Callable[[Scenario], Callable[[WorldName], None]]:
-    """Turn an async function of a `TestCluster` into a test that runs in each of `worlds`.
+    """Turn an async function that takes a `TestCluster` into a test that runs in each of `worlds`.
 
-    By default those are `ALL_WORLDS`; a world that cannot be made here skips the test, with the reason.
-    `faults` is for tests that cut or slow links in `sockets` or `processes`; without it such a test is
-    skipped there. `config` are fields of `ClusterConfig`, on top of the `local()` preset.
+    The default is `ALL_WORLDS`. A world that is unavailable on this machine skips the test. Pass
+    `faults=True` to cut or slow links in `sockets` or `processes`; otherwise such a test is skipped there.
+    `config` overrides fields of `ClusterConfig.local()`.
     """
     # Any: field values, checked by ClusterConfig.
     import pytest  # Imported here: the library itself does not need pytest.

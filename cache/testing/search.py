@@ -1,13 +1,13 @@
-"""Is there one order of these operations that explains every answer? The search behind `linearizability`.
+"""The search behind `linearizability`: finds an order of operations that explains every result.
 
-A configuration is a point of the history (the next operation to end), the state of the model, and
-which of the operations under way have taken effect. Only when an operation ends without having taken
-effect must something happen: it takes effect now, or after others that are under way (*just in time*).
-Depth first, and no configuration twice. Besides:
+A configuration is a point of the history (the next operation to end), the state of the model, and the running
+operations that have taken effect. The search branches only when an operation ends without having taken
+effect: it takes effect now, or after other running operations (*just in time*). The search is depth first and
+visits no configuration twice. Two rules prune it:
 
-- A read takes effect as soon as its answer is right: no later operation can depend on when it did.
-- An operation of unknown end is used only where the next one could not do without it, and of several alike
-  the first. Using fewer is never worse, so a configuration is also known when one with fewer of them is.
+- A read takes effect as soon as its result is right, because no later operation depends on when it did.
+- An unknown operation is used only if the next operation needs it, and only the first of equivalent ones.
+  Using fewer is never worse, so a configuration counts as visited if one with a subset of them was.
 
 Source: Wing & Gong 1993; Lowe, "Testing for linearizability", 2017 (just-in-time, memoization); Horn &
 Kroening 2015 (one key at a time).
@@ -23,57 +23,57 @@ from cache.testing.history import Operation, Outcome
 from cache.testing.models import REFUSED, Model, State
 
 CLOCK_INTERVAL: Final = 256
-"""Steps between two looks at the clock."""
+"""Steps between two checks of the deadline."""
 
 Path = tuple[Any, int] | None
-"""Any: a Path; the latest operation last."""
+"""A linked list of operations: (the earlier path, the index of the latest operation)."""
 
 
 @dataclass(slots=True)
 class Budget:
-    """What a search may use."""
+    """The steps and time that a search may use."""
 
     steps: int
     is_over: Callable[[], bool] = lambda: False
-    """Whether its time has passed."""
+    """Returns whether the deadline has passed."""
 
     def take(self) -> bool:
-        """Use one step; return whether there was one."""
+        """Use one step. Return False if the budget is exhausted."""
         self.steps -= 1
         return self.steps >= 0 and not (self.steps % CLOCK_INTERVAL == 0 and self.is_over())
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """What a search came to: an order, or the operation that no order reaches, or neither in its budget."""
+    """The result of a search: an order, a blocked operation, or neither if the budget ran out."""
 
     order: list[Operation] | None = None
-    """Every operation that took effect, in an order that explains all answers."""
+    """Every operation that took effect, in an order that explains all results."""
     blocked: Operation | None = None
-    """The end that no order reaches without making a later answer impossible."""
+    """The operation whose end no order reaches without making a later result impossible."""
 
 
 class _Point(NamedTuple):
-    """An operation ends."""
+    """The instant at which an operation ends."""
 
     ending: int
     reads: tuple[int, ...]
-    """Reads under way then."""
+    """Reads that are running at this point."""
     others: tuple[int, ...]
-    """What else is under way then and will end."""
+    """Other running operations that will end successfully."""
     unknown_count: int
-    """How many operations of unknown end have begun."""
+    """Number of unknown operations that have begun."""
 
 
 class _Configuration(NamedTuple):
     point: int
     state: State
     done: int
-    """A bit per operation under way that has taken effect."""
+    """One bit for each running operation that has taken effect."""
     used: int
-    """The same for operations of unknown end."""
+    """One bit for each unknown operation that has taken effect."""
     before: State
-    """When the latest is one of unknown end that nothing has needed so far: the state before it."""
+    """The state before the latest operation, if that is unknown and nothing has needed it. Else `REFUSED`."""
     path: Path
 
 
@@ -85,16 +85,16 @@ class Search:
     operations: list[Operation]
     _points: list[_Point] = field(default_factory=list)
     _unknown: list[int] = field(default_factory=list)
-    """Operations of unknown end, in the order in which they began."""
+    """Operations with an unknown outcome, in the order of their invocations."""
     _alike: list[Hashable] = field(default_factory=list)
-    """What makes one of them like another."""
+    """Equivalence key of each operation in `_unknown`."""
     _bits: list[int] = field(default_factory=list)
     _known: dict[Hashable, list[int]] = field(default_factory=dict)
     _is_dead: Callable[[State], bool] = field(init=False)
     _hidden: frozenset[int] = frozenset()
     """Operations that may take effect, unseen, right before one that overwrites."""
     _needed_until: dict[State, int] = field(default_factory=dict)
-    """States that will not come again, and the first point at which all that needs them has begun."""
+    """States that cannot recur, each with the first point at which all operations that need it have begun."""
 
     def __init__(self, model: Model, operations: Sequence[Operation]) -> None:
         for operation in operations:
@@ -111,7 +111,7 @@ class Search:
         self._lay_out()
 
     def _lay_out(self) -> None:
-        """Walk through the events in order; those of one instant may be in any, so invocations come first."""
+        """Build the points in time order. At equal times, invocations come before ends."""
         events = [(o.started_at, 0, i) for i, o in enumerate(self.operations)]
         events += [
             (o.ended_at, 1, i) for i, o in enumerate(self.operations) if o.outcome is Outcome.OK
@@ -147,7 +147,7 @@ class Search:
         return operation.name, operation.argument, client
 
     def run(self, budget: Budget) -> Found:
-        """Search."""
+        """Search for an order within `budget`."""
         first = self._settled(_Configuration(0, self.model.initial(), 0, 0, REFUSED, None))
         stack = [first]
         deepest = 0
@@ -173,7 +173,7 @@ class Search:
         return False
 
     def _settled(self, configuration: _Configuration) -> _Configuration:
-        """Let reads take effect whose answer is right, and pass the ends of what has taken effect."""
+        """Apply the reads whose results match, and advance past the ends of applied operations."""
         point, state, done, used, before, path = configuration
         while point < len(self._points):
             ending, reads, _, _ = self._points[point]
@@ -193,7 +193,7 @@ class Search:
         return self.model.step(state, self.operations[index])
 
     def _following(self, configuration: _Configuration) -> list[_Configuration]:
-        """Return what may come next, the most promising last."""
+        """Return the successor configurations, the most promising last."""
         point, state, done, used, before, path = configuration
         ending, _, others, unknown_count = self._points[point]
         rest: list[_Configuration] = []
@@ -209,7 +209,7 @@ class Search:
             if after != state and self._needed_until.get(state, 0) > point:
                 continue
             if before is not REFUSED and after == self._step(before, index):
-                continue  # The one of unknown end before it was of no use.
+                continue  # The preceding unknown operation was not needed.
             following = _Configuration(
                 point,
                 after,
@@ -227,7 +227,7 @@ class Search:
     def _hide(
         self, configuration: _Configuration, before: Path, others: tuple[int, ...]
     ) -> _Configuration:
-        """Let what nobody can see take effect right before the latest operation."""
+        """Apply the unobservable operations directly before the latest operation."""
         assert configuration.path is not None, "there is a latest operation"
         latest = configuration.path[1]
         done, path = configuration.done, before
@@ -238,7 +238,7 @@ class Search:
         return configuration._replace(done=done, path=(path, latest))
 
     def _usable(self, used: int, count: int) -> list[int]:
-        """Return the operations of unknown end that may take effect; of those alike, the first."""
+        """Return the unknown operations that may take effect, keeping the first of equivalent ones."""
         usable: dict[Hashable, int] = {}
         for index, kind in zip(self._unknown[:count], self._alike, strict=False):
             if not used & self._bits[index]:
@@ -254,7 +254,7 @@ class Search:
 
 
 def _is_irrelevant(model: Model, operation: Operation) -> bool:
-    """Return whether it took no effect, for certain, or could have had none."""
+    """Return whether the operation certainly failed, or is a read without a result."""
     if operation.outcome is Outcome.OK:
         return False
     return operation.outcome is Outcome.FAIL or model.is_read(operation)

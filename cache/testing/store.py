@@ -11,10 +11,10 @@ from cache.keys import Key
 
 
 class RecordingStore(MapStore):
-    """A database in memory that writes down what it is asked; one object for all members of a test.
+    """An in-memory database that records its calls. All members of a test share one instance.
 
     Args:
-        compares: refuse a version lower than the one it has.
+        compares: whether to ignore a write whose version is lower than the stored one.
     """
 
     def __init__(self, *, compares: bool = False) -> None:
@@ -22,26 +22,26 @@ class RecordingStore(MapStore):
         self.reset()
 
     def reset(self) -> None:
-        """Forget everything."""
+        """Discard all rows, recorded calls and injected faults."""
         self.rows: dict[Key, Any] = {}  # Any: values of the map, here and below
         self.versions: dict[Key, int] = {}
         self.loads: list[list[Key]] = []
         """Keys of each call that loads."""
         self.writes: list[dict[Key, Any]] = []
-        """What each call that had its effect wrote; None for a delete."""
+        """The items of each applied write call. None stands for a delete."""
         self.is_down = False
         """Whether every call fails."""
         self.before = self.after = 0.0
         """Seconds that a call takes before and after it has its effect."""
 
     async def load_many(self, keys: list[Key]) -> Mapping[Key, Any]:
-        """See `MapStore`."""
+        """Record the call and return the rows that exist."""
         self.loads.append(keys)
         await self._begin()
         return {key: self.rows[key] for key in keys if key in self.rows}
 
     async def store_many(self, items: Mapping[Key, Any], versions: Mapping[Key, int]) -> None:
-        """See `MapStore`."""
+        """Record the call and store the rows."""
         await self._begin()
         self.writes.append(dict(items))
         for key, value in items.items():
@@ -49,7 +49,7 @@ class RecordingStore(MapStore):
         await asyncio.sleep(self.after)
 
     async def delete_many(self, versions: Mapping[Key, int]) -> None:
-        """See `MapStore`."""
+        """Record the call and delete the rows."""
         await self._begin()
         self.writes.append(dict.fromkeys(versions))
         for key, version in versions.items():
@@ -71,5 +71,5 @@ class RecordingStore(MapStore):
             self.rows[key] = value
 
     def last(self, key: Key) -> Any:
-        """Return what the last write of a key was."""
+        """Return the value of the last recorded write of `key`."""
         return next(write[key] for write in reversed(self.writes) if key in write)

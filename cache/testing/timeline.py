@@ -1,6 +1,6 @@
-"""Operations as text: one line each, in the order of their invocations, with the time they took as a bar.
+"""Draws operations as text: one line each, in the order of invocation, with a bar for the duration.
 
-Columns are events in their order, not seconds: what overlaps and what came first is what matters.
+Columns are events, not seconds, because only order and overlap matter.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What settings are checked with: each raises `ConfigError` naming the field, the value and the remedy."""
+"""Validators for settings. Each raises a `ConfigError` that names the field, the value and the remedy."""
 
 from __future__ import annotations
 
@@ -63,10 +63,10 @@ def check_address(field_name: str, value: object, *, port_required: bool = False
 
 
 def port_choices(text: str | None) -> range:
-    """Return the ports that "7401-7420" names, both ends included; none for None.
+    """Return the ports of a range such as "7401-7420", including both ends. None gives an empty range.
 
     Raises:
-        ConfigError: it is no such range.
+        ConfigError: `text` is not a port range.
     """
     if text is None:
         return range(0)

@@ -1,4 +1,4 @@
-"""Settings of what is linearizable: how many members found it, who votes, how long the dead are missed."""
+"""Settings of the linearizable structures: creation of Raft groups, voters and timeouts."""
 
 from __future__ import annotations
 
@@ -21,32 +21,38 @@ class ConsistentConfig:
     """
 
     expected_size: int = 3
-    """Members that have to be there, and to know of no group, before they found one. More than half of the
-    members that a cluster starts with, at least, or two halves of it may found one each. 1, for development
-    and tests: the first member founds alone."""
+    """Members that must be present, and know of no group, before they create one. Use more than half of the
+    cluster's initial members, or two halves may each create a group. With 1, for development and tests, the
+    first member creates the group alone.
+    """
 
     found_at_start: bool = False
-    """Whether a group is founded as soon as that many members are there, so that its first use waits for no
-    election. By default it is founded when it is first used: who uses none pays nothing."""
+    """Whether to create the groups as soon as `expected_size` members are present, so that their first use
+    waits for no election. By default a group is created on first use and costs nothing until then.
+    """
 
     groups: int = 1
-    """Raft groups, 1 to 64; the name of an object says which one has it. One is enough until its leader's
-    disk or processor is the limit."""
+    """Number of Raft groups, 1 to 64. The name of an object determines its group. One group is enough until
+    its leader's disk or processor becomes the bottleneck.
+    """
 
     votes: bool | None = None
-    """Whether this member may have a replica. None, the default: if it holds data (`ClusterConfig.data`)."""
+    """Whether this member may hold a Raft replica. Defaults to `ClusterConfig.data`."""
 
     voters: Literal["auto"] | int = "auto"
-    """Replicas of a group that vote: 1, 3, 5 or 7. "auto": 1 while one member is there, 3 up to four members,
-    5 up to 29, 7 from 30: each two more survive one more crash, and make each write wait for one more."""
+    """Voting replicas per group: 1, 3, 5 or 7. "auto" means 1 for a single member, 3 for up to 4 members,
+    5 for up to 29, and 7 beyond. Two more voters survive one more crash, but each write waits for one more.
+    """
 
     replace_after: float = 30.0
-    """Seconds for which the member of a voter is dead before another one takes its place. Long enough for a
-    restart: a replica that comes back needs no copy of the state."""
+    """Seconds for which a voter's member must be dead before the voter is replaced. The default allows for a
+    restart, because a replica that returns needs no copy of the state.
+    """
 
     session_ttl: float = 15.0
-    """Seconds without a sign of life after which the group gives up a member's session, and with it the locks
-    that it holds; above `raft.election_timeout_max`, because without a leader nobody can give one."""
+    """Seconds without a keep-alive after which a member's session expires and its locks are released. Must be
+    above `raft.election_timeout_max`, because sessions cannot be renewed without a leader.
+    """
 
     raft: RaftConfig = field(default_factory=RaftConfig.lan)
     """Timing and limits of each group."""

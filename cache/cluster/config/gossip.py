@@ -15,16 +15,16 @@ class GossipConfig:
     """Seconds between two probes by one member; detection time is proportional to it."""
 
     probe_timeout: float = 0.5
-    """Seconds until a direct probe is called late and relays are asked; above the round-trip time."""
+    """Seconds to wait for a direct probe before probing indirectly. Keep it above the round-trip time."""
 
     gossip_interval: float = 0.2
-    """Seconds between two gossip rounds while there is news."""
+    """Seconds between two gossip rounds while updates are queued."""
 
     gossip_fanout: int = 3
-    """Members told in each round; 3 reaches n members in about log4(n) rounds."""
+    """Recipients per gossip round. 3 reaches n members in approximately log4(n) rounds."""
 
     gossip_to_dead_time: float = 30.0
-    """Seconds during which a dead member is still told, so that a wrongly buried one can refute."""
+    """Seconds for which a member declared dead still receives gossip, so that it can refute a false verdict."""
 
     push_pull_interval: float = 30.0
     """Seconds between two full state exchanges with a random member; repairs what gossip missed."""
@@ -37,16 +37,16 @@ class GossipConfig:
     """An unconfirmed suspicion lasts this many times the minimum (Lifeguard)."""
 
     retransmit_multiplier: int = 6
-    """Each update is sent this many times ceil(log10(n + 1)) by each member."""
+    """Each member sends each membership update this many times ceil(log10(n + 1))."""
 
     indirect_probes: int = 3
-    """Relays asked after a direct probe is late."""
+    """Members that relay a probe after the direct probe has timed out."""
 
     awareness_max: int = 8
-    """Local health score is kept below this; it stretches the probe interval (Lifeguard)."""
+    """Exclusive upper limit of the local health score, which stretches the probe interval (Lifeguard)."""
 
     rejoin_interval: float = 5.0
-    """Seconds between two attempts to reach a configured peer that is not a member, for ever."""
+    """Seconds between two attempts to reach a configured peer that is not a member. Attempts never stop."""
 
     packet_bytes_max: int = 1400
     """Largest packet sent, below the usual MTU of 1500."""

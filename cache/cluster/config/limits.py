@@ -1,4 +1,4 @@
-"""What is bounded, and where."""
+"""Limits on sizes, queues, connections and memory."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ MIB: Final = 1024 * KIB
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LimitsConfig:
-    """What is bounded, and where. Reaching a limit rejects or drops, and is counted; nothing grows."""
+    """Limits on sizes, queues, connections and memory. Excess work is rejected or dropped, and counted."""
 
     key_bytes_max: int = 64 * KIB
     """Largest key; a longer one raises at the caller."""
@@ -36,50 +36,56 @@ class LimitsConfig:
     have usually timed out by then, and it reconnects by itself."""
 
     connections_max: int = 1024
-    """Clients connected to this member at once; one more gets an `OverloadedError`. Members have places of
-    their own. As many streams may be in the middle of their handshake; one more ends the oldest. A quarter
-    of `ulimit -n` bounds each of these, and `resp_clients_max`, too."""
+    """Clients connected to this member at once; one more gets an `OverloadedError`. Members do not count.
+    The same number of streams may be in their handshake; one more closes the oldest. Both limits, and
+    `resp_clients_max`, are also capped at a quarter of `ulimit -n`.
+    """
 
     handshake_timeout: float = 5.0
-    """Seconds a new stream has to introduce itself before it is closed."""
+    """Seconds in which a new stream must complete its handshake before it is closed."""
 
     members_max: int = 8192
-    """Members remembered, and connected at once; updates and connections of further ones are dropped."""
+    """Members known, and connected at once. Updates and connections of further members are dropped."""
 
     memory_bytes_max: int | None = None
-    """Memory for entries on this member, copies for others included, counting 300 bytes on top of each
-    key and value. Each partition has an equal share of it; above its share the entries written longest
-    ago make room for new ones, on every copy. Results of operations that are kept for retries may take a
-    quarter of it on top. None, the default, never evicts: the data is wanted."""
+    """Memory for entries on this member, including backups and 300 bytes of overhead per entry. Each
+    partition has an equal share. Above its share, the least recently written entries are evicted from every
+    replica. Operation results that are kept for retries may take another quarter. By default nothing is
+    evicted.
+    """
 
     recent_bytes_max: int = 8 * MIB
-    """Memory for values that this member owns and read lately, decoded, so that they are read again at the
-    cost of a dictionary: 260 bytes on top of each key and value, for about 20,000 small ones. When it is used
-    up all are forgotten; 1 keeps none."""
+    """Memory for decoded values that this member owns and has read recently, so that reading them again costs
+    one dictionary lookup. Each has 260 bytes of overhead, so the default holds approximately 20,000 small
+    values. When it is full, all are discarded. 1 keeps none.
+    """
 
     pending_writes_max: int = 65_536
-    """Writes of this member that wait for other copies; one more raises `OverloadedError`."""
+    """Writes of this member that wait for other replicas; one more raises `OverloadedError`."""
 
     lock_waiters_max: int = 1024
-    """Callers that wait for locks whose keys this member owns, all locks together; one more raises
-    `OverloadedError`. Below `in_flight_max`, so that those who wait leave room for other requests."""
+    """Total waiters for the locks whose keys this member owns; one more raises `OverloadedError`. Keep it
+    below `in_flight_max`, so that waiters do not crowd out other requests.
+    """
 
     batch_keys_max: int = 4096
-    """Keys carried by one batch message; larger batches are cut."""
+    """Keys per batch message. Larger batches are split."""
 
     resp_clients_max: int = 1024
-    """Connections of Redis clients held at once; one more is told so and closed. Idle ones count."""
+    """Open connections of Redis clients, including idle ones. One more gets an error and is closed."""
 
     resp_arguments_max: int = 1024 * 1024
-    """Words of one command of a Redis client; a longer one ends its connection. As many as Redis takes."""
+    """Arguments of one Redis command. A longer command closes its connection. The default is Redis's limit."""
 
     resp_query_bytes_max: int = 128 * MIB
-    """Bytes of one command of a Redis client, 64 more counted for each word; a longer one ends its
-    connection. Must hold the largest value and its key."""
+    """Bytes of one Redis command, plus 64 per argument. A longer command closes its connection. Must hold the
+    largest value and its key.
+    """
 
     resp_output_bytes_max: int = 32 * MIB
-    """Bytes that wait for a Redis client that listens to channels; one that lets more pile up is
-    disconnected, as with Redis's default. Also the largest list of values or keys that is one reply."""
+    """Unread bytes at which a subscribed Redis client is disconnected, as with Redis's default. Also limits
+    the size of a list of keys or values in one reply.
+    """
 
     def __post_init__(self) -> None:
         require_count(

@@ -1,4 +1,4 @@
-"""`MapPolicy`: what holds for the entries of one map, or of all maps whose names match a pattern."""
+"""`MapPolicy`: expiry and eviction for one map, or for all maps whose names match a pattern."""
 
 from __future__ import annotations
 
@@ -20,51 +20,54 @@ EVICTIONS: Final = (OLDEST, LRU)
 MAX_IDLE_MIN: Final = 1.0
 PATTERN_MAX: Final = 128
 RESOLVED_MAX: Final = 4096
-"""Names of maps whose policies are remembered; further ones are looked up each time."""
+"""Maps whose resolved rules are cached. The rules of further maps are resolved on each use."""
 
 HIDDEN: Final = "\x00"
-"""Names of maps that begin so are the library's own: nobody gets them from `Node.map`, and their entries
-never make room for others."""
+"""Name prefix of the library's internal maps. `Node.map` rejects it, and their entries are never evicted."""
 QUEUE: Final = HIDDEN + "queue:"
-"""Names of maps that hold writes for a store."""
+"""Name prefix of the maps that queue writes for a store."""
 _GLOB: Final = re.compile(r"[*?\[]")
 
 Inherited = int | Default | None
-"""A bound; None for none, `DEFAULT` for that of the next pattern."""
+"""A limit. None means unlimited, and `DEFAULT` inherits from the next matching pattern."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MapPolicy:
     """Settings of a map: `ClusterConfig(maps={"users": MapPolicy(ttl="1h"), "session:*": …})`.
 
-    A map follows the entry of its own name, then the patterns that match it (`*`, `?`, `[…]`), the longest
-    first. A field that is left at `DEFAULT` is that of the next of these, and in the end has no bound.
+    A map uses the policy of its exact name, then those of matching patterns (`*`, `?`, `[…]`), longest first.
+    A field left at `DEFAULT` inherits from the next of these policies, and is unlimited if none sets it.
 
-    All of it is decided by the owner of a key, so that it is the same whoever writes or reads. Give every
-    member the same `maps`: where they differ, an entry follows the settings of the member that owned it when
-    it was written (`ttl`), and of its present owner (everything else).
+    The owner of a key applies the policy, so it is the same for every caller. Give every member the same
+    `maps`. If they differ, an entry gets its `ttl` from the member that owned it when it was written, and
+    everything else from its current owner.
     """
 
     ttl: Ttl = DEFAULT
-    """Time to live of a write that names none, neither itself nor through its handle: seconds above 0, a
-    timedelta, text such as "1h30m"; None: never ends."""
+    """Time to live for writes that get none from the call or the handle: seconds above 0, a timedelta, or
+    text such as "1h30m". With None, entries do not expire.
+    """
 
     max_idle: Ttl = DEFAULT
-    """Time after which an entry that was neither read nor written ends, at least 1 second, as above. None:
-    idle entries stay."""
+    """Time without a read or write after which an entry expires. At least 1 second, in any form that `ttl`
+    accepts. With None, idle entries stay.
+    """
 
     max_bytes: Inherited = DEFAULT
-    """Memory for the entries of this map on each member, copies for others included, counting 300 bytes
-    on top of each key and value, deletes that are remembered included. Each partition has an equal share."""
+    """Memory for this map on each member, including backups, tombstones and 300 bytes of overhead per entry.
+    Each partition has an equal share.
+    """
 
     max_entries: Inherited = DEFAULT
-    """Live entries of this map on each member, copies for others included. Each partition has an equal
-    share, of at least one entry; with fewer than some twenty entries for each partition held, a part
-    of it stays unused."""
+    """Live entries of this map on each member, including backups. Each partition has an equal share of at
+    least one entry. Below approximately twenty entries per held partition, part of the limit stays unused.
+    """
 
     eviction: str | Default = DEFAULT
-    """What makes room for new entries: "oldest" (the default: written longest ago; reads cost nothing), or
-    "lru" (about: written longest ago, and not read since it was last passed over)."""
+    """Eviction policy. "oldest", the default, evicts the least recently written entry and adds no cost to
+    reads. "lru" approximates LRU: it skips entries that were read since it last considered them.
+    """
 
     def __post_init__(self) -> None:
         for name in ("ttl", "max_idle"):
@@ -83,14 +86,14 @@ class MapPolicy:
         require(known, "eviction", self.eviction, f"must be one of {', '.join(EVICTIONS)}")
 
     def over(self, other: MapPolicy) -> MapPolicy:
-        """Return this policy, with the fields of `other` where it says nothing."""
+        """Return this policy with its `DEFAULT` fields taken from `other`."""
         own = {f.name: getattr(self, f.name) for f in fields(self)}
         return MapPolicy(**{n: getattr(other, n) if v is DEFAULT else v for n, v in own.items()})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rules:
-    """A policy that leaves nothing open: what a map goes by."""
+    """The effective policy of a map, with all inherited fields resolved."""
 
     ttl: float = math.inf
     max_idle: float = math.inf
@@ -98,11 +101,11 @@ class Rules:
     max_entries: float = math.inf
     lru: bool = False
     is_queue: bool = False
-    """Whether to know which entries wait for a store."""
+    """Whether replicas track which entries wait to be written to a store."""
 
     @property
     def bounded(self) -> bool:
-        """Whether entries of the map make room for each other."""
+        """Whether the map has a size limit and therefore evicts."""
         return self.max_bytes < math.inf or self.max_entries < math.inf
 
     @property
@@ -112,12 +115,12 @@ class Rules:
 
     @property
     def ends_early(self) -> bool:
-        """Whether entries end by a tombstone of their own version, made by one copy: others may miss it."""
+        """Whether one replica may replace an entry by a tombstone of the same version, unseen by others."""
         return self.is_queue or self.max_idle < math.inf
 
     @property
     def is_plain(self) -> bool:
-        """Whether copies of the map need no books besides those that all maps have."""
+        """Whether replicas need no extra bookkeeping for this map."""
         return not (self.bounded or self.watches_reads or self.is_queue)
 
 
@@ -131,7 +134,7 @@ class Policies:
         self._resolved: dict[str, Rules] = {}
 
     def of(self, map_name: str) -> Rules:
-        """Return what a map goes by."""
+        """Return the rules of a map."""
         rules = self._resolved.get(map_name)
         if rules is None:
             rules = self._resolve(map_name)
@@ -156,7 +159,7 @@ class Policies:
 
 
 def check_maps(field_name: str, maps: object, kind: type) -> None:
-    """Check that something is a mapping from names or patterns of maps to a `kind`."""
+    """Check that `maps` is a mapping from map names or patterns to instances of `kind`."""
     require(isinstance(maps, Mapping), field_name, maps, "must be a mapping by names of maps")
     assert isinstance(maps, Mapping), "just checked"
     for name, value in maps.items():

@@ -10,36 +10,35 @@ from cache.cluster.config.limits import KIB, MIB
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RaftConfig:
-    """Timing and limits of one Raft group. The defaults are those of processes on one host.
+    """Timing and limits of one Raft group. The defaults suit processes on one host.
 
-    All replicas of a group need the same `election_timeout_min` and `clock_drift_max`: a leader's lease is
-    the promise of the others not to elect anybody before that time is over.
+    All replicas of a group need the same `election_timeout_min` and `clock_drift_max`, because a leader's
+    lease relies on the others not electing a new leader within that time.
     """
 
     election_timeout_min: float = 0.15
-    """Seconds of silence before a follower may campaign, at least; ten times a round trip and a fsync."""
+    """Minimum seconds without a leader before a follower campaigns: ten times a round trip plus an fsync."""
 
     election_timeout_max: float = 0.3
-    """The most; twice the minimum spreads the candidates enough for five voters (paper §9.3)."""
+    """Maximum election timeout. Twice the minimum spreads the candidates of five voters (paper §9.3)."""
 
     heartbeat_interval: float = 0.05
     """Seconds between two heartbeats of a leader; a third of the minimum survives two lost ones."""
 
     clock_drift_max: float = 0.05
-    """The most by which the rate of any clock is off, as a part of 1. Real quartz is below 0.0002; only
-    lease reads rest on it."""
+    """Largest relative error of any clock's rate. Quartz stays below 0.0002. Only lease reads rely on it."""
 
     append_bytes_max: int = 1 * MIB
-    """Bytes of commands in one message; one larger command travels alone."""
+    """Bytes of commands per message. A larger command is sent in a message of its own."""
 
     inflight_max: int = 64
-    """Messages with entries on their way to one follower; further entries wait and share a message."""
+    """Append messages in flight to one follower. Further entries wait and are batched."""
 
     uncommitted_bytes_max: int = 16 * MIB
-    """Bytes of commands in the leader's log without a majority; further proposals are refused."""
+    """Bytes of uncommitted commands in the leader's log. Further proposals are rejected."""
 
     waiting_max: int = 10_000
-    """Requests of one kind (proposals, reads) that wait at one replica; further ones are refused."""
+    """Requests of one kind (proposals, reads) that wait at one replica. Further ones are rejected."""
 
     snapshot_interval: int = 10_000
     """Entries applied between two snapshots; bounds the log, and the time a restart takes."""
@@ -102,10 +101,10 @@ class RaftConfig:
 
     @property
     def lease_duration(self) -> float:
-        """Seconds of the leader's clock that its lease lasts, from when a heartbeat was sent.
+        """Seconds for which a lease lasts after a heartbeat was sent, by the leader's clock.
 
-        Each voter keeps quiet for `election_timeout_min` of its own clock from when that heartbeat came.
-        With a drift of d that is min/(1+d) real seconds at least, and the lease L/(1-d) at most.
+        A voter grants no vote for `election_timeout_min` of its own clock after it receives the heartbeat.
+        With a drift of d, that is at least min/(1+d) real seconds, and a lease L is at most L/(1-d).
         """
         drift = self.clock_drift_max
         return self.election_timeout_min * (1 - drift) / (1 + drift)

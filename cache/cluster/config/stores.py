@@ -1,4 +1,4 @@
-"""`MapStore`: a database behind a map; `StoreConfig`: how a map goes with it."""
+"""`MapStore` puts a database behind a map, and `StoreConfig` says how the map uses it."""
 
 from __future__ import annotations
 
@@ -16,20 +16,21 @@ WRITES: Final = (THROUGH, BEHIND, None)
 
 
 class MapStore:
-    """What an application writes to put a database behind a map: override what is used.
+    """Base class for a database behind a map. Override the methods that the map needs.
 
-    Every method has a form for one key and one for many; each is made of the other unless it is given, so
-    that one of the two is enough. All are called on the event loop of the member that owns the keys: for
-    different keys by several members at once, for one key by one member at a time (but see `version`).
+    Each operation has a single-key and a batch method. Each defaults to calling the other, so overriding one
+    is enough. The owner of the keys calls them on its event loop. Several members may call at once for
+    different keys, but normally only one member at a time for the same key.
 
-    A method that raises says that nothing was stored, and is called again where the card says so: make
-    writes idempotent. `version` only rises from write to write of one key, whichever member makes it. A
-    member that was paused in the middle of a call may finish it after others went on: a database that
-    keeps the version, and refuses a lower one, is safe from that, and from the two sides of a split.
+    An exception means that nothing was stored. Failed calls may be retried, so make writes idempotent.
+
+    `version` increases with every write of a key, on any member. A member that was paused during a call may
+    finish it after later writes. A database that stores the version and rejects lower ones is safe from this,
+    and from the two sides of a network split.
     """
 
     async def load(self, key: Key) -> Any:
-        """Return the value of a key, `Loaded` to say how long it lives and its tags, None for no value."""
+        """Return the value of a key, or None if it has none. Wrap it in `Loaded` to set a TTL or tags."""
         # Any: values of the map, here and below.
         return (await self.load_many([key])).get(key)
 
@@ -39,20 +40,20 @@ class MapStore:
         return {key: value for key, value in found.items() if value is not None}
 
     async def store(self, key: Key, value: Any, version: int) -> None:
-        """Keep the value of a key."""
+        """Store the value of a key."""
         await self.store_many({key: value}, {key: version})
 
     async def store_many(self, items: Mapping[Key, Any], versions: Mapping[Key, int]) -> None:
-        """Keep all these values, or raise."""
+        """Store all these values, or raise."""
         for key, value in items.items():
             await self.store(key, value, versions[key])
 
     async def delete(self, key: Key, version: int) -> None:
-        """Forget a key, which may not be there."""
+        """Delete a key, which may be absent."""
         await self.delete_many({key: version})
 
     async def delete_many(self, versions: Mapping[Key, int]) -> None:
-        """Forget all these keys, or raise."""
+        """Delete all these keys, or raise."""
         for key, version in versions.items():
             await self.delete(key, version)
 
@@ -63,37 +64,38 @@ def _overrides(store: MapStore, name: str) -> bool:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreConfig:
-    """How a map goes with its store: `ClusterConfig(stores={"users": StoreConfig(store=Users())})`."""
+    """Connects a map to its store: `ClusterConfig(stores={"users": StoreConfig(store=Users())})`."""
 
     store: MapStore
-    """Talks to the database."""
+    """The adapter for the database."""
 
     read: bool = True
     """Whether a read of an absent key loads it. False for a store that is only written."""
 
     write: str | None = THROUGH
-    """"through": the store has a write before it is acknowledged. "behind": the copies have it, and the store
-    soon. None: writes stay in memory."""
+    """Write mode. "through" stores a write before it is acknowledged. "behind" acknowledges once the replicas
+    have it, and stores it later. With None, writes stay in memory.
+    """
 
     timeout: float = 2.0
-    """Seconds that a call of the store may take; more than a write may wait (`operation_timeout`) is of no
-    use."""
+    """Seconds that a call to the store may take. A value above `operation_timeout` gains nothing."""
 
     delay: float = 1.0
-    """Write-behind: seconds for which writes are gathered; those of one key become one."""
+    """Write-behind: seconds for which writes are batched. Writes of the same key are coalesced."""
 
     batch_max: int = 256
-    """Write-behind: keys of one call; as many waiting are written at once, before the delay is over."""
+    """Write-behind: keys per call. A full batch is written without waiting for `delay`."""
 
     queue_max: int = 65_536
-    """Write-behind: keys waiting on one member, copies for others included; a write beyond it raises
-    `OverloadedError`. Waiting keys hold their values a second time."""
+    """Write-behind: keys queued on one member, including backups. A further write raises `OverloadedError`.
+    The queue holds a second copy of each value.
+    """
 
     backoff_max: float = 30.0
-    """Write-behind: seconds between two tries while the store fails, at most; the first one is `delay`."""
+    """Write-behind: maximum seconds between two retries while the store fails. Backoff starts at `delay`."""
 
     serializer: Serializer | None = field(default=None, repr=False)
-    """How values become bytes, if not as MessagePack: the one that handles of the map have."""
+    """The serializer that the map's handles use, if it is not MessagePack."""
 
     def __post_init__(self) -> None:
         require(isinstance(self.store, MapStore), "store", self.store, "must be a MapStore")

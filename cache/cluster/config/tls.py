@@ -10,22 +10,24 @@ from cache.cluster.config.checks import require
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsConfig:
-    """Mutual TLS on streams: both ends show a certificate and verify the other's against `ca`.
+    """Mutual TLS on streams: both ends present a certificate and verify the other's against `ca`.
 
-    PEM files, read when a node starts; one that is bad raises `ConfigError` then. Packets stay on
-    UDP, authenticated by `ClusterConfig.secret` and not encrypted; see docs/security.md.
+    A node reads the PEM files when it starts, and raises `ConfigError` for a bad one. UDP packets are
+    authenticated by `ClusterConfig.secret` but not encrypted; see docs/security.md.
     """
 
     certificate: str | Path
-    """File with this member's certificate, then intermediate ones. It is shown to callers and called
-    members alike: extended key usages, if it has any, must include server and client."""
+    """File with this member's certificate, followed by any intermediates. The member uses it as a server and
+    as a client, so extended key usages, if present, must include both.
+    """
 
     key: str | Path
-    """File with the certificate's private key, not encrypted: a restart must not wait for a human."""
+    """File with the certificate's private key. It must be unencrypted, so that restarts need no password."""
 
     ca: str | Path
-    """File with the authorities of this cluster. Whoever has a certificate of one is let in, so use
-    an authority of the cluster's own. Several may be listed, while one takes over from another."""
+    """File with the cluster's certificate authorities. Any certificate that they issued is accepted, so use a
+    dedicated authority. List several while you rotate it.
+    """
 
     check_hostname: bool = False
     """Whether a certificate must also name the host that was called. Off by default: members are

@@ -15,22 +15,23 @@ class PeersFunction(Discovery, Presence):
     """Addresses that an async function returns."""
 
     function: Callable[[], Awaitable[Sequence[str]]]
-    """Called each time peers are looked for, from the start on and every `gossip.rejoin_interval`; has
-    `FIND_TIMEOUT` (5 seconds). What it raises is logged, and its last answer is used again."""
+    """Called at the start and then every `gossip.rejoin_interval`, with a timeout of 5 seconds. If it raises,
+    the node logs the error and uses the previous result.
+    """
 
     def __post_init__(self) -> None:
         rule = "must be an async function"
         require(callable(self.function), "PeersFunction function", self.function, rule)
 
     def presence(self) -> Presence:
-        """Return the setting itself: it remembers nothing of a node."""
+        """Return this object, which has no per-node state."""
         return self
 
     async def find(self) -> Sequence[Address]:
-        """Ask the function.
+        """Call the function.
 
         Raises:
-            ConfigError: what it returned is no list of addresses.
+            ConfigError: the result is not a list of addresses.
         """
         found = await self.function()
         is_list = isinstance(found, Sequence) and not isinstance(found, str)

@@ -1,11 +1,10 @@
-"""Peers from the DNS: every address of a name, or the services behind one, asked again for ever.
+"""Peers from DNS: the addresses or SRV targets of a name, polled while the node runs.
 
-This is how pods find each other behind a Kubernetes *headless* service. Names may be unknown at first, have
-any number of records, and change: each question goes to the resolver anew, so that records live as long as
-it keeps them (their TTL), and no longer here.
+Pods behind a Kubernetes *headless* service find each other this way. A name may be unknown at first, have any
+number of records, and change. Nothing is cached here, so records live only as long as their TTL.
 
-Addresses come from the system's resolver, which knows the hosts file and whatever else the machine is set up
-with. It cannot look up SRV records, nor be pointed to another server; those two need `dnspython`.
+Addresses come from the system's resolver, which also knows the hosts file and other local sources. SRV
+records and custom name servers need `dnspython`.
 """
 
 from __future__ import annotations
@@ -26,14 +25,14 @@ if TYPE_CHECKING:
     from dns.asyncresolver import Resolver
 
 TARGETS_MAX: Final = 128
-"""Targets of one SRV name that are looked at."""
+"""Maximum number of SRV targets that are resolved."""
 
 QUESTION_TIMEOUT: Final = 3.0
-"""Seconds for one question to name servers; below `FIND_TIMEOUT`, so that the reason is told."""
+"""Seconds for one DNS query. Below `FIND_TIMEOUT`, so that the log shows the real reason of a failure."""
 
 
 class Lookup(Protocol):
-    """Asks the DNS. What it raises is logged by whoever asked."""
+    """A DNS client. The caller logs its exceptions."""
 
     async def addresses(self, name: str) -> Sequence[str]:
         """Return the IP addresses of a name (A and AAAA)."""
@@ -46,20 +45,20 @@ class Lookup(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class DnsPeers(Discovery):
-    """What a DNS name stands for: `DnsPeers("cache.prod.svc.cluster.local", 7400)`."""
+    """Finds members by a DNS name: `DnsPeers("cache.prod.svc.cluster.local", 7400)`."""
 
     name: str
     """The name. With a `port`, its A and AAAA records are members; without one, its SRV records are, as in
     `_cache._tcp.cache.prod.svc.cluster.local`."""
 
     port: int | None = None
-    """Where all members listen, 1 to 65535. None, the default: the SRV records tell (extra `dns`)."""
+    """Port of all members, 1 to 65535. By default it comes from SRV records, which need the `dns` extra."""
 
     nameservers: tuple[str, ...] = ()
-    """Name servers, `ip:port`, to be asked in the place of the system's resolver (extra `dns`)."""
+    """Name servers, `ip:port`, to query instead of the system's resolver. Needs the `dns` extra."""
 
     lookup: Lookup | None = None
-    """Who asks; None, the default, for the system's resolver and `dnspython`."""
+    """A custom DNS client. The default uses the system's resolver and `dnspython`."""
 
     def __post_init__(self) -> None:
         is_name = isinstance(self.name, str) and 1 <= len(self.name) <= 253
@@ -74,10 +73,10 @@ class DnsPeers(Discovery):
         for server in given:
             check_address("DnsPeers nameservers", server, port_required=True)
         if self.lookup is None and (self.port is None or self.nameservers):
-            _dnspython()  # Now, so that what is not installed is an error of the settings.
+            _dnspython()  # Report a missing extra at construction.
 
     def presence(self) -> Presence:
-        """Return one node's part; nothing is asked yet."""
+        """Return the state for one node, without sending a query."""
         if self.lookup is not None:
             return _DnsPresence(self, self.lookup)
         return _DnsPresence(self, Servers(self.nameservers) if self.nameservers else System())
@@ -94,12 +93,12 @@ class _DnsPresence(Presence):
         return f"<DnsPeers {self._settings.name}>"
 
     async def find(self) -> Sequence[Address]:
-        """Return the members that the name stands for now, in the order of their addresses."""
+        """Return the addresses to which the name resolves now, in a stable order."""
         name, port = self._settings.name, self._settings.port
         if port is not None:
             return sorted(format_address(ip, port) for ip in await self._lookup.addresses(name))
         targets = sorted(await self._lookup.services(name))[:TARGETS_MAX]
-        # Members are known by their IP addresses: a name would look like one more that is absent.
+        # Members are known by IP address. A host name would look like a further, absent peer.
         hosts = dict.fromkeys(host for host, _ in targets)
         asked = (self._lookup.addresses(host) for host in hosts)
         answers = await asyncio.gather(*asked, return_exceptions=True)
@@ -122,7 +121,7 @@ class System(Lookup):
         self._asking: dict[str, asyncio.Future[Sequence[str]]] = {}
 
     async def addresses(self, name: str) -> Sequence[str]:
-        """Ask the resolver, in a thread. One question for a name at a time: a thread cannot be ended."""
+        """Resolve in a thread. Callers share one query per name, because a thread cannot be cancelled."""
         asking = self._asking.get(name)
         if asking is None:
             loop = asyncio.get_running_loop()
@@ -133,10 +132,10 @@ class System(Lookup):
     def _asked(self, name: str, asking: asyncio.Future[Sequence[str]]) -> None:
         self._asking.pop(name, None)
         if not asking.cancelled():
-            asking.exception()  # Looked at: whoever asked may have stopped to wait.
+            asking.exception()  # Mark it as retrieved: the caller may have stopped waiting.
 
     async def services(self, name: str) -> Sequence[tuple[str, int]]:
-        """Ask the system's name servers."""
+        """Query the system's name servers for SRV records."""
         return await Servers(()).services(name)
 
 
@@ -149,16 +148,16 @@ def _addresses(name: str) -> Sequence[str]:
 
 
 class Servers(Lookup):
-    """Name servers, asked by `dnspython`; none given: those of the system."""
+    """Queries name servers with `dnspython`. An empty list means the system's servers."""
 
     def __init__(self, nameservers: Sequence[str]) -> None:
         self._nameservers = nameservers
 
     async def addresses(self, name: str) -> Sequence[str]:
-        """Ask for A and AAAA records; either will do.
+        """Query A and AAAA records. One kind is enough.
 
         Raises:
-            OSError: there are neither, or nobody answers.
+            OSError: the name has neither, or no server responds.
         """
         kinds = await asyncio.gather(
             self._ask(name, "A"), self._ask(name, "AAAA"), return_exceptions=True
@@ -175,10 +174,10 @@ class Servers(Lookup):
         return found
 
     async def services(self, name: str) -> Sequence[tuple[str, int]]:
-        """Ask for SRV records.
+        """Query SRV records.
 
         Raises:
-            OSError: there are none, or nobody answers.
+            OSError: the name has none, or no server responds.
         """
         return [(str(record.target), record.port) for record in await self._ask(name, "SRV")]
 
@@ -192,7 +191,7 @@ class Servers(Lookup):
         return list(answer)
 
     def _resolver(self) -> Resolver:
-        """Return a resolver that remembers nothing: made anew, so that a changed resolv.conf is seen."""
+        """Return a new resolver without a cache, so that changes to resolv.conf take effect."""
         resolver = _dnspython()(configure=not self._nameservers)
         if self._nameservers:
             parsed = [parse_address(server) for server in self._nameservers]

@@ -1,9 +1,8 @@
 """Peers from etcd: each node registers its address under a lease, and reads those of the others.
 
-There is one round for everything, which `find` runs: keep the lease alive, or register anew when it is gone,
-then read who is there. So nothing runs in the background, and nothing is left open between two rounds. A
-node that dies stops asking, and its key goes with its lease. While etcd is away, rounds fail and members go
-on with what they know; the first round that succeeds registers them again.
+Each call of `find` is one round: it renews the lease, registers again if the lease has expired, and reads the
+addresses. Nothing runs or stays open between rounds. The key of a dead node expires with its lease. While
+etcd is down, members use the addresses that they know. The first successful round registers them again.
 """
 
 from __future__ import annotations
@@ -28,10 +27,10 @@ from cache.cluster.ids import Address
 logger = logging.getLogger(__name__)
 
 WITHDRAW_TIMEOUT: Final = 1.0
-"""Seconds that leaving waits for etcd; afterwards the lease ends by itself."""
+"""Seconds that a leaving node waits for etcd. After that, the lease is left to expire."""
 
 ROUNDS_PER_LEASE: Final = 4
-"""A lease lasts at least so many rounds: it survives that some of them fail."""
+"""Minimum length of a lease in rounds, so that it survives some failed rounds."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,30 +38,31 @@ class EtcdPeers(Discovery):
     """Members of this cluster that are registered in etcd."""
 
     endpoints: tuple[str, ...] = ("http://127.0.0.1:2379",)
-    """URLs of etcd servers; the first one that answers is used. The default: one on this machine."""
+    """URLs of etcd servers. The first that responds is used. The default is a server on this machine."""
 
     prefix: str = "/cachegrid"
-    """Where keys are: `PREFIX/CLUSTER_NAME/ADDRESS`. All members of a cluster need the same."""
+    """Key prefix, as in `PREFIX/CLUSTER_NAME/ADDRESS`. Must be the same on all members."""
 
     lease: float = 15.0
-    """Seconds after which a node that died is forgotten, 5 to 3600; made longer if need be, to four times
-    `gossip.rejoin_interval`. 15: others try a dead address for no longer, and an outage of etcd for less
-    is not noticed at all."""
+    """Seconds after which the key of a dead node expires, 5 to 3600. Raised to four times
+    `gossip.rejoin_interval` if it is lower. Others try a dead address for this long, and a shorter outage of
+    etcd has no effect.
+    """
 
     username: str | None = None
-    """Who asks, where etcd has authentication turned on."""
+    """User name, if etcd requires authentication."""
 
     password: str | None = field(default=None, repr=False)
-    """That user's password."""
+    """Password of `username`."""
 
     ca: str | Path | None = None
     """PEM file with the authorities for `https` endpoints. None, the default: those of the system."""
 
     certificate: str | Path | None = None
-    """PEM file with a client certificate, and `key` with its key, where etcd asks for one."""
+    """PEM file with a client certificate, if etcd requires one."""
 
     key: str | Path | None = None
-    """See `certificate`."""
+    """PEM file with the private key of `certificate`."""
 
     def __post_init__(self) -> None:
         given = self.endpoints
@@ -83,7 +83,7 @@ class EtcdPeers(Discovery):
             require(together, f"EtcdPeers {one}", "…", f"goes with {other}; give both or neither")
 
     def presence(self) -> Presence:
-        """Return one node's part; nothing is asked yet."""
+        """Return the state for one node, without contacting etcd."""
         return EtcdPresence(self)
 
 
@@ -93,7 +93,7 @@ class EtcdPresence(Presence):
     def __init__(self, settings: EtcdPeers) -> None:
         self._settings = settings
         self._bad: dict[str, str] = {}
-        """Entries of the last answer that are no addresses, with the reason."""
+        """Keys of the last response whose values are not addresses, with the reason."""
         name, password = settings.username, settings.password
         self._gateway = EtcdGateway(
             settings.endpoints,
@@ -111,7 +111,7 @@ class EtcdPresence(Presence):
         return f"<EtcdPeers {self._settings.endpoints} {self._folder}>"
 
     async def enter(self, config: ClusterConfig) -> ClusterConfig:
-        """Learn where keys are. Etcd need not be there.
+        """Derive the key prefix and the lease time, without contacting etcd.
 
         Raises:
             ConfigError: a certificate file cannot be used.
@@ -123,24 +123,24 @@ class EtcdPresence(Presence):
         return config
 
     async def listening(self, address: Address) -> None:
-        """Remember what is to be registered: by the next round, before others are looked for.
+        """Store the address, which the next round registers before it reads the others.
 
-        So of nodes that start at the same instant, at least the last one to read sees all others.
+        If several nodes start at the same time, at least the last one to read therefore sees all others.
         """
         self._own = address
 
     async def find(self) -> Sequence[Address]:
-        """Run a round.
+        """Renew this node's registration and return all registered addresses.
 
         Raises:
-            OSError: no endpoint does what it is asked to.
+            OSError: etcd is unreachable or rejects a request.
         """
         async with self._gateway.session() as ask:
             if self._own is not None:
                 await self._register(ask, self._own)
             addresses = await self._read(ask)
             if self._own is not None and self._own not in addresses:
-                self._lease = None  # Somebody removed the key; the next round makes another.
+                self._lease = None  # The key was removed. The next round registers again.
             return addresses
 
     async def _register(self, ask: Ask, own: Address) -> None:
@@ -150,19 +150,19 @@ class EtcdPresence(Presence):
         lease = str(granted["ID"])
         key = _encode(self._folder + own)
         await ask("/v3/kv/put", {"key": key, "value": _encode(own), "lease": lease})
-        if self._own is None:  # It was withdrawn meanwhile.
+        if self._own is None:  # The node withdrew during the registration.
             await ask("/v3/lease/revoke", {"ID": lease})
             return
         self._lease = lease
         logger.info("etcd.registered address=%s lease=%s", own, lease)
 
     async def _keep_alive(self, ask: Ask, lease: str) -> bool:
-        """Return whether the lease lasts; it is gone when nobody could keep it alive for its time."""
+        """Renew the lease. Return False if it has already expired."""
         answer = await ask("/v3/lease/keepalive", {"ID": lease})
         return int(answer.get("result", {}).get("TTL", 0)) > 0
 
     async def _read(self, ask: Ask) -> list[Address]:
-        end = self._folder[:-1] + chr(ord("/") + 1)  # The first key that does not begin so.
+        end = self._folder[:-1] + chr(ord("/") + 1)  # The first key after the prefix.
         question = {
             "key": _encode(self._folder),
             "range_end": _encode(end),
@@ -183,7 +183,7 @@ class EtcdPresence(Presence):
         return found
 
     async def withdraw(self) -> None:
-        """Remove this node's key, if etcd answers; else its lease does."""
+        """Remove this node's key. If etcd does not respond, the key expires with its lease."""
         self._own = None
         lease, self._lease = self._lease, None
         if lease is not None:

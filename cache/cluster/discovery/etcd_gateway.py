@@ -1,4 +1,4 @@
-"""The JSON gateway of etcd servers: questions over HTTP, one server after the other until one answers.
+"""Client for etcd's JSON gateway. Tries the servers in turn until one responds.
 
 Source: https://etcd.io/docs/v3.4/dev-guide/api_grpc_gateway/
 """
@@ -19,30 +19,30 @@ if TYPE_CHECKING:
     from aiohttp import ClientSession
 
 REQUEST_TIMEOUT: Final = 1.0
-"""Seconds for one request; then the next server is asked."""
+"""Seconds for one request, before the next server is tried."""
 
 ANSWER_BYTES_MAX: Final = 1024 * 1024
 UNAUTHENTICATED: Final = 401
 
 Json = dict[str, Any]  # Any: JSON
 Ask = Callable[[str, Json], Awaitable[Json]]
-"""Posts a question to a path and returns the answer; raises `EtcdError`."""
+"""Posts a request to a path and returns the response. Raises `EtcdError`."""
 
 
 class EtcdError(OSError):
-    """Etcd does not answer, or not with what was asked for."""
+    """Etcd did not respond, or its response is unusable."""
 
 
 class _RefusedError(EtcdError):
-    """A server answered that it will not; another one would say the same."""
+    """A server rejected the request, and the others would do the same."""
 
 
 class EtcdGateway:
-    """Some etcd servers of one cluster.
+    """Sends requests to the servers of one etcd cluster.
 
     Args:
-        endpoints: their URLs.
-        user: name and password, if they want one.
+        endpoints: URLs of the servers.
+        user: name and password, if etcd requires authentication.
         ca, certificate, key: files for `https`, see `EtcdPeers`.
     """
 
@@ -80,7 +80,7 @@ class EtcdGateway:
 
     @asynccontextmanager
     async def session(self) -> AsyncIterator[Ask]:
-        """Give what asks, over connections that end with the block."""
+        """Yield a function that sends requests. Its connections close with the block."""
         import aiohttp  # noqa: PLC0415  # heavy
 
         timeout = aiohttp.ClientTimeout(total=REQUEST_TIMEOUT)
@@ -89,7 +89,7 @@ class EtcdGateway:
             yield partial(self._ask, session)
 
     async def _ask(self, session: ClientSession, path: str, question: Json) -> Json:
-        """Ask the server that answered last, then the others."""
+        """Try the server that responded last, then the others."""
         failures = []
         for _ in self._endpoints:
             endpoint = self._endpoints[self._current]
@@ -125,7 +125,7 @@ class EtcdGateway:
             async with session.post(
                 url, json=question, headers=headers, allow_redirects=False
             ) as response:
-                if 300 <= response.status < 400:  # The password would go along.
+                if 300 <= response.status < 400:  # Following it would leak the password.
                     raise EtcdError(f"{url}: redirects are not followed; name the server itself")
                 async for chunk in response.content.iter_any():
                     body += chunk
@@ -134,7 +134,7 @@ class EtcdGateway:
         except aiohttp.ClientError as error:
             raise EtcdError(f"{error!r}") from error
         if response.status == UNAUTHENTICATED:
-            self._token = None  # It was too old: the next question gets another.
+            self._token = None  # The token has expired. The next request gets a new one.
         answer = _parse(url, body)
         if response.status != 200:
             said = answer.get("error") or answer.get("message")

@@ -1,8 +1,7 @@
-"""Peers from a file that somebody else writes: a deployment tool, a configuration volume, an operator.
+"""Peers from a file that a deployment tool, a configuration volume or an operator writes.
 
-One address in a line; what follows a # is a remark. The file is read each time peers are looked for, so that
-a change is seen within `gossip.rejoin_interval`. Replace it by a rename: a half-written line may be an
-address, too.
+Each line has one address, and # begins a comment. The node rereads the file every `gossip.rejoin_interval`.
+Replace the file by renaming, because a half-written line may be a valid address.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from cache.cluster.ids import Address
 from cache.errors import ConfigError
 
 FILE_BYTES_MAX: Final = 256 * 1024
-"""A longer file is a mistake: it would have more peers than are looked at."""
+"""Maximum size of the file. A larger one would list more peers than a node uses."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,22 +25,22 @@ class PeersFile(Discovery, Presence):
     """Addresses in a text file, one `host:port` in each line."""
 
     path: str | Path
-    """The file; it may come later, and change at any time."""
+    """Path of the file, which may be created later and may change at any time."""
 
     def __post_init__(self) -> None:
         is_path = isinstance(self.path, (str, Path)) and str(self.path) not in ("", ".")
         require(is_path, "PeersFile path", self.path, "must be the path of a file")
 
     def presence(self) -> Presence:
-        """Return the setting itself: it remembers nothing of a node."""
+        """Return this object, which has no per-node state."""
         return self
 
     async def find(self) -> Sequence[Address]:
-        """Return what the file says now.
+        """Read the addresses from the file.
 
         Raises:
-            OSError: it cannot be read.
-            ConfigError: a line is no address; says which. The last good answer stays in use.
+            OSError: the file cannot be read.
+            ConfigError: a line is not an address. The node keeps using the last good result.
         """
         with Path(self.path).open("rb") as file:  # noqa: ASYNC230  (small, and on a local disk)
             content = file.read(FILE_BYTES_MAX + 1)
@@ -54,7 +53,7 @@ def parse_peers(name: str, content: bytes) -> list[Address]:
     """Return the addresses in the content of a file.
 
     Raises:
-        ConfigError: it is no text, or a line is no address with a port.
+        ConfigError: the content is not UTF-8, or a line is not an address with a port.
     """
     try:
         lines = content.decode("utf-8-sig").splitlines()

@@ -1,4 +1,4 @@
-"""What a node asks for its peers: the configured ones, and those that its discovery knows."""
+"""Combines a node's configured peers with those that its discovery finds."""
 
 from __future__ import annotations
 
@@ -20,26 +20,26 @@ from cache.metrics import Metrics
 logger = logging.getLogger(__name__)
 
 FIND_TIMEOUT: Final = 5.0
-"""Seconds for one question to a discovery."""
+"""Seconds for one call of `Presence.find`."""
 
 PEERS_MAX: Final = 1024
-"""Addresses taken from one answer: each that is no member is tried in every round."""
+"""Maximum addresses used from one result. The node tries every non-member among them in each round."""
 
 
 @dataclass(frozen=True, slots=True)
 class StaticPeers(Discovery, Presence):
-    """A fixed list: what `ClusterConfig.peers` says, as a discovery."""
+    """A discovery with a fixed list of addresses, like `ClusterConfig.peers`."""
 
     addresses: tuple[Address, ...] = ()
     """Addresses of some members, `host:port`."""
 
     @property
     def is_constant(self) -> bool:
-        """Always."""
+        """True, because the list never changes."""
         return True
 
     def presence(self) -> Presence:
-        """Return this list itself: it remembers nothing of a node."""
+        """Return this object, which has no per-node state."""
         return self
 
     async def find(self) -> Sequence[Address]:
@@ -64,39 +64,39 @@ class Finder:
 
     @property
     def is_constant(self) -> bool:
-        """Whether the answer never changes."""
+        """Whether `find` always returns the same addresses."""
         return self._presence.is_constant and self._standbys is None
 
     @property
     def stream_paths(self) -> StreamPaths | None:
-        """As of `Presence`."""
+        """Unix sockets of the members on this host, or None."""
         return self._presence.stream_paths
 
     @property
     def host_folder(self) -> Path | None:
-        """As of `Presence`."""
+        """Private folder that the application's processes on this host share, or None."""
         return self._presence.host_folder
 
     @property
     def host_member(self) -> ClusterConfig | None:
-        """As of `Presence`."""
+        """Settings of the member that represents this host, or None."""
         return self._presence.host_member
 
     def hold_starts(self, known: Collection[Address]) -> bool:
-        """As of `Presence`."""
+        """Keep other processes of this host from starting; see `Presence.hold_starts`."""
         return self._presence.hold_starts(known)
 
     @property
     def log_folder(self) -> Path | None:
-        """As of `Presence`."""
+        """Folder for the consensus log that the processes of this host share, or None."""
         return self._presence.log_folder
 
     async def enter(self, config: ClusterConfig) -> ClusterConfig:
-        """As of `Presence`."""
+        """Prepare the discovery. Return `config` with the settings that it provides."""
         return await self._presence.enter(config)
 
     async def listening(self, address: Address) -> None:
-        """As of `Presence`."""
+        """Notify the discovery that the node listens at `address`."""
         await self._presence.listening(address)
 
     async def find(self) -> list[Address]:
@@ -115,7 +115,7 @@ class Finder:
             self._is_failing = False
         except Exception as error:  # An application's own class may raise anything.
             self._failures.add()
-            # A warning for each time that it stops to work, not one a second; the next round asks again.
+            # Warn once per outage, not in every round.
             level = logging.DEBUG if self._is_failing else logging.WARNING
             expected = isinstance(error, (CacheError, OSError))  # A TimeoutError is one, too.
             logger.log(
@@ -128,15 +128,15 @@ class Finder:
             self._is_failing = True
 
     async def announce(self) -> None:
-        """As of `Presence`."""
+        """Notify the discovery that the node is in the cluster."""
         await self._presence.announce()
 
     async def withdraw(self) -> None:
-        """As of `Presence`; what it raises is logged, because a node that ends has to end."""
+        """Deregister the node. Errors are only logged, because the shutdown must go on."""
         if self._standbys is not None:
             self._standbys.withdraw()
         try:
             await self._presence.withdraw()
-        except Exception:  # as above
+        except Exception:  # An application's own class may raise anything.
             self._failures.add()
             logger.warning("discovery.not_withdrawn presence=%r", self._presence, exc_info=True)

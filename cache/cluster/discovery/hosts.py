@@ -1,8 +1,7 @@
-"""Several hosts with several processes of one application on each: which of `peers` is this host?
+"""Finds this host in `peers`, for an application that runs several processes on each of several hosts.
 
-All hosts have the same list. Each finds itself in it by its own addresses, so that nothing differs from host
-to host. The rest follows from its place in the list: the address that other hosts know, where one process at
-a time runs the host's own member (`Presence.host_member`), and whether that member votes.
+All hosts have the same list, and each recognises itself by its own addresses. The entry gives the address at
+which one process at a time runs the host member (`Presence.host_member`). Only a listed host member votes.
 """
 
 from __future__ import annotations
@@ -26,30 +25,30 @@ from cache.errors import ConfigError
 logger = logging.getLogger(__name__)
 
 HOST: Final = "host-"
-"""How the name of a host's own member begins, and that of its folder."""
+"""Prefix of a host member's name and folder."""
 
 WILDCARDS: Final = ("0.0.0.0", "::")  # noqa: S104  (compared, not bound)
 DEFAULT_HOST: Final = parse_address(ClusterConfig().bind)[0]
 RESOLVE_TIMEOUT: Final = 5.0
-"""Seconds for the addresses of all `peers` that are names."""
+"""Seconds for resolving all host names in `peers`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Place:
-    """Where other hosts reach this one."""
+    """The address and name by which other hosts know this one."""
 
     address: Address
-    """With the port that all processes of this host share."""
+    """Address of the host, with the port that all its processes share."""
     bind_host: str
     """The address to listen on: a wildcard where `address` is not one of this host's own (`docker -p`)."""
     name: str
     """Name of the host's own member. It stays when a name in `peers` gets another address."""
     is_listed: bool
-    """Whether `peers` contain it. A host that the others do not count must not vote."""
+    """Whether `peers` contains this host. A host that the others do not count must not vote."""
 
 
 Resolved = Mapping[Address, Sequence[str]]
-"""Entries of `peers`, each with the numeric addresses that it stands for now."""
+"""Entries of `peers`, each with the IP addresses to which it resolves now."""
 
 
 def find_place(
@@ -59,13 +58,13 @@ def find_place(
     is_own: Callable[[str], bool],
     source_for: Callable[[str], str | None],
 ) -> Place:
-    """Return where this host is in the list of all hosts, or beside it.
+    """Return this host's place, whether or not `peers` lists it.
 
     Args:
-        peers: the list.
-        bind_host: the configured address of this process; one that `peers` contain says which entry is meant.
-        is_own: whether this host has a numeric address.
-        source_for: the address from which this host sends to another one; None if there is no way.
+        peers: all hosts, resolved.
+        bind_host: this process's configured address. If `peers` contains it, it selects the entry.
+        is_own: returns whether an IP address belongs to this host.
+        source_for: returns this host's source address for a destination, or None if there is no route.
 
     Raises:
         ConfigError: several entries are this host, or it reaches none of them.
@@ -108,7 +107,7 @@ def _name_of(address: Address) -> str:
 
 
 def majority_of(peers: Sequence[Address]) -> int | None:
-    """Return how many hosts are more than half of `peers`; None for a name that may stand for any number."""
+    """Return the size of a majority of `peers`, or None for a single name, which may be many hosts."""
     hosts = dict.fromkeys(peers)
     if len(hosts) == 1 and not _is_numeric(parse_address(next(iter(hosts)))[0]):
         return None
@@ -116,10 +115,10 @@ def majority_of(peers: Sequence[Address]) -> int | None:
 
 
 async def place_of(config: ClusterConfig) -> Place | None:
-    """Return where other hosts reach this one, by what its processes are configured with; None: nowhere.
+    """Return this host's place according to `config`, or None if other hosts are not meant to reach it.
 
     Raises:
-        ConfigError: see `find_place`.
+        ConfigError: several `peers` are this host, or it reaches none of them.
     """
     bind_host, bind_port = parse_address(config.bind)
     stated = config.advertise or (config.bind if bind_port else None)
@@ -140,7 +139,7 @@ async def place_of(config: ClusterConfig) -> Place | None:
 
 
 def _bind_host(configured: str, advertised: str) -> str:
-    """Return where to listen: as configured, or at the advertised address, or at all if that is another's."""
+    """Return the address to listen on: the configured one, the advertised one if local, or a wildcard."""
     if not is_loopback(configured):
         return configured
     if _is_numeric(advertised) and is_own(advertised):
@@ -174,11 +173,11 @@ def settings_of_process(config: ClusterConfig, place: Place) -> ClusterConfig:
 
 
 def settings_of_host(config: ClusterConfig, place: Place, folder: Path) -> ClusterConfig:
-    """Return the settings of the host's own member: a fixed name, the vote and its log on disk, no entries.
+    """Return the settings of the host member: a fixed name, the vote, a log on disk, and no entries.
 
     Args:
-        config: as `settings_of_process` returned it.
-        place: where the member listens.
+        config: the result of `settings_of_process`.
+        place: the member's address and name.
         folder: the folder that the processes of this host share.
     """
     return settings_of_door(config).with_changes(
@@ -205,13 +204,13 @@ def settings_of_door(config: ClusterConfig) -> ClusterConfig:
     )
 
 
-# -- what the system says --------------------------------------------------------------------------
+# -- addresses of this host ------------------------------------------------------------------------
 
 
 def is_own(host: str) -> bool:
-    """Return whether this host has a numeric address. Nothing is sent.
+    """Return whether an IP address belongs to this host. Sends nothing.
 
-    Binding alone proves nothing where `ip_nonlocal_bind` is set; a way from the address to itself does.
+    Binding proves nothing if `ip_nonlocal_bind` is set, so this also needs a route from the address to it.
     """
     try:
         with socket.socket(_family(host), socket.SOCK_DGRAM) as probe:
@@ -250,7 +249,7 @@ async def _resolve_all(peers: Sequence[Address]) -> dict[Address, list[str]]:
     async def resolve(peer: Address) -> None:
         found[peer] = await _resolve(parse_address(peer)[0])
 
-    with suppress(TimeoutError):  # The names that are known by then have to do.
+    with suppress(TimeoutError):  # Continue with the names resolved so far.
         async with asyncio.timeout(RESOLVE_TIMEOUT), asyncio.TaskGroup() as tasks:
             for peer in peers:
                 tasks.create_task(resolve(peer))
@@ -258,7 +257,7 @@ async def _resolve_all(peers: Sequence[Address]) -> dict[Address, list[str]]:
 
 
 async def _resolve(host: str) -> list[str]:
-    """Return the addresses of a name, of one family, IPv4 first; none if nobody knows it now."""
+    """Return a name's addresses of one family, preferring IPv4. Empty if the name does not resolve."""
     if _is_numeric(host):
         return [str(ipaddress.ip_address(host))]
     try:

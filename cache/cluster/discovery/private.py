@@ -1,9 +1,8 @@
-"""Files that nobody but this user can have made: where they are, and how that is checked.
+"""Private files and folders, which only this user can have created.
 
-A temporary directory is everybody's, so another user may have put a folder, a link or a file where ours are
-expected, to read what we write or to feed us theirs. A folder is used only if it is a folder and no link, is
-ours, and is closed to others; and nobody can exchange it later, because its parent is either closed to others
-too, or sticky. What is in such a folder, we have put there.
+The temporary directory is shared, so another user may plant a folder, link or file there to read or forge our
+data. A folder is used only if it is not a link, belongs to this user and is closed to others. Its parent must
+be sticky or not writable by others, so that nobody can replace it later. Its contents can then be trusted.
 """
 
 from __future__ import annotations
@@ -28,8 +27,8 @@ def runtime_folder() -> Path:
     It is in XDG_RUNTIME_DIR if that is private and ours (it is not after `sudo -E`, for example), else in the
     temporary directory.
     """
-    # The one place beside the command line that looks at the environment: where the system keeps such
-    # files is no setting of ours.
+    # An exception to the rule that only the command line reads the environment: this variable is the
+    # system's setting, not the library's.
     given = os.environ.get("XDG_RUNTIME_DIR", "")
     if given and Path(given).is_absolute():
         with suppress(FileNotFoundError):
@@ -39,11 +38,11 @@ def runtime_folder() -> Path:
 
 
 def make_private_folder(path: Path) -> None:
-    """Make the folder, or check the one that is there.
+    """Create the folder, or check the existing one.
 
     Raises:
-        ConfigError: it cannot be made, or others could have made or could change it.
-        FileNotFoundError: it was there, and was removed at this moment; try again.
+        ConfigError: the folder cannot be created, or another user could have created or could change it.
+        FileNotFoundError: the folder was removed concurrently. Try again.
     """
     try:
         _check_parent(path.parent)
@@ -137,7 +136,7 @@ def read_private(path: Path) -> str:
 
 
 def network_namespace() -> str:
-    """Return a mark of what loopback is here: containers may share a folder, but not a network."""
+    """Return a suffix for this network namespace, because containers may share a folder but not loopback."""
     try:
         return f".{Path('/proc/self/ns/net').stat().st_ino}"
     except OSError:

@@ -1,22 +1,25 @@
 """The files by which the members of one application on one host find each other.
 
-In a private folder (`private.py`), one folder per application:
+Each application has a folder inside a private folder (`private.py`):
 
-    lock              held by the one process that starts or leaves at this moment
-    secret            what members prove to each other that they belong together
-    <id>.joining      a process that listens, and looks for the cluster
+    lock              held by the process that is starting or leaving
+    secret            the shared secret of the members
+    <id>.joining      a process that listens and is looking for the cluster
     <id>.member       the same file, once the process is in the cluster
-    <id>.sock         the Unix socket on which it accepts streams
-    *.dump            entries of members that were the last to leave, see `cache.cluster.dumps`
+    <id>.sock         the Unix socket on which the process accepts streams
+    *.dump            entries of the last members to leave, see `cache.cluster.dumps`
 
-**Who lives.** Each process holds a lock (flock) on its own file for as long as it lives, and the system
-releases it however the process ends. So a file that can be locked is a dead process's, and whoever sees it
-removes it. The name is drawn at random and never used again, so what is removed is never a successor's file;
-and a file has its name only once it is locked and complete, because it gets it by a rename.
+**Liveness.** Each process holds a flock on its own file, which the system releases when the process ends. A
+file that can be locked belongs to a dead process, and any reader removes it. Names are random and never
+reused, so a reader cannot remove a successor's file. A file is renamed into place once locked and complete.
 
-**The last one out** removes everything. 1. A starts, opens `lock` and waits for it. 2. B, the last member,
-leaves, removes the folder and lets go. 3. C makes a new folder with a new `lock`. 4. A has its lock, on a
-file that nobody else will ever open. So who gets the lock looks whether the file still has that name.
+**Clean-up.** The last member removes everything. A process that gets `lock` must therefore check that the
+file still has that name:
+
+1. A starts, opens `lock` and waits for it.
+2. B, the last member, removes the folder and releases the lock.
+3. C creates a new folder with a new `lock`.
+4. A gets its lock, on a file that no other process will ever open.
 """
 
 from __future__ import annotations
@@ -47,7 +50,7 @@ SOCKET: Final = ".sock"
 UNFINISHED: Final = ".new"
 SECRET_BYTES: Final = 32
 ENTRIES_MAX: Final = 1024
-"""Entries looked at; a host with more worker processes of one application is a mistake."""
+"""Maximum entries read. No sensible host runs more workers of one application."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,15 +58,15 @@ class Registration:
     """A live process of the application."""
 
     id: str
-    """Random name of its files."""
+    """Random stem of the process's file names."""
     address: Address
-    """Where other members reach it."""
+    """Address at which other members reach the process."""
     pid: int
-    """Its process, for people; whether it lives is told by its lock."""
+    """Process id, for display only. The file lock shows whether the process is alive."""
     started: float
-    """When it came, seconds since 1970; for people, too."""
+    """Start time in seconds since the Unix epoch, for display only."""
     has_joined: bool
-    """Whether others may join the cluster through it."""
+    """Whether others may join the cluster through the process."""
 
 
 class Register:
@@ -85,9 +88,9 @@ class Register:
     # -- one at a time ---------------------------------------------------------------------------
 
     def try_lock(self, *, shared: bool = False) -> bool:
-        """Become the one that starts or leaves, unless somebody else is; also makes the folder.
+        """Create the folder and try to take the lock for starting or leaving. Return whether that worked.
 
-        A shared lock keeps others from starting, but not from sharing it.
+        A shared lock keeps others from starting, but not from sharing the lock.
 
         Raises:
             ConfigError: the folder is not safe to use.
@@ -99,7 +102,7 @@ class Register:
             flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
             descriptor = os.open(path, flags, 0o600)
         except FileNotFoundError:
-            return False  # The last member is just removing it all.
+            return False  # The last member is removing the folder.
         if not lock_file(descriptor, shared=shared):
             os.close(descriptor)
             return False
@@ -110,7 +113,7 @@ class Register:
         return False
 
     def unlock(self) -> None:
-        """Let the next one start or leave; idempotent."""
+        """Release the lock for starting or leaving. Idempotent."""
         descriptor, self._lock = self._lock, None
         self.is_lock_shared = False
         if descriptor is not None:
@@ -119,16 +122,16 @@ class Register:
 
     @property
     def is_locked(self) -> bool:
-        """Whether this node is the one that starts or leaves."""
+        """Whether this node holds the lock exclusively."""
         return self._lock is not None and not self.is_lock_shared
 
     # -- the secret ------------------------------------------------------------------------------
 
     def secret(self) -> str:
-        """Return the application's secret; the first one to ask draws it.
+        """Return the application's secret. The first caller generates it.
 
         Raises:
-            ConfigError: somebody else could have written it, or it is damaged.
+            ConfigError: another user could have written the file, or it is damaged.
         """
         path = self.folder / SECRET
         try:
@@ -144,7 +147,7 @@ class Register:
         return text
 
     def _offer_secret(self, text: str) -> None:
-        """Put a secret there unless there is one. A link appears whole, and never replaces a file."""
+        """Store a secret unless one exists. A hard link appears atomically and never replaces a file."""
         draft = self.folder / f"{secrets.token_hex(6)}{UNFINISHED}"
         os.close(write_private(draft, text))
         try:
@@ -165,7 +168,7 @@ class Register:
         return self.folder / f"{entry.id}{SOCKET}"
 
     def enrol(self, address: Address) -> None:
-        """Make this process's entry, as one that has not joined yet."""
+        """Create this process's entry, marked as joining."""
         entry = {"address": address, "pid": os.getpid(), "started": time.time()}
         self._text = json.dumps(entry) + "\n"
         self._suffix = JOINING
@@ -184,13 +187,13 @@ class Register:
         return self.folder / f"{self.id}{self._suffix}"
 
     def promote(self) -> None:
-        """Say that this process has joined: others may join through it."""
+        """Mark this process as a member, so that others may join through it."""
         before = self._entry_path()
         self._suffix = MEMBER
         before.rename(self._entry_path())
 
     def refresh(self) -> None:
-        """Keep what is ours from looking old, or put it back: cleaners remove old temporary files."""
+        """Touch or restore this process's files, because cleaners remove old temporary files."""
         if self._entry is None:
             return
         try:
@@ -206,7 +209,7 @@ class Register:
                 self._write_entry()
             (self.folder / LOCK).touch(mode=0o600)
             if read_private(self.folder / SECRET) != self._secret:
-                # A process that started in between found nothing, and drew another.
+                # A process started while the files were missing, and generated another secret.
                 logger.error("siblings.secret_differs folder=%s: restart this process", self.folder)
 
     def withdraw(self) -> None:
@@ -217,13 +220,13 @@ class Register:
         self.socket_path().unlink(missing_ok=True)
 
     def release(self) -> None:
-        """Close the entry's file, by which its lock goes, and leave the file where it is."""
+        """Close the entry's file, which releases its lock. The file stays."""
         descriptor, self._entry = self._entry, None
         if descriptor is not None:
             os.close(descriptor)
 
     def forget(self) -> None:
-        """In a forked child: close the parent's descriptors, so that its locks end with it alone."""
+        """Close the descriptors in a forked child, so that the locks end when the parent does."""
         self.release()
         descriptor, self._lock = self._lock, None
         if descriptor is not None:
@@ -232,7 +235,7 @@ class Register:
     # -- the others ------------------------------------------------------------------------------
 
     def entries(self) -> list[Registration]:
-        """Return the live processes, this one included; remove what dead ones left."""
+        """Return the live processes, including this one, and remove the files of dead ones."""
         try:
             names = sorted(os.listdir(self.folder))  # noqa: PTH208  (names are what is wanted)
         except FileNotFoundError:
@@ -245,7 +248,7 @@ class Register:
         try:
             descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
         except OSError:
-            return None  # Removed or renamed meanwhile, or not ours.
+            return None  # Removed or renamed since the listing, or not ours.
         try:
             if lock_file(descriptor, shared=True):
                 self._remove_dead(path)
@@ -261,7 +264,7 @@ class Register:
         path.with_suffix(SOCKET).unlink(missing_ok=True)
 
     def sweep(self) -> None:
-        """Remove what belongs to no live process. Only under the lock: starters have a socket first."""
+        """Remove orphaned files. Needs the lock, because a starting process has a socket before an entry."""
         assert self.is_locked, "somebody may be between making a socket and making its entry"
         alive = {entry.id for entry in self.entries()} | {self.id}
         for path in list(self.folder.iterdir()):
@@ -269,9 +272,9 @@ class Register:
                 path.unlink(missing_ok=True)
 
     def remove_if_deserted(self) -> None:
-        """Remove everything but dumps if no process is left, the empty folder too; only under the lock.
+        """If no process is left, remove all files but dumps, and the folder if it is empty. Needs the lock.
 
-        Not the folder around it, which is every application's: its removal would be one more race.
+        The parent folder stays, because all applications share it and removing it would add a race.
         """
         assert self.is_locked, "somebody may be starting"
         if self.entries():
@@ -308,7 +311,7 @@ def _parse(path: Path, content: bytes) -> Registration | None:
 
 
 def is_socket(path: Path) -> bool:
-    """Return whether a Unix socket is there, whoever listens to it."""
+    """Return whether `path` is a Unix socket, with or without a listener."""
     try:
         return stat.S_ISSOCK(path.lstat().st_mode)
     except OSError:

@@ -1,8 +1,7 @@
-"""Worker processes of one application on one host, which find each other with no configuration.
+"""Worker processes of one application on one host, which find each other without configuration.
 
-`Register` holds the files; this is what a node does with them. One process at a time looks for the cluster or
-begins one, so that of workers that start at the same instant the first begins it and the others join: the
-lock is taken before a node listens, and given back when it is in the cluster.
+`Register` manages the files. A node takes its lock before it listens, and releases it once it is in the
+cluster. If several workers start at the same time, the first therefore forms the cluster and the others join.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ LOCK_INTERVAL: Final = 0.01
 """Seconds between two tries to get the lock; starting takes about this long."""
 
 TIDY_TIMEOUT: Final = 1.0
-"""Seconds that leaving waits for the lock, to see whether it was the last one."""
+"""Seconds that a leaving node waits for the lock, to clean up if it is the last."""
 
 SOCKET_PATH_BYTES_MAX: Final = 107 if sys.platform == "linux" else 103
 """The system's limit for a Unix socket's path, without the zero byte at its end."""
@@ -49,19 +48,20 @@ SOCKET_PATH_BYTES_MAX: Final = 107 if sys.platform == "linux" else 103
 
 @dataclass(frozen=True, slots=True)
 class Siblings(Discovery):
-    """The other processes of this application on this host, of the same user.
+    """Finds the other worker processes of this application that the same user runs on this host.
 
-    It also provides `secret` and `host` where the configuration says nothing: a secret known to this user's
-    processes alone, and one name for this machine, so that copies go to other machines where there are any.
+    It also provides defaults for `secret` and `host`: a secret that only this user's processes know, and one
+    name for this machine, so that backups go to other machines if there are any.
     """
 
     app: str
     """Name of the application: 1 to 64 letters, digits, dots, dashes or underscores."""
 
     directory: str | Path | None = None
-    """Folder for the files by which processes find each other; made with mode 0700 if it is not there.
-    None, the default: the user's own, in XDG_RUNTIME_DIR or the temporary directory. Say it where processes
-    of one application see different ones (containers, PrivateTmp)."""
+    """Folder for the files by which processes find each other, created with mode 0700 if absent. The default
+    is a per-user folder in XDG_RUNTIME_DIR or the temporary directory. Set it if the processes see different
+    temporary directories (containers, PrivateTmp).
+    """
 
     def __post_init__(self) -> None:
         if not HAS_FILE_LOCKS:
@@ -78,30 +78,30 @@ class Siblings(Discovery):
             raise ConfigError(f"Siblings directory={given!r}: must be an absolute path")
 
     def presence(self) -> Presence:
-        """Return one node's part; no file is touched yet."""
+        """Return the state for one node, without touching any file."""
         return SiblingsPresence(self)
 
     def log_folder(self, data_dir: str | None) -> Path:
-        """Return where the log of consistent structures is; no other application has it."""
+        """Return the folder for this application's log of consistent structures."""
         if data_dir is not None:
             return Path(data_dir) / "consistent"
         root = runtime_folder() if self.directory is None else Path(self.directory)
         return root / f"{self.app}.consistent"
 
     def folder(self) -> Path:
-        """Return where this application's files are.
+        """Return the folder of this application's files.
 
-        Versions that cannot speak with each other, and network namespaces that cannot reach each other, do
-        not meet: an upgrade that restarts workers one by one begins a new cluster beside the old one.
+        Each protocol version and network namespace has its own, because their members could not communicate.
+        A rolling upgrade to another protocol version therefore forms a new cluster beside the old one.
         """
         root = runtime_folder() if self.directory is None else Path(self.directory)
         return root / f"{self.app}.v{PROTOCOL_VERSION}{network_namespace()}"
 
     def remove_old_dumps(self, lifetime: float) -> None:
-        """Remove dumps that are older than so many seconds.
+        """Remove dumps older than `lifetime` seconds, unless they are being written or read.
 
-        Also from folders of other versions and network namespaces, where nobody may ever start again: each
-        restart of a container makes another one. Dumps that are being written or read stay.
+        This includes the folders of other versions and network namespaces, which may never be used again.
+        Each restart of a container creates such a folder.
         """
         ours = re.compile(rf"{re.escape(self.app)}\.v\d+(\.\d+)?")
         for path in self.folder().parent.glob("*/*.dump*"):
@@ -153,17 +153,17 @@ class SiblingsPresence(Presence, StreamPaths):
 
     @property
     def log_folder(self) -> Path | None:
-        """In the configured `data_dir`, or else beside the siblings' files."""
+        """Folder for the consensus log: in the configured `data_dir`, or else beside the siblings' files."""
         return self._log_folder
 
-    # -- life ------------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------
 
     async def enter(self, config: ClusterConfig) -> ClusterConfig:
-        """Wait until no other sibling starts; provide the secret, the host, and where others find it.
+        """Wait until no other sibling is starting. Provide the secret, the host name and the addresses.
 
         Raises:
-            ConfigError: the folder, or a file in it, could have been made by another user. Or `peers` do not
-                say which host this is, or there is no secret that they could share.
+            ConfigError: another user could have created the folder or a file in it; `peers` does not identify
+                this host; or `peers` is set without a secret.
         """
         if config.peers and config.secret is None:
             raise ConfigError(
@@ -178,7 +178,7 @@ class SiblingsPresence(Presence, StreamPaths):
                 if config.dump_lifetime is not None:
                     self._siblings.remove_old_dumps(config.dump_lifetime)
             else:
-                # Somebody who stands still has it. Should two begin a cluster now, they find each other.
+                # A stalled process holds the lock. If two clusters form now, they will find each other.
                 logger.warning("siblings.lock_busy folder=%s: starting without it", register.folder)
             provided = {"secret": register.secret(), "host": host_label()}
         except BaseException:
@@ -189,7 +189,7 @@ class SiblingsPresence(Presence, StreamPaths):
         watch(self, SiblingsPresence._forked)
         missing = {key: value for key, value in provided.items() if getattr(config, key) is None}
         config = config.with_changes(**missing)
-        if not config.peers:  # Its processes share a log, and vote nowhere.
+        if not config.peers:  # The processes of a single host share a log and do not vote.
             config = config.with_changes(consistent=replace(config.consistent, votes=False))
         self._folder = register.folder if config.data_dir is None else Path(config.data_dir)
         if place is None:
@@ -207,15 +207,15 @@ class SiblingsPresence(Presence, StreamPaths):
         return config
 
     async def _may_start(self, register: Register, config: ClusterConfig) -> bool:
-        """Wait until no sibling starts or leaves; return False if one of them takes too long.
+        """Wait until no sibling is starting or leaving. Return False on timeout.
 
-        Starting takes milliseconds. But siblings that leave write their entries, and one that starts may have
-        dumps to load, and a blocked event loop. Whoever started meanwhile would find an empty cache.
+        A start usually takes milliseconds. But leaving siblings write dumps, and a starting one may load them
+        with a blocked event loop. A process that started during that time would find an empty cache.
         """
         if await self._locked(register, config.join_timeout):
             return True
         if register.try_lock(shared=True):
-            register.unlock()  # Only a process that starts does not share it.
+            register.unlock()  # The holder is leaving: a starting process does not share the lock.
         elif config.dump_lifetime is None or not dumps_in(
             Path(config.dump_dir or config.data_dir or register.folder)
         ):
@@ -232,7 +232,7 @@ class SiblingsPresence(Presence, StreamPaths):
         return True
 
     async def listening(self, address: Address) -> None:
-        """Show siblings where this node is, for streams to it; they do not join through it yet."""
+        """Publish this node's address for streams. Siblings do not join through it yet."""
         assert self._register is not None, "enter comes first"
         self._register.enrol(address)
 
@@ -247,7 +247,7 @@ class SiblingsPresence(Presence, StreamPaths):
         return found if host is None else [host, *found]
 
     def _touch_log(self) -> None:
-        """Keep the log of the host's own member from looking old: cleaners remove old temporary files."""
+        """Touch the host member's log, because cleaners remove old temporary files."""
         if self._host_member is not None and self._host_member.data_dir is not None:
             for path in Path(self._host_member.data_dir).glob("*"):
                 with suppress(FileNotFoundError):  # SQLite removes its journals by itself.
@@ -332,9 +332,9 @@ class SiblingsPresence(Presence, StreamPaths):
 
 
 def host_label() -> str:
-    """Return one name for this machine, the same in every process and container on it.
+    """Return a name for this machine that is the same in all its processes and containers.
 
-    The boot id, because a container has a host name of its own, but dies with its machine.
+    It derives from the boot id, because a container has its own host name but fails with its machine.
     """
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()

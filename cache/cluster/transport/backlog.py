@@ -1,4 +1,4 @@
-"""Bounds what clients take of a member: file descriptors, and replies that they have not read."""
+"""Limits the resources that clients use on a member: file descriptors and unread replies."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final, Protocol
 from cache.cluster.config import LimitsConfig
 
 CLIENT_HIGH_WATER: Final = 256 * 1024
-"""Unread bytes of one client from which on its requests wait, and it counts towards the common limit."""
+"""Unread bytes above which a client's requests wait and the client counts towards the shared limit."""
 
 
 DESCRIPTOR_SHARES: Final = 4
@@ -36,16 +36,16 @@ class Reader(Protocol):
 
 
 class Backlog:
-    """The clients of one port that are behind with reading: one limit of bytes for all, a time for each."""
+    """Tracks the slow readers of one port. They share a limit of unread bytes, and each has a timeout."""
 
     def __init__(self, limits: LimitsConfig) -> None:
         self._timeout = limits.client_read_timeout
         self._bytes_max = max(limits.send_buffer_bytes_max, limits.frame_bytes_max)
         self._timers: dict[Reader, asyncio.TimerHandle] = {}
-        """In the order in which the clients fell behind."""
+        """Timers of the clients, in the order in which they fell behind."""
 
     def add(self, client: Reader) -> None:
-        """Count a client's unread bytes; disconnect those longest behind while all have too many."""
+        """Track a slow client. While the total is over the limit, disconnect the one longest behind."""
         if client not in self._timers:
             self._watch(client)
         excess = sum(one.buffered_bytes() for one in self._timers) - self._bytes_max
@@ -56,13 +56,13 @@ class Backlog:
             self._disconnect(oldest, f"{reason} (limits.send_buffer_bytes_max)")
 
     def renew(self, client: Reader) -> None:
-        """Restart the time of a client that is still sending: it will read afterwards."""
+        """Restart the timeout of a client that is still sending, because it will read afterwards."""
         if client in self._timers:
             self._timers[client].cancel()
             self._watch(client)
 
     def discard(self, client: Reader) -> None:
-        """Forget a client that caught up or is gone."""
+        """Stop tracking a client that caught up or disconnected."""
         if (timer := self._timers.pop(client, None)) is not None:
             timer.cancel()
 

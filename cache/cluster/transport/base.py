@@ -1,8 +1,8 @@
-"""The transport seam: best-effort packets and reliable ordered streams between addresses.
+"""The transport interface: best-effort packets and reliable ordered streams between addresses.
 
-Two implementations exist: real sockets (`sockets.py`) and the simulated network
-(`cache.testing.sim.network`). Framing, RPC and every service run unchanged on both. Streams are handed
-out as ordinary asyncio protocols and transports, so that the data path costs nothing extra.
+Real sockets (`sockets.py`) and the simulated network (`cache.testing.sim.network`) implement it. Framing, RPC
+and every service run unchanged on both. Streams are ordinary asyncio protocols and transports, so the
+interface adds no cost to the data path.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class StreamPaths(Protocol):
 
 
 class Transport(Protocol):
-    """What a node needs from the network."""
+    """The network of one node: packets and streams on one port."""
 
     async def listen(self, on_packet: PacketHandler, on_stream: ProtocolFactory) -> Address:
         """Bind packets and streams on one port and return the bound address.

@@ -1,7 +1,7 @@
-"""What both ends of a stream share: framing, one write per loop tick, the handshake, and ending once.
+"""Common base of both ends of a stream: framing, batched writes, the handshake and closing.
 
-`link.py` (the calling end) and `inbound.py` (the serving end) build on it. A connection lives once: it ends
-by `end`, whoever causes it, and is never opened again.
+`link.py` is the calling end and `inbound.py` the serving end. Every way of closing goes through `end`, and a
+connection is never reopened.
 """
 
 from __future__ import annotations
@@ -36,26 +36,27 @@ from cache.metrics import Metrics
 logger = logging.getLogger(__name__)
 
 JOIN_BYTES_MAX: Final = 64 * 1024
-"""A larger body, or batch, is handed to the transport in pieces rather than copied once more."""
+"""Bodies and batches above this size are written in pieces, to avoid a copy."""
 
 LOOKED_AT: Final = 64
-"""Messages that are looked at for large values before they are encoded, after one that had some."""
+"""After a message with large values, this many messages are checked for large values before encoding."""
 
 FREED_BYTES: Final = 4 * 1024 * 1024
-"""Allocated and freed, untouched, when a stream brings its first large body. The C library gives free memory
-back to the system beyond twice the largest block that was freed so far, at first beyond 128 KiB. Large
-values would then be faulted in anew, each one, and that costs more than to receive them. Source: mallopt(3)
-of glibc, on M_MMAP_THRESHOLD; elsewhere this does nothing."""
+"""Size of a block that is allocated and freed, untouched, when a stream receives its first large body.
+glibc returns free memory to the system above twice the largest block freed so far, initially above 128 KiB.
+Each large value would then cause page faults that cost more than receiving it. Without glibc this has no
+effect. Source: mallopt(3), M_MMAP_THRESHOLD.
+"""
 
 REFUSALS_MAX: Final = 256
-"""Pairs of host and reason that are remembered, so that each is a warning once."""
+"""Pairs of host and reason that are remembered, so that each causes only one warning."""
 
 WARNING_INTERVAL: Final = 1.0
-"""Seconds between two warnings about what strangers send; the ones between are logged as debug."""
+"""Minimum seconds between two warnings about peers. Those in between are logged at debug level."""
 
 
 class ConnectionContext:
-    """What every connection of an endpoint is given: limits, counters, clock, scope, and a quiet log."""
+    """Limits, counters, clock, scope and a rate-limited log, shared by all connections of an endpoint."""
 
     def __init__(self, limits: LimitsConfig, clock: Clock, scope: Scope, metrics: Metrics) -> None:
         self.limits = limits
@@ -83,7 +84,7 @@ class ConnectionContext:
         self._refusals: dict[tuple[str, str], None] = {}
 
     def complain_of_refusal(self, host: str, peer: str, by: str, reason: str) -> None:
-        """Log a refused handshake: as a warning once per host and reason, because peers try for ever."""
+        """Log a rejected handshake. Warn only once per host and reason, because peers keep retrying."""
         if (host, reason) in self._refusals:
             logger.debug("rpc.refused peer=%s by=%s reason=%s", peer, by, reason)
             return
@@ -98,7 +99,7 @@ class ConnectionContext:
         return warned_at is not None and self.clock.monotonic() - warned_at < WARNING_INTERVAL
 
     def complain(self, event: str, *arguments: object) -> None:
-        """Log as a warning, but at most one per `WARNING_INTERVAL`: a stranger cannot fill the log."""
+        """Log at most one warning per `WARNING_INTERVAL`, so that a peer cannot flood the log."""
         quiet = self._is_quiet()
         if not quiet:
             self._warned_at = self.clock.monotonic()
@@ -107,13 +108,13 @@ class ConnectionContext:
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    """Why a connection ended, and what its unanswered calls raise."""
+    """The reason why a connection ended, and the errors for its pending calls."""
 
     text: str
     sent: type[CacheError] = ConnectionLostError
-    """For calls that were written to the stream, wholly or in part."""
+    """Error for calls that were written to the stream, wholly or in part."""
     unsent: type[CacheError] = UnavailableError
-    """For calls that never left this process."""
+    """Error for calls that never left this process."""
 
 
 class Connection(asyncio.Protocol):
@@ -126,36 +127,36 @@ class Connection(asyncio.Protocol):
     def __init__(self, context: ConnectionContext, handshake: Handshake, high_water: int) -> None:
         self.context = context
         self.loop = asyncio.get_running_loop()
-        """To ask for it costs a system call before Python 3.12."""
+        """The running loop, cached because looking it up costs a system call before Python 3.12."""
         self.ended = False
         self.congested = False
         self.heard = False
-        """Something was received since this was last set to False."""
+        """Whether data has arrived since this flag was last cleared."""
         self.batch_bytes = 0
         self.looks_at = 0
-        """How many of the next messages are looked at for large values before they are encoded."""
+        """Number of upcoming messages to check for large values before encoding."""
         self.stream: asyncio.Transport | None = None
         self.gone: asyncio.Future[None] | None = None
-        """Set when the stream is closed for good."""
+        """Resolves when the stream is closed."""
         self._handshake = handshake
         self._high_water = high_water
         self._parser = frames.FrameParser(frames.GREETING_BYTES_MAX)
         self._dispatch: Callable[[int, int, bytes], None] = self._greet
         self._in_place: InPlace | None = None
         self._is_private = False
-        """Nobody else can write to this stream: it is TLS, or a Unix socket between processes of one user."""
+        """Whether third parties cannot write to the stream: TLS, or a Unix socket within one user."""
         self._sealer: Sealer | None = None
         self._opener: Opener | None = None
         self._had_large = False
         self._detached: list[tuple[int, bytes]] = []
-        """Values of the message that comes next."""
+        """Out-of-band values of the next message."""
         self._detached_bytes = 0
         self._batch: list[bytes] = []
         self._flush_is_due = False
         self._was_alone = True
         """Whether the last batch was a single frame."""
 
-    # -- what the two ends add ---------------------------------------------------------------------
+    # -- hooks of the two ends ---------------------------------------------------------------------
 
     @abstractmethod
     def established(self, peer: Hello) -> None:
@@ -163,7 +164,7 @@ class Connection(asyncio.Protocol):
 
     @abstractmethod
     def receive(self, kind: int, request_id: int, body: bytes) -> None:
-        """Take one frame that came after the handshake; raise `RemoteProtocolError` to end it all."""
+        """Handle a frame after the handshake. Raising `RemoteProtocolError` closes the connection."""
 
     @abstractmethod
     def on_end(self, ending: Ending) -> None:
@@ -189,7 +190,7 @@ class Connection(asyncio.Protocol):
             self.send(frames.GREETING, 0, greeting)
 
     def data_received(self, data: bytes) -> None:
-        """Handle every frame that is complete now, then write all answers at once."""
+        """Handle every complete frame, then write all replies at once."""
         if self.ended:
             return
         self.heard = True
@@ -218,7 +219,7 @@ class Connection(asyncio.Protocol):
             self._dispatch(kind, request_id, body)
 
     def _begin_large(self) -> None:
-        """A large body has begun: have it received in place, where the stream can."""
+        """Receive the large body that has begun in place, if the stream supports that."""
         if not self._had_large:
             self._had_large = True
             bytes(FREED_BYTES)
@@ -229,9 +230,9 @@ class Connection(asyncio.Protocol):
         self.heard = True
 
     def take_detached(self, index: int, value: bytes) -> None:
-        """Keep a value for its message, which comes next.
+        """Store an out-of-band value for the next message.
 
-        As many bytes as one frame may have are kept, besides the frame that is being received.
+        The stored values may total `limits.frame_bytes_max`, not counting the frame being received.
         """
         if len(value) < DETACHED_BYTES_MIN:
             raise RemoteProtocolError(f"a detached value of {len(value)} bytes")
@@ -243,17 +244,17 @@ class Connection(asyncio.Protocol):
         self._detached.append((index, value))
 
     def attached(self, message: M) -> M:
-        """Return a message with the values that came before it."""
+        """Return `message` with the out-of-band values that preceded it."""
         detached, self._detached = self._detached, []
         self._detached_bytes = 0
         return attach(message, detached)
 
     def eof_received(self) -> None:
-        """The peer closed its side: nothing more can be answered, so this is the end."""
+        """End the connection, because the peer has closed its side."""
         self.end(Ending("the peer closed the connection"))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The stream is gone."""
+        """End the connection and resolve `gone`."""
         self.end(Ending(f"connection lost ({exc})" if exc else "connection closed"))
         if self.gone is not None and not self.gone.done():
             self.gone.set_result(None)
@@ -269,7 +270,7 @@ class Connection(asyncio.Protocol):
     # -- sending -----------------------------------------------------------------------------------
 
     def send(self, kind: int, request_id: int, body: bytes) -> None:
-        """Add one frame to the batch that is written once in this tick."""
+        """Add a frame to the batch, which is written once per iteration of the event loop."""
         size = len(body)
         if size <= JOIN_BYTES_MAX:
             self._batch.append(frames.encode_frame(kind, request_id, body))
@@ -281,7 +282,7 @@ class Connection(asyncio.Protocol):
             self.loop.call_soon(self._flush)
 
     def send_apart(self, kind: int, request_id: int, body: bytes, detached: Detached) -> None:
-        """As `send`, for a message whose large values were detached: they go before it."""
+        """Add a message to the batch, preceded by its out-of-band values."""
         for index, value in detached:
             self._batch.append(frames.encode_header(frames.DETACHED, index, len(value)))
             self._batch.append(value)
@@ -289,20 +290,20 @@ class Connection(asyncio.Protocol):
         self.send(kind, request_id, body)
 
     def encode_apart(self, message: Request | Reply, whole: bytes | None) -> tuple[bytes, Detached]:
-        """Return the bytes of a message without its large values, and those; `whole` has them in it.
+        """Return the encoded message without its large values, and those values.
 
-        To look for them costs small messages time. So it is done only for what turned out to be large when
-        it was encoded whole, and from then on for the next `LOOKED_AT` messages before they are encoded.
+        `whole` is the complete encoding, if known. Checking for large values slows small messages down, so
+        callers do it only for a message that turned out large, and for the `LOOKED_AT` messages after it.
         """
         body, detached = encode_apart(message, whole)
         self.looks_at = LOOKED_AT if detached else max(self.looks_at - 1, 0)
         return body, detached
 
     def send_soon(self, kind: int, request_id: int, body: bytes) -> None:
-        """Write one frame at once, if it is likely to be the only one of this tick; else as `send`.
+        """Write a frame at once if it is probably the only one of this loop iteration. Otherwise batch it.
 
-        The caller knows of nothing else under way. One that finds company was the last to be so hasty:
-        until a batch is a single frame again, all wait for each other.
+        Use this only when no other call is pending. After a batch of several frames, all frames are batched
+        until a batch has a single frame again.
         """
         if self._flush_is_due or not self._was_alone or len(body) > JOIN_BYTES_MAX:
             self.send(kind, request_id, body)
@@ -358,9 +359,9 @@ class Connection(asyncio.Protocol):
             self.established(self._handshake.peer)
 
     def _seal(self, own: bytes, peers: bytes) -> None:
-        """Seal what is sent from now on, and accept nothing else."""
+        """Authenticate all further data in both directions."""
         self._flush()  # The last greeting still goes without a seal.
-        self._flush_is_due = True  # As `data_received`, which is running, has set it.
+        self._flush_is_due = True  # Restore the flag that the running `data_received` set.
         self._sealer, self._opener = Sealer(own), Opener(peers)
         self._in_place = None
         self._dispatch = self._refuse_unsealed  # Until `data_received` is called again.
@@ -377,16 +378,16 @@ class Connection(asyncio.Protocol):
         else:
             self.context.refused_handshakes.add()
         by = "peer" if handshake.refused_by_peer else "us"
-        name = self._socket_name()  # (host, port): that port of a caller changes each time.
+        name = self._socket_name()  # (host, port); a caller's port differs each time.
         host = str(name[0]) if isinstance(name, tuple) else repr(name)
         self.context.complain_of_refusal(host, self.peer_name(), by, quote(handshake.reason))
         unsent = OverloadedError if handshake.is_full else JoinRefusedError
         self.end(Ending(handshake.reason, unsent=unsent), flushing=True)
 
-    # -- the end -----------------------------------------------------------------------------------
+    # -- closing -----------------------------------------------------------------------------------
 
     def end(self, ending: Ending, *, flushing: bool = False) -> None:
-        """End this connection: at once, or after what was written has been sent. Idempotent."""
+        """Close this connection at once, or with `flushing` after sending buffered data. Idempotent."""
         if self.ended:
             return
         if self.stream is not None and flushing:
@@ -420,8 +421,8 @@ class Connection(asyncio.Protocol):
 def write_apart(stream: asyncio.Transport, pieces: Sequence[bytes | memoryview]) -> None:
     """Write pieces in order without joining large ones.
 
-    Transports that inherit `writelines` (asyncio's sockets before Python 3.12) would join them all. Theirs
-    are written one by one, as views: of those only what the socket does not take at once is copied.
+    The inherited `writelines` (asyncio's sockets before Python 3.12) would join them all. Such transports get
+    one view at a time, and copy only the bytes that the socket does not accept at once.
     """
     if type(stream).writelines is not asyncio.WriteTransport.writelines:
         stream.writelines(pieces)

@@ -1,8 +1,7 @@
-"""Exceptions across the wire: the one place that maps an exception to a `Failure` and back.
+"""Converts exceptions to `Failure` messages and back.
 
-What must survive the trip is the answer to "was it applied?". An exception this library does not raise on
-purpose says nothing about that, so it arrives as `IndeterminateError`, as does a code this version does
-not know.
+The conversion preserves whether the request was applied. An unexpected exception or an unknown code does not
+reveal that, so the caller gets an `IndeterminateError`.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from cache.errors import (
 )
 
 TEXT_MAX: Final = 1000
-"""Characters of an error's text that travel."""
+"""Maximum characters of an error's text that are sent."""
 
 _EXCEPTIONS: Final[Mapping[int, type[CacheError]]] = MappingProxyType(
     {
@@ -47,7 +46,7 @@ _EXCEPTIONS: Final[Mapping[int, type[CacheError]]] = MappingProxyType(
     }
 )
 
-# Most special first: the first class that matches decides.
+# Most specific first, because the first matching class decides.
 _CODES: Final[tuple[tuple[type[CacheError], int], ...]] = (
     (NotOwnerError, messages.CODE_NOT_OWNER),
     (NoQuorumError, messages.CODE_NO_QUORUM),
@@ -59,7 +58,7 @@ _CODES: Final[tuple[tuple[type[CacheError], int], ...]] = (
     (ClosedError, messages.CODE_CLOSED),
     (RemoteProtocolError, messages.CODE_BAD_REQUEST),
     (CodecError, messages.CODE_BAD_REQUEST),
-    (ConfigError, messages.CODE_BAD_REQUEST),  # of a map that a client named
+    (ConfigError, messages.CODE_BAD_REQUEST),  # A client named an invalid map.
 )
 
 
@@ -69,9 +68,9 @@ def failure_to_exception(failure: Failure) -> CacheError:
 
 
 def exception_to_failure(error: BaseException) -> Failure:
-    """Return the `Failure` that tells a peer about `error`.
+    """Return the `Failure` that reports `error` to a peer.
 
-    Only exceptions of this library carry their text across; that of others may hold user values.
+    Only this library's exceptions include their text, because other texts may contain user values.
     """
     for error_type, code in _CODES:
         if isinstance(error, error_type):

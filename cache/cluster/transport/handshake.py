@@ -1,6 +1,6 @@
-"""The handshake of a stream: who is calling, for which cluster, and the proof that both know the secret.
+"""The handshake of a stream: identifies both sides and their cluster, and proves that both know the secret.
 
-Pure: greetings in, greetings out; `connection.py` carries them. Nothing else is parsed before it is done.
+Pure: `connection.py` carries the greetings, and parses nothing else until the handshake is done.
 
     initiator                    acceptor
     Hello            ->          checks it
@@ -8,16 +8,16 @@ Pure: greetings in, greetings out; `connection.py` carries them. Nothing else is
     Proof            ->          verifies it
     verifies it      <-          Proof
 
-Either side may answer with `Refusal(reason)` instead of its next greeting, and the stream ends. An acceptor
-answers a good proof with `NoPlace(reason)` while it has as many streams as it may have. A proof is a
-keyed hash over the sender's role and both hellos as they travelled: each hello holds a fresh nonce, so a
-proof cannot be replayed; the role differs, so it cannot be sent back to its author. The initiator proves
-first, so that a stranger learns nothing that was made with the secret.
+Either side may send `Refusal(reason)` instead of its next greeting, which ends the stream. An acceptor at its
+connection limit responds to a valid proof with `NoPlace(reason)`.
 
-A side may have a ring of secrets, while they are rotated. The initiator then proves with each of them, in
-one `Proof`; the acceptor looks for one that it has too and answers with that one alone. So two rings with a
-common secret agree without naming it: a key identifier would let strangers guess at secrets offline. With one
-secret the bytes are those of a cluster that never heard of rings.
+A proof is a keyed hash of the sender's role and both encoded hellos. The fresh nonce in each hello prevents
+replay, and the role prevents reflection. The initiator proves first, so an unauthenticated caller receives
+nothing derived from the secret.
+
+During rotation a side has several secrets. The initiator puts a hash for each into one `Proof`, and the
+acceptor responds with one that both have. Neither names the secret, because a key identifier would allow
+offline guessing.
 """
 
 from __future__ import annotations
@@ -36,21 +36,21 @@ from cache.errors import RemoteProtocolError
 NONCE_BYTES: Final = 16
 MAC_BYTES: Final = 32
 PROOFS_MAX: Final = 4
-"""Keyed hashes looked at in one proof: the most secrets that a ring may have."""
+"""Maximum hashes in one proof, and so the maximum number of secrets."""
 
 QUOTED_MAX: Final = 128
 """Characters of a peer's text that are repeated in a reason or a log line."""
 
 
 class Side(Enum):
-    """Which side of the stream this is; the value enters the proof."""
+    """A side of the stream. The value is hashed into the proof."""
 
     INITIATOR = b"initiator"
     ACCEPTOR = b"acceptor"
 
 
 class HandshakeState(Enum):
-    """Where a handshake stands. EXPECT_HELLO -> EXPECT_PROOF -> DONE; REFUSED from any but DONE."""
+    """State of a handshake: EXPECT_HELLO -> EXPECT_PROOF -> DONE, or REFUSED from any state but DONE."""
 
     EXPECT_HELLO = auto()
     EXPECT_PROOF = auto()
@@ -85,10 +85,10 @@ class Handshake:
     """One side of one handshake.
 
     Args:
-        key: what `derive_key` made of this side's secret, or of its ring of them.
+        key: the result of `derive_key` for this side's secrets.
 
-    `peer` is the other side's hello once it was accepted; `reason` says why the state is REFUSED,
-    `refused_by_peer` who refused, and `is_full` that it was for want of a place.
+    `peer` is the other side's hello, once accepted. In state REFUSED, `reason` says why, `refused_by_peer`
+    which side rejected, and `is_full` whether a connection limit was the cause.
     """
 
     def __init__(self, role: Side, hello: Hello, key: bytes | tuple[bytes, ...] | None) -> None:
@@ -98,7 +98,7 @@ class Handshake:
         self.refused_by_peer = False
         self.is_full = False
         self.admit: Callable[[Hello], str | None] = lambda hello: None
-        """Called by an acceptor with a proven hello; returns why there is no place for the peer, or None."""
+        """The acceptor calls this with an authenticated hello. Returns the limit that is reached, or None."""
         self._role = role
         self._hello = hello
         self._hello_body = encode_message(hello)
@@ -160,10 +160,10 @@ class Handshake:
         return [self._encode(Proof(self._proof(Side.ACCEPTOR, common)))] if acceptor else []
 
     def stream_keys(self) -> tuple[bytes, bytes] | None:
-        """Return the keys of what this side sends and of what it receives, None without a secret.
+        """Return the keys for sending and for receiving, or None without a secret.
 
-        They are made of the common secret and both hellos. So whoever relays a handshake between two sides
-        that know the secret does not know them.
+        They derive from the common secret and both hellos, so an attacker who only relays the handshake does
+        not know them.
         """
         if self._common is None:
             return None
@@ -177,7 +177,7 @@ class Handshake:
         return digest.digest()
 
     def _common_keys(self, author: Side, proven: bytes) -> tuple[bytes, ...] | None:
-        """Return the first key of ours with which `proven` was made (none without a secret), or None."""
+        """Return a tuple of the first own key that matches `proven`, empty without a secret, or else None."""
         if not self._keys:
             return None if proven else ()
         # Only an initiator has to prove with several keys: an acceptor knows which one is common.
@@ -267,5 +267,5 @@ def _differs(what: str, theirs: object, ours: object) -> str:
 
 
 def quote(value: object) -> str:
-    """Return a peer's value for a reason or a log line: escaped and cut."""
+    """Return a peer's value, escaped and truncated for a reason or a log line."""
     return repr(value)[:QUOTED_MAX]

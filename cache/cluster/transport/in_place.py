@@ -1,8 +1,8 @@
-"""Receiving large bodies where they stay: straight from the socket, without pieces to put together.
+"""Receives large bodies straight from the socket into their final buffer.
 
-Small frames are received as pieces of bytes, which costs less for them. So a stream has two protocols: its
-connection, and this one, which takes over when a large body has begun (`FrameParser.body`) and gives the
-stream back when something else comes. Streams that are no plain sockets (TLS, simulated) always bring pieces.
+Small frames are cheaper to receive as `bytes`, so a stream switches between two protocols. `InPlace` takes
+over when a large body begins (`FrameParser.body`), and switches back when other data follows. TLS and
+simulated streams never switch.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ from typing import Final
 from cache.cluster.wire.frames import DETACHED, FrameParser
 
 BETWEEN_BYTES: Final = 512
-"""Read at once between two large bodies: what stands there is a header or two, and small messages. Of the
-next large body no more than that is copied."""
+"""Bytes read at once after a large body: enough for a few headers and small messages. At most this much of
+the next large body is copied.
+"""
 
 
 class InPlace(asyncio.BufferedProtocol):
@@ -44,23 +45,23 @@ class InPlace(asyncio.BufferedProtocol):
         self.resume_writing = protocol.resume_writing  # type: ignore[method-assign]
 
     def begin(self) -> None:
-        """Take over, until what comes next is no large body."""
+        """Take over the stream for as long as large bodies follow each other."""
         if not self._active:
             self._active = True
             self._stream.set_protocol(self)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """Return the rest of the body, or room for what comes after it."""
+        """Return the unfilled part of the body, or a buffer for the data after it."""
         body = self._parser.body
         if body is None or body.is_complete:
             return memoryview(self._between)
         return body.rest()
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Go on with the body, or see what comes after it.
+        """Advance the body, or pass on the data after it.
 
-        A detached value is left with the parser until then: the event loop holds its memory while this
-        runs, and it would have to be copied. Nothing happens before its message comes anyway.
+        A complete out-of-band value stays in the parser until more data arrives. The event loop still holds
+        its buffer, so taking it now would copy it, and it is not needed before its message.
         """
         body = self._parser.body
         if body is not None and not body.is_complete:

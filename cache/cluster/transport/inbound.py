@@ -1,8 +1,8 @@
-"""The serving end of a stream: requests and notices in, replies out.
+"""The serving end of a stream: receives requests and one-way messages, and sends replies.
 
-A handler runs inside `data_received`. When it returns a reply, that leaves with this tick's batch and no task
-or future is made; when it returns a future, a callback answers; only a coroutine costs a task.
-Replies that the peer does not read stop the reading of its requests, so a slow reader stops itself.
+A handler runs inside `data_received`. A returned reply joins the current batch, a returned future gets a
+callback, and only a coroutine costs a task. While the peer does not read its replies, this end stops reading
+its requests.
 """
 
 from __future__ import annotations
@@ -40,38 +40,38 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """Who is on the other end of an inbound connection."""
+    """The caller on an inbound connection."""
 
     member: MemberId | None
-    """None: a client, not a member."""
+    """Id of the calling member, or None for a client."""
 
     address: Address | None
     """Advertised address of the member."""
 
     nonce: bytes = field(default=b"", compare=False, repr=False)
-    """What the caller drew for this connection."""
+    """The caller's handshake nonce for this connection."""
 
     @property
     def key(self) -> str:
-        """What tells this caller from all others: a member's id, else that of the connection."""
+        """Unique key of the caller: the member's id, or the connection's nonce for a client."""
         return self.member or self.nonce.hex()
 
 
 Handler = Callable[[Any, Peer], Reply | Awaitable[Reply]]
-"""Any: each handler takes its own request type; `RpcEndpoint.register` ties the two together."""
+"""Serves one type of request. `RpcEndpoint.register` checks the type that is `Any` here."""
 
 NoticeHandler = Callable[[Any, Peer], None]
-"""Any: each handler takes its own type, see `RpcEndpoint.register_notice`."""
+"""Handles one type of one-way message. `RpcEndpoint.register_notice` checks the type that is `Any` here."""
 
 
 class InboundConnection(Connection):
     """One accepted stream.
 
     Args:
-        handlers: by request type; other requests are answered with a failure.
-        notice_handlers: by type; other notices are ignored and counted.
+        handlers: handlers by request type. Other requests get a failure.
+        notice_handlers: handlers by type of one-way message. Other messages are counted and ignored.
         on_ended: called with this connection when it has ended.
-        backlog: bounds what the clients of this member leave unread.
+        backlog: limits the unread replies of this member's clients.
     """
 
     def __init__(
@@ -97,7 +97,7 @@ class InboundConnection(Connection):
         self._handshake_timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Wait for the caller's hello, but not for ever."""
+        """Start the handshake and its timeout."""
         super().connection_made(transport)
         if self.ended:
             return
@@ -106,7 +106,7 @@ class InboundConnection(Connection):
         self._handshake_timer = loop.call_later(delay, self._handshake_timed_out)
 
     def established(self, peer: Hello) -> None:
-        """Remember who calls."""
+        """Record the caller, and lower the buffer limit for a client."""
         self._stop_timer()
         self._peer = Peer(MemberId(peer.member) or None, Address(peer.address) or None, peer.nonce)
         if not peer.member and self.stream is not None:
@@ -114,7 +114,7 @@ class InboundConnection(Connection):
             self.stream.set_write_buffer_limits(high=self._reply_bytes_max)
 
     def receive(self, kind: int, request_id: int, body: bytes) -> None:
-        """Serve a request, a notice or a heartbeat."""
+        """Handle a request, a one-way message or a ping."""
         if kind != frames.REQUEST:
             self._receive_rare(kind, request_id, body)
             return
@@ -134,7 +134,7 @@ class InboundConnection(Connection):
             return
         try:
             result = handler(request, self._peer)
-        except Exception as error:  # noqa: BLE001 - the root of a request: this is its answer
+        except Exception as error:  # noqa: BLE001 - the error becomes the reply
             self._fail(request_id, self._describe(request, error))
             return
         if isinstance(result, msgspec.Struct):
@@ -143,18 +143,18 @@ class InboundConnection(Connection):
             self._await(request_id, request, result)
 
     def on_end(self, ending: Ending) -> None:
-        """Forget this connection; handlers that still run finish unheard."""
+        """Deregister this connection. Running handlers finish, and their replies are dropped."""
         self._held.clear()
         self._backlog.discard(self)
         self._on_ended(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The stream is gone."""
+        """Cancel the handshake timeout and end the connection."""
         self._stop_timer()
         super().connection_lost(exc)
 
     def _handshake_timed_out(self) -> None:
-        """Also the limit for a refusal that the peer does not read."""
+        """Abort the stream, even if it only waits for the peer to read a rejection."""
         self._handshake_timer = None
         self.context.handshake_timeouts.add()
         self.end(Ending("no handshake in time"))
@@ -184,14 +184,14 @@ class InboundConnection(Connection):
                 return
 
     def pause_writing(self) -> None:
-        """The peer does not read its replies: stop reading its requests."""
+        """Stop reading requests, because the peer does not read its replies."""
         super().pause_writing()
         if self.stream is not None and not self.stream.is_closing():
             self.stream.pause_reading()
             self._count_soon()
 
     def _count_soon(self) -> None:
-        """Report a client's unread bytes once in this tick, outside the transport's own call."""
+        """Report a client's unread bytes once per loop iteration, outside the transport's callback."""
         if self._peer.member is None and not self._is_count_due:
             self._is_count_due = True
             self.loop.call_soon(self._count)
@@ -208,7 +208,7 @@ class InboundConnection(Connection):
         self.end(Ending(reason))
 
     def resume_writing(self) -> None:
-        """The peer reads again."""
+        """Handle the deferred frames and resume reading."""
         super().resume_writing()
         self._backlog.discard(self)
         held, self._held = self._held, []

@@ -8,7 +8,7 @@ from typing import Protocol
 
 
 class HasDescriptor(Protocol):
-    """A socket, as event loops show theirs."""
+    """A socket, or an event loop's wrapper of one."""
 
     def fileno(self) -> int:
         """Return the descriptor; negative when closed."""
@@ -16,12 +16,12 @@ class HasDescriptor(Protocol):
 
 
 def let_go(sockets: Iterable[HasDescriptor]) -> None:
-    """Take sockets away from this forked child; their parent keeps them, and nothing is sent.
+    """Release inherited sockets in a forked child. The parent keeps them, and nothing is sent.
 
-    Without this a port would stay taken, and a stream would stay open, until the child ends too. The usual
-    ways to close will not do: TLS would say goodbye, and the event loop would take the socket out of its
-    selector, which is the parent's as well. So each descriptor is made to mean the null device: it stays
-    allocated, and whatever closes it later closes nothing else.
+    Otherwise ports and streams would stay open until the child exits. A normal close is wrong, because TLS
+    would send its shutdown and the event loop would remove the socket from the selector that the parent
+    shares. Each descriptor is redirected to the null device instead. It stays allocated, so a later close
+    cannot hit an unrelated file.
     """
     null = os.open(os.devnull, os.O_RDWR)
     try:

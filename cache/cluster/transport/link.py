@@ -1,12 +1,12 @@
-"""The calling end of a stream: one link per peer address, shared by every call to it.
+"""The calling end of a stream: one link per peer address, shared by all calls to it.
 
-A link lives once: connecting, then open, then ended; the next call makes a new one. Calls made while it is
-connecting wait for the handshake. Whether a call was *sent* decides what it raises at the end, because
-only a call that never left this process is known not to have been applied.
+A link is connecting, then open, then ended. The next call creates a new one. Calls wait for the handshake.
+When a link ends, a call's error depends on whether it was *sent*, because only an unsent call is known not to
+have been applied.
 
-A connection to a process that is stopped or unplugged looks alive to the kernel for minutes. So while calls
-wait, silence is answered with a PING, and silence after that ends the link. Nothing answers a notice, so a
-PING also carries the number of notices sent before it: until its PONG comes back the link is watched, too.
+A connection to a paused or unplugged process looks alive to the kernel for minutes. So if nothing arrives
+while calls are pending, the link sends a PING, and ends if still nothing arrives. One-way messages get no
+reply, so a PING carries their count, and the link is monitored until a PONG confirms that count.
 """
 
 from __future__ import annotations
@@ -35,19 +35,20 @@ from cache.errors import (
 )
 
 SILENCE_BEFORE_PING: Final = 0.5
-"""Seconds without a byte from the peer, while calls wait, after which it is asked for a sign of life."""
+"""Seconds without data from the peer, while calls are pending, before a ping is sent."""
 
 SILENCE_AFTER_PING: Final = 3.0
-"""Seconds without a byte after that ping, after which the link is given up."""
+"""Seconds without data after a ping before the link is closed."""
 
 CONNECT_TIMEOUT: Final = 2.0
-"""Seconds for the stream itself to open. The kernel repeats a lost SYN after 1, 3, 7 … s: after a cut a new
-attempt is much sooner through than an old one."""
+"""Seconds for the stream to open. The kernel retransmits a lost SYN after 1, 3, 7 … s, so after an outage a
+new attempt succeeds much sooner than an old one.
+"""
 
 ELSEWHERE: Final = "a member that advertises another address answers here"
 
 CONGESTION_BYTES: Final = 1024 * 1024
-"""Below this many bytes in the transport's buffer their exact number is not asked for."""
+"""Size below which the transport's write buffer is not measured for each call."""
 
 
 class Link(Connection):
@@ -77,25 +78,25 @@ class Link(Connection):
         self._on_refused = on_refused
         self._open = False
         self._is_elsewhere = False
-        """Another member answers at this address than the one that advertises it."""
+        """Whether the member that responds at this address advertises a different one."""
         self._opened: asyncio.Future[None] | None = None
         self._connecting: asyncio.Task[None] | None = None
         self._pending: dict[int, tuple[asyncio.Future[Reply], float]] = {}
         self._unsent: dict[int, tuple[bytes, Detached, bool]] = {}
-        """Calls that wait for the handshake, each with whether anybody may get it."""
+        """Calls that wait for the handshake: body, out-of-band values and the `anybody` flag."""
         self._unsent_notices: list[bytes] = []
         self._unsent_bytes = 0
         self._notice_count = 0
         self._arrived_count = 0
-        """Notices that a PONG says have arrived."""
+        """Number of one-way messages that a PONG has confirmed."""
         self._last_id = 0
         self._heard_at = 0.0
         self._pinged_at: float | None = None
         self._unwritten_bytes = 0
         self.was_unreachable = False
-        """The stream did not open, or the peer fell silent: set before the link ends."""
+        """Whether the stream failed to open or the peer stopped responding. Set before the link ends."""
         self._overdue = False
-        """A call timed out, and nothing was heard since: the next one does not start the watch anew."""
+        """Whether nothing has arrived since a call timed out. New calls then do not reset `_heard_at`."""
 
     def start(self, transport: Transport) -> None:
         """Begin to connect.
@@ -139,13 +140,13 @@ class Link(Connection):
     def call(
         self, request: Request, deadline: float, now: float, *, anybody: bool
     ) -> asyncio.Future[Reply]:
-        """Send a request, or keep it until the handshake is complete.
+        """Send a request, or queue it until the handshake is complete.
 
-        With `anybody`, it may go to a member that advertises another address.
+        With `anybody`, the request may go to a member that advertises another address.
 
         Raises:
-            UnavailableError: it may not, and such a member answers.
-            OverloadedError: too many calls, or bytes, wait already.
+            UnavailableError: the peer advertises another address, and `anybody` is False.
+            OverloadedError: too many calls or bytes are pending.
             CodecError: the request cannot be encoded or is over the frame limit.
         """
         if self._is_elsewhere and not anybody:
@@ -171,12 +172,12 @@ class Link(Connection):
         return future
 
     def notify(self, notice: Notice, now: float) -> None:
-        """Write a notice in this tick, or once the link is open; lost with the link.
+        """Send a one-way message, or queue it until the link is open. It is lost if the link fails.
 
         Raises:
-            OverloadedError: too many notices wait for the link to open, or bytes to be written.
-            CodecError: the notice cannot be encoded or is over the frame limit.
-            UnavailableError: a member that advertises another address answers.
+            OverloadedError: too many messages or bytes are queued.
+            CodecError: the message cannot be encoded or is over the frame limit.
+            UnavailableError: the peer advertises another address.
         """
         if self._is_elsewhere:
             raise self._error(UnavailableError, ELSEWHERE)
@@ -191,7 +192,7 @@ class Link(Connection):
             self._unsent_bytes += len(body)
 
     def _begin_watch(self, now: float) -> None:
-        """Count silence from now on, unless it counts already."""
+        """Start measuring the time without data from the peer, unless it is being measured already."""
         if not self._pending and not self._overdue and self._arrived_count == self._notice_count:
             self._heard_at = now
             self._pinged_at = None
@@ -216,7 +217,7 @@ class Link(Connection):
             )
 
     def established(self, peer: Hello) -> None:
-        """Send the calls and notices that waited for this."""
+        """Send the calls and one-way messages that waited for the handshake."""
         self._open = True
         self._is_elsewhere = bool(peer.address) and peer.address != self.address
         self.context.links_opened.add()
@@ -264,7 +265,7 @@ class Link(Connection):
     # -- time --------------------------------------------------------------------------------------
 
     def sweep(self, now: float) -> float:
-        """Time out calls and watch for silence; return when to come again at the latest (inf: never)."""
+        """Time out calls and check that the peer responds. Return the next sweep's deadline, or infinity."""
         soonest = math.inf
         over: list[int] = []
         for request_id, (future, deadline) in self._pending.items():
@@ -318,7 +319,7 @@ class Link(Connection):
         """Whether the handshake was completed and the link has not ended."""
         return self._open
 
-    # -- the end -----------------------------------------------------------------------------------
+    # -- closing -----------------------------------------------------------------------------------
 
     def on_end(self, ending: Ending) -> None:
         """Fail every call that waits."""

@@ -1,8 +1,7 @@
-"""Requests, replies and notices between members: the endpoint that owns every stream of a node.
+"""The endpoint that owns every stream of a node: requests, replies and one-way messages (`Notice`).
 
-Outgoing: one multiplexed link per peer address, opened by the first call or notice and reopened by the first
-one after it broke. Incoming: requests and notices of registered types only. Deadlines are kept by one sweep
-over all calls, never by a timer per call.
+Each peer address has one multiplexed link, opened or reopened on demand. Only registered message types are
+served. One periodic sweep enforces the deadlines of all calls, so a call needs no timer.
 """
 
 from __future__ import annotations
@@ -68,13 +67,13 @@ class RpcEndpoint:
         self.address: Address | None = None
         """Advertised address, set by the node once it is bound."""
         self.guard: LoopGuard | None = None
-        """Where calls may come from, set by the node; a client is not so particular."""
+        """Checks the thread and process of each call. A node sets it, and a client does not."""
         self.on_refused: Callable[[Address], None] | None = None
         """Called with an address when a connection to it is refused by the operating system."""
         self.on_lost: Callable[[Address], None] | None = None
         """Called with the address when an open link to it broke: a hint, not a proof."""
         self.on_unreachable: Callable[[Address], None] | None = None
-        """Called with an address to which no link opened, or whose link fell silent."""
+        """Called with an address to which no link opened, or whose peer stopped responding."""
         self._transport = transport
         self._config = config
         self._member = member
@@ -87,7 +86,7 @@ class RpcEndpoint:
         self._notice_handlers: dict[type, NoticeHandler] = {}
         self._links: dict[Address, Link] = {}
         self._dead: dict[Address, None] = {}
-        """Where members listened that are dead, see `set_dead`."""
+        """Addresses of dead members, see `set_dead`."""
         self._inbound: dict[InboundConnection, None] = {}
         self._newcomers: dict[InboundConnection, None] = {}
         """Inbound streams whose handshake is not complete, in the order of their arrival."""
@@ -104,14 +103,14 @@ class RpcEndpoint:
     def register(
         self, message_type: type[M], handler: Callable[[M, Peer], Reply | Awaitable[Reply]]
     ) -> None:
-        """Serve requests of that type. The handler runs on the loop; what it raises is the answer."""
+        """Serve requests of one type. The handler runs on the loop, and its exceptions go to the caller."""
         assert message_type not in self._handlers, f"{message_type.__name__} has a handler already"
         self._handlers[message_type] = handler
 
     def register_notice(self, message_type: type[M], handler: Callable[[M, Peer], None]) -> None:
-        """Take notices of that type. The handler runs on the loop; what it raises is only logged.
+        """Handle one-way messages of one type. The handler runs on the loop, and its exceptions are logged.
 
-        The peer may be a client: a notice that only members may send is the handler's to ignore.
+        The peer may be a client. The handler must ignore messages that only members may send.
         """
         name = message_type.__name__
         assert message_type not in self._notice_handlers, f"{name} has a handler already"
@@ -140,10 +139,10 @@ class RpcEndpoint:
         return connection
 
     def _admit(self, connection: InboundConnection, caller: Hello) -> str | None:
-        """Give a caller that has proven itself a place, or return why there is none.
+        """Admit an authenticated caller, or return which limit prevents that.
 
-        Members have places of their own. Otherwise clients, which try again as soon as they are refused,
-        would lock out a member that restarts.
+        Members have a separate limit. Otherwise clients, which retry as soon as they are rejected, would lock
+        out a member that restarts.
         """
         limits = self._config.limits
         if caller.member:
@@ -164,18 +163,18 @@ class RpcEndpoint:
     def call(
         self, to: Address, request: Request, *, timeout: float, anybody: bool = False
     ) -> asyncio.Future[Reply]:
-        """Send `request` to the member at `to`; the future settles within about `timeout` seconds.
+        """Send `request` to the member at `to`. The future settles within approximately `timeout` seconds.
 
-        With `anybody`, it goes to whoever answers at that address: to find members, and to see whether a dead
-        one is back. Other calls of a member fail at once when it is dead, or when another one answers there.
+        A member's call fails at once if the target is dead or a different member responds at `to`. `anybody`
+        turns both checks off, for finding members and for probing whether a dead one is back.
 
-        The future's result is never a `Failure`; it raises what the handler raised, or
-            UnavailableError: not sent (no connection, refused, not in time, the member is dead, or another
-                one answers at its address).
-            JoinRefusedError: one side refused the other during the handshake.
-            OverloadedError: not sent, too many calls or bytes wait for this peer, or it has no place for a
-                further connection.
-            CodecError: not sent, the request is over the frame limit.
+        The future never returns a `Failure`. It raises the handler's error, or:
+            UnavailableError: not sent, because no connection opened in time, the member is dead, or a
+                different member responds at its address.
+            JoinRefusedError: one side rejected the other during the handshake.
+            OverloadedError: not sent, because too many calls or bytes are pending for this peer, or the peer
+                is at its connection limit.
+            CodecError: not sent, because the request is over the frame limit.
             ClosedError: this endpoint is closed.
             OperationTimeoutError, ConnectionLostError: sent, outcome unknown.
 
@@ -203,14 +202,14 @@ class RpcEndpoint:
         return future
 
     def notify(self, to: Address, notice: Notice) -> bool:
-        """Tell the member at `to`, best effort: no answer, no retry, no error.
+        """Send a one-way message to the member at `to`, best effort: no reply, no retry, no error.
 
-        Notices of one tick leave in one write, in order, as long as the link lives; what the peer's system
-        accepted may still be lost with it. A notice opens the link when there is none, and waits for it:
-        `limits.in_flight_max` of them at most, and `limits.send_buffer_bytes_max` bytes.
+        The messages of one loop iteration go out in order in one write. They may be lost if the link fails,
+        even after the peer's system accepted them. A message opens a link if necessary and waits for it, up
+        to `limits.in_flight_max` messages and `limits.send_buffer_bytes_max` bytes.
 
         Returns:
-            False: dropped here, and counted in `rpc.notices_dropped`. True says little: it may be lost.
+            False if the message was dropped here (`rpc.notices_dropped`). True does not mean delivered.
 
         Raises:
             WrongLoopError, ForkedProcessError: called from another thread or process.
@@ -248,10 +247,10 @@ class RpcEndpoint:
             link.end(Ending("the member is dead"))
 
     def set_dead(self, addresses: Iterable[Address]) -> None:
-        """Fail the calls that wait for these addresses, and further ones until the next `set_dead`.
+        """Fail pending calls to these addresses, and further ones until the next `set_dead`.
 
-        A connection to a process that hangs opens, and a call on it waits until its time is up. So whoever
-        repeats a call before the next table names another owner must not reach the dead member again.
+        A connection to a hung process still opens, and a call on it waits for its whole timeout. A retry
+        before the next table names a new owner must therefore not reach the dead member.
         """
         known, self._dead = self._dead, dict.fromkeys(addresses)
         for address in self._dead:
@@ -259,7 +258,7 @@ class RpcEndpoint:
                 self.disconnect(address)
 
     async def close(self) -> None:
-        """Fail every call with `ClosedError`, write out what was answered, end every stream; idempotent."""
+        """Fail every call with `ClosedError`, flush finished replies and close every stream. Idempotent."""
         self._closed = True
         self._stop_sweep()
         connections: list[Connection] = [*self._links.values(), *self._inbound]
@@ -331,9 +330,13 @@ class RpcEndpoint:
     def _sweep(self) -> None:
         """Time out calls on every link.
 
-        1. The loop is held up (a long callback, a stopped process). 2. Replies arrive meanwhile.
-        3. The loop runs timers before it reads sockets. So a sweep that is late lets the loop read
-        once before it judges; only once, lest a loop that is always late never times anything out.
+        A late sweep first lets the loop read, because it could otherwise time out calls that have a reply:
+
+        1. The loop stalls (a long callback, a paused process).
+        2. Replies arrive during the stall.
+        3. The loop runs timers before it reads sockets.
+
+        It defers only once, so that calls still time out on a loop that is always late.
         """
         now = self._clock.monotonic()
         late = now - self._sweep_at > SWEEP_LATENESS_MAX

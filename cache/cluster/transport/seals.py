@@ -28,7 +28,7 @@ TAG_BYTES: Final = 16
 HEADER_BYTES: Final = LENGTH_BYTES + TAG_BYTES
 
 PAYLOAD_BYTES_MAX: Final = 128 * 1024
-"""Largest payload of a record: the receiver holds so many bytes before it can verify them."""
+"""Largest payload of a record. The receiver must buffer a whole payload before it can verify it."""
 
 
 CREDENTIALS: Final = struct.Struct("3i")
@@ -36,10 +36,10 @@ CREDENTIALS: Final = struct.Struct("3i")
 
 
 def is_of_same_user(stream: socket.socket) -> bool:
-    """Return whether a stream is a Unix socket whose other side is a process of this very user.
+    """Return whether a stream is a Unix socket to a process of the same user.
 
-    The kernel vouches for it, and nobody else can write to such a stream. The answer is False on systems
-    without `SO_PEERCRED`.
+    The kernel verifies this, and no other user can write to such a stream. Always False on systems without
+    `SO_PEERCRED`.
     """
     if stream.family != getattr(socket, "AF_UNIX", None) or not hasattr(socket, "SO_PEERCRED"):
         return False
@@ -49,10 +49,10 @@ def is_of_same_user(stream: socket.socket) -> bool:
 
 
 class Sealer:
-    """Makes the records of one direction of a stream.
+    """Creates the records of one direction of a stream.
 
     Args:
-        key: of this direction, at most 64 bytes.
+        key: this direction's key, at most 64 bytes.
     """
 
     __slots__ = ("_hash",)
@@ -61,7 +61,7 @@ class Sealer:
         self._hash = hashlib.blake2b(key=key, digest_size=TAG_BYTES)
 
     def seal(self, payload: bytes | memoryview) -> bytes:
-        """Return the record of a payload without the payload itself, which follows it."""
+        """Return the record header to send before `payload`."""
         self._hash.update(payload)
         return len(payload).to_bytes(LENGTH_BYTES, "big") + self._hash.digest()
 
@@ -76,10 +76,10 @@ class Sealer:
 
 
 class Opener:
-    """Verifies the records of one direction of a stream; holds at most one incomplete record.
+    """Verifies the records of one direction of a stream. Buffers at most one incomplete record.
 
     Args:
-        key: of this direction.
+        key: this direction's key.
     """
 
     __slots__ = ("_hash", "_needed", "_partial")
@@ -90,11 +90,10 @@ class Opener:
         self._needed = 0
 
     def open(self, data: bytes) -> bytes:
-        """Take the next bytes of the stream; return the payloads that are verified now, joined.
+        """Consume the next bytes of the stream and return the newly verified payloads, joined.
 
         Raises:
-            RemoteProtocolError: these bytes are not what the other side sent, or no record at all. The stream
-                must end then.
+            RemoteProtocolError: a record is forged or malformed. The caller must close the stream.
         """
         if self._partial:
             self._partial += data

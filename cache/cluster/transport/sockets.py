@@ -1,11 +1,10 @@
-"""Real sockets: UDP packets and TCP streams on one port number, on whatever event loop runs.
+"""Real sockets: UDP packets and TCP streams on one port number, on any event loop.
 
-Between processes of one host, streams may use Unix sockets instead (`StreamPaths`): the same bytes, TLS
-included, by a shorter way. Whenever that fails, TCP is tried, and what TCP says counts. Packets stay on UDP.
+Streams within one host may use Unix sockets (`StreamPaths`), with the same bytes, including TLS. If that
+fails, TCP is tried and its result counts. With TLS (`tls.py`), a stream reaches its protocol only after the
+certificates are verified. Packets always use plain UDP.
 
-With TLS (`tls.py`) a stream is handed on once its certificates are verified; packets stay as they are.
-Names of hosts are resolved by the loop. A packet to a name that is not resolved yet waits in a short
-queue; beyond that it is dropped, as packets may be.
+The loop resolves host names. Packets to an unresolved name wait in a short queue, and overflow is dropped.
 """
 
 from __future__ import annotations
@@ -34,51 +33,52 @@ from cache.metrics import Metrics
 logger = logging.getLogger(__name__)
 
 CLOSING_TURNS: Final = 5
-"""Turns of the event loop until all is closed. A stream that was accepted in the turn of `close` takes three
-more: its transport is made, its protocol is told and aborts it, and its socket is closed."""
+"""Loop iterations until all sockets are closed. A stream accepted in the iteration of `close` needs three
+more: to create its transport, to notify its protocol, which aborts it, and to close its socket.
+"""
 
 BIND_ATTEMPTS: Final = 32
-"""With port 0: how often another port is tried when its UDP twin is taken."""
+"""Ports tried for port 0, because a free TCP port may be taken for UDP."""
 
 RESOLVED_SECONDS: Final = 30.0
-"""Seconds for which a host name's address is believed."""
+"""Seconds for which a resolved address is cached."""
 
 RESOLVED_MAX: Final = 4096
-"""Destinations remembered."""
+"""Maximum number of cached addresses."""
 
 WAITING_PACKETS_MAX: Final = 8
 """Packets kept per name while it is being resolved."""
 
 RESOLVING_NAMES_MAX: Final = 64
-"""Names being resolved at once; packets to further ones are dropped. Updates bring names, and each costs a
-thread of the loop's executor, where the addresses of streams are resolved, too."""
+"""Names being resolved at once. Packets to further names are dropped. Membership updates can bring any names,
+and each takes a thread of the loop's executor, which also resolves the addresses of streams.
+"""
 
 PACKET_BUFFER_BYTES_MAX: Final = 1024 * 1024
 """Bytes of packets the operating system has not taken yet; further ones are dropped."""
 
 KEEPALIVE_SECONDS: Final = 60
-"""An idle stream is probed by the kernel, so that those of vanished hosts do not pile up."""
+"""Idle seconds before the kernel probes a stream, so that streams of vanished hosts do not pile up."""
 
 TLS_HANDSHAKE_TIMEOUT: Final = 5.0
-"""Seconds for a stream's TLS handshake, as for the members' own one that follows it."""
+"""Seconds for the TLS handshake, the same as the default for the cluster's handshake after it."""
 
 TLS_CLOSE_TIMEOUT: Final = 1.0
 """Seconds for the other end to confirm the end of TLS; asyncio's 30 would hold sockets for nothing."""
 
 SocketAddress = tuple[Any, ...]
-"""Any: what the socket module uses, (host, port) or (host, port, flow, scope)."""
+"""An address of the socket module: (host, port) or (host, port, flow, scope)."""
 
 
 class SocketTransport:
     """`base.Transport` over the operating system's sockets.
 
     Args:
-        bind: where to listen, `host:port`; port 0 lets the system choose one that is free for both.
-        tls: certificates for streams; None for plain ones.
-        metrics: where `tls.refused` counts streams whose other end did not pass, and `streams.unix` those
-            opened to Unix sockets.
-        paths: Unix sockets of members on this host; None for none.
-        ports: to choose from with port 0; none, the default: the system chooses.
+        bind: address to listen on, `host:port`. Port 0 chooses a port that is free for TCP and UDP.
+        tls: certificates for streams, or None for plain streams.
+        metrics: counts failed TLS handshakes (`tls.refused`) and streams to Unix sockets (`streams.unix`).
+        paths: Unix sockets of the members on this host, if any.
+        ports: candidates for port 0. By default the system chooses.
     """
 
     def __init__(
@@ -139,10 +139,10 @@ class SocketTransport:
         raise OSError(errno.EADDRINUSE, text, self._bind) from clash
 
     def load_tls(self) -> TlsContexts | None:
-        """Read the files of `tls`, once; None without. `listen` and `connect` do it by themselves.
+        """Return the TLS contexts, or None without TLS. Reads the files once; `listen` and `connect` call it.
 
         Raises:
-            ConfigError: a file cannot be read or used; names the field.
+            ConfigError: a file cannot be read or used. The message names the field.
         """
         if self._tls is None and self._tls_config is not None:
             self._tls = TlsContexts(self._tls_config, self._metrics.counter("tls.refused"))
@@ -170,7 +170,7 @@ class SocketTransport:
         return format_address(host, bound)
 
     async def _bind_path(self, on_stream: ProtocolFactory) -> None:
-        """Accept streams on a Unix socket too; without one, TCP does it all."""
+        """Also accept streams on a Unix socket, if possible."""
         path = self._paths.own() if self._paths is not None else None
         if path is None:
             return
@@ -250,7 +250,7 @@ class SocketTransport:
             packets.close()
         for listening in [one for server in servers for one in server.sockets]:
             asyncio.get_running_loop().remove_reader(listening)
-        try:  # asyncio leaves open what was accepted in this turn, if its server is gone in the next.
+        try:  # asyncio leaks a socket accepted in this iteration if its server is closed before the next.
             await asyncio.sleep(0)
         finally:
             for server in servers:
@@ -262,7 +262,7 @@ class SocketTransport:
             await asyncio.sleep(0)
 
     def _forked(self) -> None:
-        """This process is a child: what is open belongs to its parent alone."""
+        """Release the parent's sockets in a forked child."""
         self._closed = True
         held: list[HasDescriptor] = []
         for server in (self._server, self._unix_server):
@@ -299,7 +299,7 @@ def _secured(context: ssl.SSLContext) -> dict[str, Any]:  # Any: arguments of th
 
 
 class _Tracker(asyncio.Protocol):
-    """Sees a stream open, then steps aside, so that the data path costs nothing extra."""
+    """Registers a new stream and then installs the real protocol, so that it adds no cost to the data path."""
 
     def __init__(
         self, track: Callable[[asyncio.Transport], None], factory: ProtocolFactory
@@ -319,11 +319,13 @@ class _Tracker(asyncio.Protocol):
 
 
 class _Secured(asyncio.Protocol):
-    """Gives the protocol of a TLS stream what it is promised: nothing arrives once it has closed.
+    """Keeps data from reaching the protocol of a TLS stream after that protocol has closed the stream.
 
-    1. The protocol closes the stream inside `data_received`. 2. To do so, asyncio's TLS first reads what
-    is there already, 3. and calls the protocol in the middle of its own call to close. An end of file
-    needs no word: TLS closes both directions, and `connection_lost` follows.
+    1. The protocol closes the stream inside `data_received`.
+    2. asyncio's TLS layer first reads the data that it has buffered.
+    3. It calls the protocol again, in the middle of the close.
+
+    `eof_received` is not forwarded, because TLS closes both directions and `connection_lost` follows.
     """
 
     def __init__(self, protocol: asyncio.Protocol, stream: asyncio.Transport) -> None:
@@ -369,9 +371,9 @@ def _bound_socket(host: str, port: int) -> socket.socket:
 async def _resolve(
     host: str, port: int, kind: socket.SocketKind, *, passive: bool = False
 ) -> list[SocketAddress]:
-    """Return the host's socket addresses, IPv4 first: what "localhost" is expected to mean.
+    """Return the host's socket addresses, IPv4 first, as users expect of "localhost".
 
-    A numeric address needs no resolver, whose threads are gone before a program's last words are.
+    A numeric address bypasses the resolver, whose threads are already gone when exit handlers run.
     """
     with contextlib.suppress(ValueError):
         return [(str(ipaddress.ip_address(host)), port)]
@@ -383,7 +385,7 @@ async def _resolve(
 
 
 class _Packets(asyncio.DatagramProtocol):
-    """The UDP side."""
+    """Sends and receives UDP packets, and resolves their destinations."""
 
     def __init__(self, on_packet: PacketHandler) -> None:
         self._on_packet = on_packet
@@ -406,7 +408,7 @@ class _Packets(asyncio.DatagramProtocol):
         self._on_packet(source, data)
 
     def error_received(self, exc: Exception) -> None:
-        """An earlier packet could not be delivered; packets may be lost."""
+        """Ignore the delivery error, because packets are best effort."""
 
     def send(self, to: Address, payload: bytes) -> None:
         now = asyncio.get_running_loop().time()
@@ -428,10 +430,10 @@ class _Packets(asyncio.DatagramProtocol):
             host, port = parse_address(to)
             found = socket.getaddrinfo(host, port, self._family, socket.SOCK_DGRAM, 0, numeric)
         except ValueError:
-            # No address, or a host that no resolver takes (UnicodeError): an update may name any text.
+            # An invalid address or host name (UnicodeError). A membership update may contain any text.
             return
         except OSError:
-            # Not a number: ask the system's resolver in a thread. A future, not a task.
+            # A host name: resolve it in a thread. This needs only a future, not a task.
             if len(self._waiting) >= RESOLVING_NAMES_MAX:
                 return
             self._waiting[to] = [payload]
@@ -467,7 +469,7 @@ class _Packets(asyncio.DatagramProtocol):
         try:
             transport.sendto(payload, where)
         except (OSError, ValueError):
-            # No route, too large, another address family: lost, as packets may be.
+            # No route, too large, or another address family. Packets are best effort.
             return
 
     def sockets(self) -> list[HasDescriptor]:

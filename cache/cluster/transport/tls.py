@@ -1,8 +1,8 @@
-"""Mutual TLS for streams: the two contexts, made from files, and a count of who did not pass.
+"""Mutual TLS for streams: builds both contexts from files and counts failed handshakes.
 
-Both ends show a certificate and verify the other's against the cluster's authorities, before a byte of ours
-is read. TLS 1.3 only: all who speak are ours, so nothing older is needed. No session is resumed, because
-resumption skips the certificate.
+Both ends verify each other's certificate against the cluster's authorities before any cluster data is read.
+Only TLS 1.3 is allowed, because every peer runs this library. Sessions are never resumed, because resumption
+skips the certificate.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from cache.metrics import Counter
 logger = logging.getLogger(__name__)
 
 WARNING_INTERVAL: Final = 1.0
-"""Seconds between two warnings about strangers; the ones between are logged as debug."""
+"""Minimum seconds between two warnings about failed handshakes. Others are logged at debug level."""
 
 _NOT_DONE_YET: Final = (ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
@@ -45,10 +45,9 @@ class TlsContexts:
         self.server.sslobject_class = self.client.sslobject_class = self._watching()
 
     def _watching(self) -> type[ssl.SSLObject]:
-        """Return the class whose failed handshakes are noted.
+        """Return an `SSLObject` class that reports failed handshakes.
 
-        An event loop tells nobody when a stream that it accepts fails here, and this class is where
-        the ssl module lets one look.
+        The event loop does not report them for accepted streams, and this class is the ssl module's hook.
         """
         note = self._note
 

@@ -1,14 +1,13 @@
-"""A disk on virtual time, and a `Storage` on it: what is not synced may be lost, and everything can fail.
+"""A disk on virtual time, and a `Storage` on it. Unsynced data may be lost, and every operation can fail.
 
-A `SimDisk` belongs to a host and outlives its processes; a `SimStorage` is one process's open store.
-What is written is a journal of commits, each with a checksum: first in the system's cache, then, when
-a sync has taken its time, on the platter. A crash of the process loses what was not handed to the
-system; a loss of power keeps some of the unsynced bytes, from the start up to anywhere, so that the
-last commit may be torn in the middle.
+A `SimDisk` belongs to a host and outlives its processes. A `SimStorage` is one process's open store. The disk
+holds a journal of checksummed commits, which stay in the system's cache until a sync completes. A process
+crash loses the data not yet passed to the system. A power loss keeps a random prefix of the unsynced bytes,
+so the last commit may be torn.
 
 ```python
 disk = SimDisk(world.kernel, "host1")
-disk.faults = DiskFaults(lie=0.1)          # one sync in ten only says that it happened
+disk.faults = DiskFaults(lie=0.1)          # one sync in ten falsely reports success
 storage = SimStorage(disk, Identity("c", "n"))
 ...
 process.kill()
@@ -44,25 +43,25 @@ HEADER_BYTES: Final = 12
 
 @dataclass(slots=True)
 class DiskFaults:
-    """What may go wrong, as a part of the occasions (0 to 1) where nothing else is said."""
+    """The faults of a simulated disk. Probabilities range from 0 to 1."""
 
     latency: tuple[float, float] = (0.0005, 0.002)
-    """Seconds that a sync takes: at least, at most."""
+    """Minimum and maximum seconds of a sync."""
     eio: float = 0.0
-    """Syncs that fail; what they were to make durable may be or not."""
+    """Probability that a sync fails. Its data may or may not be durable."""
     lie: float = 0.0
-    """Syncs that make nothing durable and do not say so."""
+    """Probability that a sync reports success but makes nothing durable."""
     flip: float = 0.0
-    """Reads of a record that get one bit wrong; the disk itself has it right."""
+    """Probability that a read returns one wrong bit. The stored record stays intact."""
     torn: float = 0.0
-    """Losses of power that end inside a commit that was not synced, if there is one."""
+    """Probability that a power loss tears the first unsynced commit."""
     full: bool = False
-    """There is no room at all."""
+    """Whether the disk has no free space."""
 
 
 @dataclass(slots=True)
 class SimDisk:
-    """One disk. `happened` counts the faults by name: a test asserts that its fault did happen."""
+    """A simulated disk. `happened` counts faults by name, so that a test can assert that they occurred."""
 
     kernel: Kernel
     name: str
@@ -71,22 +70,22 @@ class SimDisk:
     happened: Counter[str] = field(default_factory=Counter)
     sync_count: int = 0
     user: object = None
-    """Who has it open."""
+    """The storage that has the disk open."""
     name_kept: str | None = None
     """Name of the member whose disk it is."""
     rng: Random = field(init=False)
     _journal: bytearray = field(default_factory=bytearray)
     _synced_bytes: int = 0
     content: SortedRecords = field(default_factory=SortedRecords)
-    """What the system shows to processes: everything that was written, durable or not."""
+    """The records that processes see: everything written, durable or not."""
 
     def __post_init__(self) -> None:
         self.rng = self.kernel.random(f"disk/{self.name}")
 
-    # -- what a process does ---------------------------------------------------------------------
+    # -- operations of a process -----------------------------------------------------------------
 
     def has_room(self, size_bytes: int) -> bool:
-        """Return whether so much more can be written."""
+        """Return whether `size_bytes` more fit on the disk. If not, count a "full" fault."""
         is_full = self.capacity_bytes is not None and (
             len(self._journal) + size_bytes > self.capacity_bytes
         )
@@ -96,11 +95,11 @@ class SimDisk:
         return True
 
     def write(self, frame: bytes) -> None:
-        """Hand bytes to the system."""
+        """Append bytes to the system's cache."""
         self._journal += frame
 
     def sync(self) -> bool:
-        """Make durable what was written; return False when the device says that it failed."""
+        """Make the written data durable. Return False if the device reports a failure."""
         self.sync_count += 1
         if self._happens("eio", self.faults.eio):
             return False
@@ -109,13 +108,13 @@ class SimDisk:
         return True
 
     def keep_name(self, proposed: str) -> str:
-        """Return the name that is kept; keep the proposed one when there is none."""
+        """Return the stored member name, storing `proposed` first if there is none."""
         if self.name_kept is None:
             self.name_kept = proposed
         return self.name_kept
 
     def recover(self) -> None:
-        """Read the journal up to the first commit that is not whole; begin a new one with what it says."""
+        """Replay the journal up to the first incomplete commit, and compact it into a new journal."""
         self.content = SortedRecords()
         data, position = bytes(self._journal), 0
         while changes := _parse(data, position):
@@ -128,12 +127,12 @@ class SimDisk:
         self._synced_bytes = len(self._journal)
 
     def reads(self, sealed: bytes) -> bytes:
-        """Return what a read of a record gets."""
+        """Return a record as a read sees it, possibly with a flipped bit."""
         if not self._happens("flip", self.faults.flip):
             return sealed
         return _flipped(sealed, self.rng.randrange(8 * len(sealed)))
 
-    # -- what happens to it ----------------------------------------------------------------------
+    # -- faults ----------------------------------------------------------------------------------
 
     def copy_from(self, original: SimDisk) -> None:
         """Replace the content by a snapshot of another disk."""
@@ -141,7 +140,7 @@ class SimDisk:
         self.recover()
 
     def crash(self, *, power_loss: bool) -> None:
-        """The process that used it is dead; with `power_loss`, so is the machine."""
+        """Simulate a crash of the process that uses the disk, or with `power_loss` of the machine."""
         self.user = None
         unsynced = len(self._journal) - self._synced_bytes
         if power_loss and unsynced:
@@ -153,11 +152,11 @@ class SimDisk:
             del self._journal[self._synced_bytes + kept :]
 
     def _commit_bytes(self, position: int) -> int:
-        """Return the length of the commit that begins there."""
+        """Return the length of the commit that begins at `position`."""
         return HEADER_BYTES + int.from_bytes(self._journal[position : position + 4], "big")
 
     def rot(self, position: bytes) -> None:
-        """Damage one record for good.
+        """Permanently corrupt one record.
 
         Raises:
             KeyError: there is no such record.
@@ -171,7 +170,7 @@ class SimDisk:
         self._synced_bytes = len(self._journal)
 
     def _happens(self, fault: str, part: float) -> bool:
-        # Drawn even when the part is 0, so that changing one fault does not shift the others.
+        # Drawn even for probability 0, so that changing one fault does not shift the others.
         happens = self.rng.random() < part
         self.happened[fault] += happens
         return happens
@@ -192,7 +191,7 @@ def _frame(changes: Sequence[Change]) -> bytes:
 
 
 def _parse(data: bytes, position: int) -> tuple[int, list[Change]] | None:
-    """Return where the next commit begins, and this one's changes; None when it is not whole."""
+    """Return the end and the changes of the commit at `position`, or None if it is incomplete."""
     start = position + HEADER_BYTES
     end = start + int.from_bytes(data[position : position + 4], "big")
     payload = data[start:end]
@@ -205,13 +204,13 @@ def _parse(data: bytes, position: int) -> tuple[int, list[Change]] | None:
 
 
 class _DiskReader:
-    """Reads records as the disk gives them."""
+    """Reads records, subject to the disk's faults."""
 
     def __init__(self, disk: SimDisk) -> None:
         self._disk = disk
 
     def find(self, position: bytes) -> bytes | None:
-        """Return what is stored there."""
+        """Return the record at `position`, or None."""
         sealed = self._disk.content.find(position)
         return None if sealed is None else self._disk.reads(sealed)
 
@@ -264,7 +263,7 @@ class SimStorage(RecordedStorage):
         return job(_DiskReader(self.disk))
 
     def _write(self) -> None:
-        """Hand everything that waits to the system, and have it synced."""
+        """Write all queued commits and start a sync."""
         works = list(self._waiting)
         if not self.disk.has_room(sum(len(frame) for frame, _ in works)):
             self._fail(StorageFullError(f"disk {self.disk.name} is full"))
@@ -289,7 +288,7 @@ class SimStorage(RecordedStorage):
             _resolve(self._idle, None)
 
     def _fail(self, error: Exception) -> None:
-        """Stop: none of those under way is acknowledged."""
+        """Stop the storage and fail every pending commit."""
         futures = [*self._syncing, *(future for _, future in self._waiting)]
         self._syncing = []
         self._waiting.clear()
@@ -308,4 +307,4 @@ def _resolve(
         future.set_result(None)
     else:
         future.set_exception(error)
-        future.exception()  # Looked at: a store that stops says so, without its callers.
+        future.exception()  # Mark it as retrieved: the storage reports its failure itself.

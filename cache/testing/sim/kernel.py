@@ -17,7 +17,7 @@ from xxhash import xxh3_64
 
 
 class SimulationDeadlock(AssertionError):  # noqa: N818  (named for what happened)
-    """Nothing is left to happen although the main coroutine waits."""
+    """No work and no timer is left, but the main coroutine is still waiting."""
 
 
 class SimulationTimeout(AssertionError):  # noqa: N818  (named for what happened)
@@ -30,7 +30,7 @@ class Runnable(Protocol):
     def _run(self) -> None: ...
 
     def cancelled(self) -> bool:
-        """Return whether it is not to run."""
+        """Return whether the work was cancelled."""
         ...
 
 
@@ -59,7 +59,7 @@ class Lane:
         self.slowness = 0.0
         """Seconds that each piece of work takes."""
         self.resting = False
-        """A slow process is still busy with its last piece of work."""
+        """Whether a slow process is still busy with its last piece of work."""
         self._queued = False
 
     def add(self, work: Runnable) -> None:
@@ -69,13 +69,13 @@ class Lane:
             self.offer()
 
     def offer(self) -> None:
-        """Let the kernel know that there may be work."""
+        """Schedule this lane in the kernel if it has work and can run."""
         if self.ready and not (self._queued or self.resting or self.paused or self.dead):
             self._queued = True
             self._kernel.lanes.append(self)
 
     def withdrawn(self) -> None:
-        """The kernel took this lane off its list."""
+        """Record that the kernel has removed this lane from its list."""
         self._queued = False
 
 
@@ -95,8 +95,8 @@ class Kernel:
         self._trace = xxh3_64()
 
     def random(self, name: str) -> Random:
-        """Return the stream of randomness of that name; streams do not disturb each other."""
-        return Random(f"{self.seed}/{name}")  # Text seeds are hashed with SHA-512: always alike.
+        """Return an independent random generator for `name`, derived from the seed."""
+        return Random(f"{self.seed}/{name}")  # Text seeds use SHA-512, so they are reproducible.
 
     def at(self, when: float, lane: Lane, work: Runnable) -> None:
         """Run `work` on `lane` at an instant of virtual time."""
@@ -171,7 +171,7 @@ class Kernel:
 
 
 class _Offer:
-    """Wakes a slow lane; itself no work."""
+    """A timer that wakes a slow lane without counting as work."""
 
     __slots__ = ("_lane",)
 

@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class SimTask(asyncio.Task[T]):
-    """A task whose hash is a number in order of making, so that sets of tasks have one order."""
+    """A task that hashes to its creation number, so that sets of tasks iterate deterministically."""
 
     def __init__(
         self,
@@ -29,7 +29,7 @@ class SimTask(asyncio.Task[T]):
         name: str | None,
         context: contextvars.Context | None,
     ) -> None:
-        self._number = number  # First: asyncio puts the task into a set while it is made.
+        self._number = number  # Set first, because the base constructor hashes the task.
         super().__init__(coro, loop=loop, name=name, context=context)
 
     def __hash__(self) -> int:
@@ -47,7 +47,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self.lane = Lane(kernel, name, self._enter)
         self.name = name
         self.drift = 0.0
-        """Part by which this process's clocks run fast (negative: slow)."""
+        """Fraction by which this process's clocks run fast, or slow if negative."""
         self.errors: list[dict[str, Any]] = []  # Any: asyncio's exception context
         self.tasks: dict[SimTask[Any], None] = {}  # Any: results are not used here
         self._task_count = 0
@@ -151,10 +151,10 @@ class SimLoop(asyncio.AbstractEventLoop):
     async def run_in_executor(  # type: ignore[override]  # a coroutine is awaitable as a future is
         self, executor: object, func: Callable[..., T], *args: Any
     ) -> T:
-        """Run the function at once: threads would not be deterministic.  # Any: as asyncio."""
+        """Run the function inline, because threads are not deterministic."""
         return func(*args)
 
-    # -- the rest asyncio asks for -----------------------------------------------------------
+    # -- other methods that asyncio calls ----------------------------------------------------
 
     def get_debug(self) -> bool:
         """Return False: debug mode would read the real clock."""
@@ -169,18 +169,18 @@ class SimLoop(asyncio.AbstractEventLoop):
         return self.lane.dead
 
     def default_exception_handler(self, context: dict[str, Any]) -> None:
-        """Keep the error for the end of the run.  # Any: asyncio's exception context."""
+        """Store the error, to be raised at the end of the run."""
         if not self.lane.dead:
             self.errors.append(context)
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """See `default_exception_handler`.  # Any: asyncio's exception context."""
+        """Pass the error to `default_exception_handler`."""
         self.default_exception_handler(context)
 
     async def shutdown_asyncgens(self) -> None:
         """Nothing to do."""
 
     def bury(self) -> None:
-        """End the process: nothing of it runs any more, and nothing it left behind complains."""
+        """End the process: discard its queued work and ignore its later errors."""
         self.lane.dead = True
         self.lane.ready.clear()

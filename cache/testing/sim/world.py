@@ -41,7 +41,7 @@ LIMIT: Final = 3600.0
 
 
 class ProcessKilledError(Exception):
-    """The process that was to answer was killed."""
+    """The process was killed before it returned a result."""
 
 
 class SimClock:
@@ -58,12 +58,12 @@ class SimClock:
         return self._loop.time()
 
     def wall(self) -> float:
-        """Return seconds since the epoch, as this process believes."""
+        """Return seconds since the Unix epoch, including this process's skew and drift."""
         return EPOCH + self._started_at + self._loop.elapsed() + self.skew
 
 
 class SimProcess:
-    """One life of a process on a simulated host."""
+    """A process on a simulated host. A restart creates a new instance."""
 
     def __init__(self, world: World, name: str, host: str) -> None:
         self._world = world
@@ -119,7 +119,7 @@ class SimProcess:
         task: list[asyncio.Task[T]] = []
 
         def begin() -> None:
-            if answer.done():  # The caller has gone before it began.
+            if answer.done():  # The caller stopped waiting before the coroutine started.
                 coroutine.close()
                 return
             task.append(self.loop.create_task(coroutine))
@@ -141,11 +141,11 @@ class SimProcess:
                 coroutine.close()
 
     def pause(self) -> None:
-        """Stop execution, as SIGSTOP does: what arrives waits."""
+        """Pause the process, as SIGSTOP does. Incoming data is queued."""
         self.loop.lane.paused = True
 
     def resume(self) -> None:
-        """Run on."""
+        """Resume the paused process."""
         self.loop.lane.paused = False
         self.loop.lane.offer()
 
@@ -168,7 +168,7 @@ class SimProcess:
 def _copy(done: asyncio.Task[T], answer: asyncio.Future[T]) -> None:
     if answer.done():
         if not done.cancelled():
-            done.exception()  # Looked at: the caller has gone.
+            done.exception()  # Mark it as retrieved: the caller has stopped waiting.
     elif done.cancelled():
         answer.cancel()
     elif (error := done.exception()) is not None:
@@ -178,7 +178,7 @@ def _copy(done: asyncio.Task[T], answer: asyncio.Future[T]) -> None:
 
 
 class World:
-    """Everything of one simulated run."""
+    """The processes, network, disks and virtual time of one simulated run."""
 
     def __init__(self, seed: int | str) -> None:
         self.seed = seed
@@ -200,7 +200,7 @@ class World:
         return process
 
     def disk(self, host: str, data_dir: str) -> SimDisk:
-        """Return the disk that a host has at that path: one for each path, made when first asked for."""
+        """Return the host's disk for `data_dir`, creating it on first use."""
         if (host, data_dir) not in self._disks:
             self._disk_count += 1
             name = f"{host}:{data_dir}#{self._disk_count}"
@@ -208,7 +208,7 @@ class World:
         return self._disks[host, data_dir]
 
     def drop_disk(self, host: str, data_dir: str) -> None:
-        """Take a disk away with all that is on it; the next one asked for is empty."""
+        """Discard a disk and its content. The next call of `disk` returns an empty one."""
         self._disks.pop((host, data_dir), None)
 
     @property
@@ -244,7 +244,7 @@ class World:
         return result
 
     def _end(self) -> None:
-        """End every process without letting anything of it act or complain."""
+        """End every process without running its work or reporting its errors."""
         for process in self._processes:
             process.loop.bury()
         # No loop: the clean-up of one coroutine would start others, which nobody would run or close.
