@@ -1,4 +1,4 @@
-"""Updates still to be told, each a limited number of times; newer ones replace older ones. Pure."""
+"""Membership updates to gossip, each a limited number of times. Newer ones replace older ones. Pure."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from cache.cluster.wire.packets import MemberUpdate
 
 
 def retransmit_limit(multiplier: int, member_count: int) -> int:
-    """Return how often one member tells one update."""
+    """Return how often one member sends one update."""
     return multiplier * math.ceil(math.log10(member_count + 1))
 
 
 class Broadcasts:
-    """A queue of updates, told least first."""
+    """A queue of membership updates that prefers those sent least often."""
 
     def __init__(self, size: Callable[[MemberUpdate], int]) -> None:
         self._size = size
@@ -30,7 +30,7 @@ class Broadcasts:
         self._queue[member] = (update, 0, self._size(update))
 
     def take(self, *, budget_bytes: int, limit: int) -> list[MemberUpdate]:
-        """Return updates that fit, those told least first, and count them as told once more."""
+        """Return the updates that fit the budget, least sent first, and count one transmission for each."""
         order = sorted(self._queue, key=lambda member: self._queue[member][1])
         taken: list[MemberUpdate] = []
         for member in order:

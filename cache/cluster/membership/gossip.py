@@ -1,8 +1,11 @@
-"""What becomes of an update: the book of members, suspicions and what is passed on. Pure.
+"""Applies membership updates to the member list, tracks suspicions, and gossips the changes. Pure.
 
-The rules are SWIM's with Lifeguard's, and four of our own: a newer life at an address buries the
-older one; a buried member that still talks is told, so that it can refute; a remote death learnt by
-push-pull counts only as suspicion; and an update about this member itself is refuted at once.
+The rules are those of SWIM and Lifeguard, with four additions:
+
+- A newer instance at an address proves the older one dead.
+- A member declared dead that still sends packets is notified, so that it can refute.
+- A death learnt by push-pull counts only as a suspicion.
+- A wrong update about this member is refuted at once.
 """
 
 from __future__ import annotations
@@ -30,23 +33,23 @@ from cache.cluster.wire.messages import MemberRecord
 from cache.cluster.wire.packets import MemberUpdate, PacketCodec, Part
 
 SMALL_CLUSTER: Final = 8
-"""Up to this many members, news goes to everybody at once."""
+"""Cluster size up to which each gossip round goes to all members."""
 
 FAREWELL_DIRECT_MAX: Final = 16
-"""Up to this many members, a leave is told to everybody directly."""
+"""Cluster size up to which a leave message goes directly to all members."""
 
 CONFIRMATIONS: Final = 3
 """Independent accusers that shorten a suspicion to its minimum."""
 
 REFUSAL_DISTRUST: Final = 60.0
-"""Seconds for which refused streams are no evidence against a member that refuted such a death."""
+"""Seconds for which refused connections are ignored after a member refuted a death that was based on one."""
 
 FORGET_FACTOR: Final = 20
-"""A gone member is remembered for this many times `gossip_to_dead_time`, to reach it again."""
+"""A dead or departed member is kept for this many times `gossip_to_dead_time`, to reconnect to it."""
 
 
 class Book:
-    """Believes, suspects, buries and passes on."""
+    """One member's view of the cluster: the member list, suspicions and updates to send."""
 
     def __init__(
         self, local: Member, config: ClusterConfig, codec: PacketCodec, rng: Random
@@ -70,7 +73,7 @@ class Book:
         """The record of this member."""
         return self.members.local
 
-    # -- telling -----------------------------------------------------------------------------
+    # -- sending -----------------------------------------------------------------------------
 
     def part_budget(self) -> int:
         """Return the bytes a packet has for parts."""
@@ -85,12 +88,12 @@ class Book:
         return list(self.broadcasts.take(budget_bytes=self.part_budget() - used_bytes, limit=limit))
 
     def send(self, to: Member, *parts: Part) -> None:
-        """Send parts to a member, filled up with news."""
+        """Send parts to a member, and fill the packet with queued updates."""
         used = sum(self._codec.size(part) for part in parts)
         self.outputs.append(SendPacket(to.address, [*parts, *self.take_news(used)]))
 
     def gossip_round(self, now: float) -> None:
-        """Tell news to a few members, and to one that died recently."""
+        """Send queued updates to a few live members, and to one that died recently."""
         if not len(self.broadcasts):
             return
         dead = self.members.recently_dead(now, self.gossip.gossip_to_dead_time)
@@ -106,7 +109,7 @@ class Book:
             self.outputs.append(SendPacket(target.address, self.take_news()))
 
     def tell(self, member: Member, accuser: MemberId, now: float) -> None:
-        """Queue news about a member, and start to tell it at once."""
+        """Queue an update about a member and start a gossip round at once."""
         if self._adopting:
             return
         update = MemberUpdate(record=member.to_record(), accuser=accuser)
@@ -116,10 +119,10 @@ class Book:
         self.broadcasts.put(member.id, update)
         self.gossip_round(now)
 
-    # -- hearing -----------------------------------------------------------------------------
+    # -- receiving ---------------------------------------------------------------------------
 
     def hear(self, update: MemberUpdate, now: float) -> None:
-        """Take in one update."""
+        """Validate and apply one membership update."""
         if self._is_old(update.record):
             return
         news = member_from_record(update.record)
@@ -129,17 +132,17 @@ class Book:
         self.learn(news, MemberId(update.accuser), now)
 
     def adopt(self, records: Iterable[MemberRecord], now: float) -> None:
-        """Take in the members of the cluster that this one joins, and tell nobody: all know them.
+        """Merge the members of the cluster being joined, without gossiping what all of them know.
 
-        Told one by one they were three packets each, and each packet of somebody still unknown makes
-        its receiver ask for the whole list (`MembershipService._believable`).
+        Gossip would cost three packets per member, and each packet from an unknown sender makes its receiver
+        request the whole list (`MembershipService._drop_untrusted_updates`).
         """
         self._adopting = True
         self.merge(records, now)
         self._adopting = False
 
     def merge(self, records: Iterable[MemberRecord], now: float) -> None:
-        """Take in the full state of another member."""
+        """Merge the full member list of another member."""
         for record in records:
             if self._is_old(record):
                 continue
@@ -148,30 +151,30 @@ class Book:
                 continue
             if news.state is MemberState.DEAD and news.id != self.local.id:
                 if self.members.get(news.id) is None:
-                    continue  # Long gone: a newcomer need not bury it again.
+                    continue  # A member that was never known here need not be declared dead again.
                 news = replace(news, state=MemberState.SUSPECT)
-            # Not in this member's name: it saw nothing itself, and each exchange would make another
-            # "independent" accuser of one sick member's suspicion. All exchanges count as one.
+            # This member observed nothing, so it is not the accuser. Otherwise each exchange would add an
+            # "independent" confirmation of one unhealthy member's suspicion. All exchanges count as one.
             self.learn(news, news.id, now)
 
     def agrees(self, digest: int) -> bool:
-        """Whether an exchange with a member of that view would bring nothing.
+        """Return whether a push-pull with a member whose view has `digest` would change nothing.
 
-        About a suspect it always does: that the other one suspects it too is a confirmation.
+        Always False during a suspicion, because the other member's equal view confirms it.
         """
         return not self.suspicions and digest == self.members.digest()
 
     def _is_old(self, record: MemberRecord) -> bool:
-        """Whether a record says nothing new, as nearly all do: then it need not be taken apart."""
+        """Return whether a record contains nothing new. Most do not, and need no validation."""
         known = self.members.get(MemberId(record.id))
         if known is None or record.state == MemberState.LEFT or record.id == self.local.id:
-            return False  # What is said of this member is always looked at.
+            return False  # Records about this member are always processed.
         if known.state is MemberState.SUSPECT and record.state == MemberState.SUSPECT:
-            return record.incarnation < known.incarnation  # At the same one it may confirm.
+            return record.incarnation < known.incarnation  # An equal incarnation may confirm.
         return (record.incarnation, record.state) <= (known.incarnation, known.state)
 
     def learn(self, news: Member, accuser: MemberId, now: float) -> None:
-        """Believe `news` if it is later than what is known."""
+        """Apply `news` if it supersedes the known record or confirms a suspicion."""
         known = self.members.get(news.id)
         if known is None:
             if news.live:
@@ -193,13 +196,13 @@ class Book:
     def _welcome(self, news: Member, accuser: MemberId, now: float) -> None:
         older = self.members.at(news.address)
         if older is not None and (news.seniority, news.id) < (older.seniority, older.id):
-            return  # Late news of a life before the one that listens there now.
+            return  # A late update about an earlier instance at this address.
         if not self.members.put(replace(news, state=MemberState.ALIVE), now):
             self.outputs.append(Noted("member.no_room", news.id))
             return
-        if older is not None:  # Only one process can listen there: the older life is over.
+        if older is not None:  # Only one process can listen there, so the older instance is dead.
             self.bury(older, self.local.id, now)
-        if self.members.namesake(news) is not None:  # Allowed, and hardly meant.
+        if self.members.namesake(news) is not None:  # Allowed, but probably a mistake.
             self.outputs.append(Noted("member.name_conflict", news.id))
         self.outputs += [Noted("member.joined", news.id), MembersChanged()]
         self.tell(replace(news, state=MemberState.ALIVE), accuser, now)
@@ -229,7 +232,7 @@ class Book:
         self.tell(news, news.id, now)
 
     def _refute(self, news: Member, now: float) -> None:
-        """Somebody believes something else of this member than it does itself."""
+        """Refute a wrong update about this member by raising the incarnation."""
         local = self.local
         if self.left or news.incarnation < local.incarnation:
             return
@@ -246,17 +249,17 @@ class Book:
         self.tell(self.members.set_local(incarnation=news.incarnation + 1), local.id, now)
 
     def announce(self, now: float, **changes: object) -> None:
-        """Change the record of this member and tell everybody."""
+        """Change this member's record and gossip it."""
         changes.setdefault("incarnation", self.local.incarnation + 1)
         self.tell(self.members.set_local(**changes), self.local.id, now)
 
-    # -- suspecting and burying --------------------------------------------------------------
+    # -- suspicion and death -----------------------------------------------------------------
 
     def suspect(self, member: Member, accuser: MemberId, now: float) -> None:
-        """Begin to suspect a member, from now on with a fresh timer."""
+        """Mark a member as suspect and start a new suspicion timer."""
         suspected = replace(member, state=MemberState.SUSPECT)
         known = self.members.get(member.id)
-        if known is not None and not known.live:  # Dead once, it has refuted that since.
+        if known is not None and not known.live:  # It has refuted an earlier death.
             self.outputs.append(MembersChanged())
         self.members.put(suspected, now)
         count = self.members.count_live()
@@ -273,20 +276,21 @@ class Book:
             now=now,
         )
         if needed and accuser != self.local.id and self.awareness.score == 0:
-            # Were all to wait for their turn to probe it, a suspicion would often outlast `shortest`
-            # for want of accusers. So some who hear of it look next: twice as many as are needed.
+            # In the normal probe order, a suspicion would often outlast `shortest` for lack of accusers.
+            # So some receivers probe the suspect next: on average twice as many as are needed.
             if self.rng.random() * (count - 2) < 2 * needed:
                 self.members.probe_next(member.id)
         self.outputs.append(Noted("member.suspect", member.id))
         self.tell(suspected, accuser, now)
 
     def confirm(self, suspicion: Suspicion, accuser: MemberId, now: float) -> bool:
-        """Count an accuser; return whether that was news.
+        """Add an accuser to a suspicion. Return whether it counted.
 
-        A member whose traffic was held up accuses others of silence, and when it is let go the
-        accusations of all such members arrive in one burst: together they make its oldest
-        suspicion overdue, a millisecond before the suspects' answers come. So whoever doubts
-        itself leaves the suspect the time of a probe to be heard.
+        A member with a bad health score gives the suspect one more probe timeout to refute, because:
+
+        1. The traffic of some members is delayed, so they suspect others.
+        2. The delay ends, and all their accusations arrive in one burst.
+        3. Together they make the oldest suspicion overdue, just before the refutations arrive.
         """
         awareness = self.awareness
         hearing = awareness.scale(self.gossip.probe_timeout) if awareness.score else 0.0
@@ -299,7 +303,7 @@ class Book:
         self.members.put(dead, now)
         self.outputs += [Noted("member.dead", member.id), MembersChanged()]
         self.tell(dead, accuser, now)
-        # It may live and be able to hear this: then it refutes.
+        # If the member is alive and receives this, it refutes.
         update = MemberUpdate(record=dead.to_record(), accuser=accuser)
         self.outputs.append(SendPacket(dead.address, [update]))
 
@@ -323,7 +327,7 @@ class Book:
         self.tell(gone, accuser, now)
 
     def expire_suspicions(self, now: float) -> None:
-        """Bury those whose suspicion ran out."""
+        """Declare the members dead whose suspicion has timed out."""
         due = [m for m, suspicion in self.suspicions.items() if suspicion.deadline <= now]
         for member_id in due:
             member = self.members.get(member_id)
@@ -332,18 +336,18 @@ class Book:
                 self.bury(member, self.local.id, now)
 
     def reap(self, now: float, after: float) -> None:
-        """Forget members that have been gone for longer than `after` seconds, and all about them."""
+        """Discard all state about members that died or left more than `after` seconds ago."""
         self.members.reap(now, after)
         for about in (self._refusal_deaths, self._distrusted_until):
             for gone in [member for member in about if self.members.get(member) is None]:
                 del about[gone]
 
     def next_suspicion(self) -> float | None:
-        """Return when the next suspicion runs out."""
+        """Return the earliest deadline of a suspicion, or None."""
         return min((s.deadline for s in self.suspicions.values()), default=None)
 
     def say_farewell(self, now: float) -> None:
-        """Tell everybody that this member leaves for good."""
+        """Mark this member as left and send leave messages."""
         self.left = True
         local = self.members.set_local(
             state=MemberState.LEFT, incarnation=self.local.incarnation + 1
@@ -355,7 +359,7 @@ class Book:
 
 
 def _visible(member: Member) -> tuple[object, ...]:
-    """What subscribers see of a live member."""
+    """Return the fields of a live member that subscribers can see."""
     return (
         member.address,
         member.seniority,

@@ -1,8 +1,9 @@
-"""How late the event loop of a member was of late: measured by itself, told with each of its packets. Pure.
+"""The recent lag of a member's event loop, which the member measures and sends in every packet. Pure.
 
-A process that stalls now and then (a long garbage collection, a blocking call, a busy host) does so again.
-Its awareness score forgets a stall within seconds, and the others learn of one only by suspecting it. So each
-member remembers its longest stall for some minutes, and says so; whoever probes it waits that much longer.
+A process that stalled (a long garbage collection, a blocking call, a busy host) tends to stall again. Its
+health score recovers within seconds, and others notice a stall only by suspecting it. So each member reports
+its longest stall of the last few minutes, and probes of that member wait that much longer.
+
 See docs/internals/decisions/0005-lag-is-gossiped.md.
 """
 
@@ -14,7 +15,7 @@ from typing import Final
 from cache.cluster.wire.packets import LAG_TENTHS_MAX
 
 LAG_WINDOW: Final = 150.0
-"""Seconds for which a stall is remembered at least; twice that at most. More than a stall a minute needs."""
+"""Seconds per window. A stall counts for one to two windows, which amply covers one stall per minute."""
 
 LAG_INTERVALS_MAX: Final = 5
 """A probe waits at most this many probe intervals longer, whatever lag its target claims."""
@@ -30,7 +31,7 @@ class Lag:
         self._current = self._before = 0.0
 
     def note(self, seconds: float, now: float) -> None:
-        """Take in that the loop was late by so much."""
+        """Record a stall of `seconds`."""
         self._turn(now)
         self._current = max(self._current, seconds)
 
@@ -57,5 +58,5 @@ def from_tenths(tenths: int) -> float:
 
 
 def patience(lag: float, probe_interval: float) -> float:
-    """Return how many seconds longer a member of that lag has for its answer."""
+    """Return the extra seconds that a probe waits for a member with this lag."""
     return min(lag, LAG_INTERVALS_MAX * probe_interval)

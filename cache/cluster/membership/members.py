@@ -1,8 +1,8 @@
-"""Members and what is believed of each: the precedence of updates, and who is asked next. Pure.
+"""The member list, the precedence of membership updates, and the probe order. Pure.
 
-An update carries an incarnation, a counter that only the member itself raises. For equal lives the
-later incarnation wins; at the same one suspicion beats alive and death beats both. Leaving is
-final. Only the member itself can come back from suspicion or death, by raising its incarnation.
+An update carries an incarnation, a counter that only the member itself raises. For the same instance, the
+higher incarnation wins. At equal incarnations, suspect beats alive, and dead beats both. Leaving is final.
+Only the member itself can refute suspicion or death, by raising its incarnation.
 
 Source: Das, Gupta, Motivala, SWIM, DSN 2002, §4.2.
 """
@@ -21,21 +21,22 @@ from cache.cluster.ids import STORE_DIGITS, Address, MemberId, member_name
 from cache.cluster.wire.messages import MemberRecord
 
 SENIORITY_MAX: Final = 2**62
-"""A higher one is implausible; newcomers after the highest share it, and their ids order them."""
+"""Highest valid seniority. Members that join after it is reached share it, and are ordered by id."""
 
 INCARNATION_MAX: Final = 2**62
-"""An update beyond it is ignored, so that a hostile one cannot exhaust the counter."""
+"""Highest valid incarnation. Updates above it are ignored, so that they cannot exhaust the counter."""
 
 INCARNATION_JUMP_MAX: Final = 2**20
-"""An update that raises the incarnation of somebody known by more is ignored: the member itself raises it by
-one, and is forgotten after minutes of silence. So no handful of updates exhausts the counter."""
+"""Largest accepted increase of a known member's incarnation, so that a few updates cannot exhaust the
+counter. A real member raises it by one at a time, and is removed after minutes without contact.
+"""
 
 DESCRIPTION_BYTES_MAX: Final = 768
 """Bytes of host, zone and tags together; a record has to fit into one packet."""
 
 
 class MemberState(enum.IntEnum):
-    """What is believed of a member."""
+    """The state of a member in the local view."""
 
     ALIVE = 0
     SUSPECT = 1
@@ -45,7 +46,7 @@ class MemberState(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Member:
-    """One life of a member, as this one knows it."""
+    """One instance of a member in the local view. A restart creates a new instance with a new id."""
 
     id: MemberId
     address: Address
@@ -54,19 +55,20 @@ class Member:
     seniority: int = 1
     """Order of joining: the first member has 1."""
     leaving: bool = False
-    """True once the member announced that it is going: it gets no new copies."""
+    """Whether the member has announced that it is leaving. It then gets no new replicas."""
     weight: int = 1
     """Share of partitions, 0 for a lite member."""
     host: str | None = None
     zone: str | None = None
     tags: Mapping[str, str] = field(default_factory=dict)
     votes: bool = True
-    """Whether it may have replicas of consensus."""
+    """Whether the member may hold Raft replicas."""
     resumed_store: str = ""
-    """The `store` of an earlier life, if this one found Raft logs on its disk."""
+    """The `store` of an earlier instance, if this one found Raft logs on its disk."""
     lag: float = field(default=0.0, compare=False)
-    """Seconds by which its event loop was late at worst in the last minutes, as it told this member itself.
-    An observation, not a part of the record: no update carries it."""
+    """Longest stall of the member's event loop in the last minutes, in seconds. It comes from the member's
+    own packets and is not part of membership updates.
+    """
 
     @property
     def name(self) -> str:
@@ -75,21 +77,21 @@ class Member:
 
     @property
     def store(self) -> str:
-        """Prefix of the ids of its Raft logs, which tells members of one name apart."""
+        """Prefix of the ids of the member's Raft logs, which distinguishes members of the same name."""
         return self.resumed_store or self.id[-STORE_DIGITS:]
 
     def is_clone_of(self, other: Member) -> bool:
-        """Return whether both are different lives with the same Raft logs."""
+        """Return whether `other` is a different instance with the same Raft logs."""
         return self.id != other.id and (self.name, self.store) == (other.name, other.store)
 
     @property
     def holds_data(self) -> bool:
-        """Whether partitions may be placed on it."""
+        """Whether partitions may be placed on the member."""
         return self.weight > 0
 
     @property
     def live(self) -> bool:
-        """Whether the member counts: alive, or only suspected not to be."""
+        """Whether the member is alive or only suspect."""
         return self.state in (MemberState.ALIVE, MemberState.SUSPECT)
 
     def to_record(self) -> MemberRecord:
@@ -111,11 +113,11 @@ class Member:
 
 
 def member_from_record(record: MemberRecord) -> Member | None:
-    """Return the member of its wire form, or None when the record makes no sense."""
+    """Return the member that a record describes, or None if the record is invalid."""
     plausible = (
         0 < len(record.id) <= 256
         and 0 < len(record.address) <= 256
-        and record.id.isprintable()  # They are logged: nobody writes lines of their own there.
+        and record.id.isprintable()  # Prevents log injection.
         and record.address.isprintable()
         and 0 <= record.incarnation <= INCARNATION_MAX
         and 0 <= record.state <= MemberState.LEFT
@@ -148,7 +150,7 @@ def _bytes(*texts: str) -> int:
 
 
 def supersedes(news: Member, known: Member) -> bool:
-    """Return whether an update changes what is believed of the same life."""
+    """Return whether `news` takes precedence over the known record of the same instance."""
     if known.state is MemberState.LEFT:
         return False
     if news.state is MemberState.LEFT:
@@ -157,7 +159,7 @@ def supersedes(news: Member, known: Member) -> bool:
 
 
 class MemberList:
-    """Everybody known, this member included."""
+    """All known members, including this one."""
 
     def __init__(self, local: Member, rng: Random, *, members_max: int) -> None:
         self.local = local
@@ -167,19 +169,19 @@ class MemberList:
         self._changed_at: dict[MemberId, float] = {}
         self._probe_order: list[MemberId] = []
         self._others: list[Member] | None = None
-        """The live members but this one, until one of them changes: every packet asks for them."""
+        """Cached list of the other live members, because every packet needs it."""
         self._dead: list[Member] | None = None
 
     def get(self, member: MemberId) -> Member | None:
-        """Return what is known of a life."""
+        """Return the member with this id, or None."""
         return self._members.get(member)
 
     def all(self) -> list[Member]:
-        """Return everybody known, dead ones included, in a stable order."""
+        """Return all known members, including dead ones, in a stable order."""
         return list(self._members.values())
 
     def live(self) -> list[Member]:
-        """Return the members that count, this one included, oldest first."""
+        """Return the live members, including this one, oldest first."""
         live = [member for member in self._members.values() if member.live]
         return sorted(live, key=lambda member: (member.seniority, member.id))
 
@@ -194,11 +196,11 @@ class MemberList:
         return self._others
 
     def count_live(self) -> int:
-        """Count the members that count, this one included."""
+        """Count the live members, including this one."""
         return len(self._live_others()) + self.local.live
 
     def count(self, state: MemberState) -> int:
-        """Count the members of whom this is believed, this one included."""
+        """Count the members in `state`, including this one."""
         return sum(member.state is state for member in self._members.values())
 
     def namesake(self, member: Member) -> Member | None:
@@ -226,13 +228,13 @@ class MemberList:
         return [address for address in dead if address not in living]
 
     def put(self, member: Member, now: float) -> bool:
-        """Store what is believed now; return False when there is no room for another member."""
+        """Store a member's record. Return False if the member is new and the list is full."""
         known = self._members.get(member.id)
         if known is None and len(self._members) >= self._members_max:
             return False
         if known is None or known.state is not member.state:
             self._changed_at[member.id] = now
-        if known is not None and known.lag != member.lag:  # News by others knows nothing of it.
+        if known is not None and known.lag != member.lag:  # Updates do not carry the lag.
             member = replace(member, lag=known.lag)
         self._members[member.id] = member
         self._others = self._dead = None
@@ -251,7 +253,7 @@ class MemberList:
         return [member for member in self._dead if now - self.changed_at(member.id) <= within]
 
     def reap(self, now: float, after: float) -> None:
-        """Forget members that have been gone for longer than `after` seconds."""
+        """Remove members that died or left more than `after` seconds ago."""
         for member in self.all():
             if not member.live and now - self.changed_at(member.id) > after:
                 del self._members[member.id]
@@ -259,7 +261,7 @@ class MemberList:
                 self._dead = None
 
     def next_probe(self) -> Member | None:
-        """Return whom to probe: everybody once in a shuffled order, then shuffled anew."""
+        """Return the next member to probe. Each round visits all live members in a new random order."""
         for _ in range(2):
             while self._probe_order:
                 member = self._members.get(self._probe_order.pop())
@@ -270,7 +272,7 @@ class MemberList:
         return None
 
     def probe_next(self, member: MemberId) -> None:
-        """Probe a member before all others; it is not probed twice in this round for that."""
+        """Move a member to the front of this round's probe order."""
         if member in self._probe_order:
             self._probe_order.remove(member)
         self._probe_order.append(member)
@@ -283,16 +285,16 @@ class MemberList:
         return self._rng.sample(eligible, min(count, len(eligible)))
 
     def hear_lag(self, member: MemberId, seconds: float) -> None:
-        """Note what another member said about its own lag."""
+        """Record the lag that another member reported about itself."""
         known = self._members.get(member)
         if known is not None and known.lag != seconds and member != self.local.id:
             self._members[member] = replace(known, lag=seconds)
             self._others = self._dead = None
 
     def digest(self) -> int:
-        """Return a hash of who is believed to live: equal views have equal ones, 64 bits.
+        """Return a 64-bit hash of the live members, which is equal for equal views.
 
-        Those who are gone do not count: each member forgets them at an instant of its own.
+        Dead and departed members are left out, because each member removes them at a different time.
         """
         views = sorted(
             (m.id, m.incarnation, int(m.state)) for m in self._members.values() if m.live

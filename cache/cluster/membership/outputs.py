@@ -1,4 +1,4 @@
-"""What the membership machine is told, and what it asks its shell to do. Pure."""
+"""The input events and the outputs of the membership state machine. Pure."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cache.cluster.wire.packets import Packet, Part
 
 @dataclass(frozen=True, slots=True)
 class PacketReceived:
-    """A packet that was opened and found in order."""
+    """A valid packet has arrived."""
 
     source: Address
     packet: Packet
@@ -19,7 +19,7 @@ class PacketReceived:
 
 @dataclass(frozen=True, slots=True)
 class StreamAnswered:
-    """A `StreamProbe` ended: the life answered, did not, or is provably not there."""
+    """The result of a `StreamProbe`: the instance responded, did not respond, or is provably gone."""
 
     token: int
     alive: bool
@@ -35,14 +35,14 @@ class Exchanged:
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """A stream to this address was refused or broke: look once more whether anybody listens."""
+    """A stream to this address was refused or broke, so the member there must be checked."""
 
     address: Address
 
 
 @dataclass(frozen=True, slots=True)
 class LoopStalled:
-    """The event loop did not run for a while: this member was the slow one."""
+    """This member's event loop stalled for `seconds`."""
 
     seconds: float
 
@@ -60,7 +60,7 @@ class SendPacket:
 
 @dataclass(frozen=True, slots=True)
 class StreamProbe:
-    """Ask a life over the stream whether it is there; answer with `StreamAnswered`."""
+    """Probe a member over a stream, and report the result as `StreamAnswered`."""
 
     token: int
     member: MemberId
@@ -70,7 +70,7 @@ class StreamProbe:
 
 @dataclass(frozen=True, slots=True)
 class StartExchange:
-    """Exchange full state with whoever listens at this address."""
+    """Exchange member lists with any member that listens at this address."""
 
     address: Address
 
@@ -82,7 +82,7 @@ class MembersChanged:
 
 @dataclass(frozen=True, slots=True)
 class Noted:
-    """Something an operator or a counter cares about."""
+    """An event to log and count."""
 
     event: str
     member: MemberId

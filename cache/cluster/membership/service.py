@@ -61,25 +61,25 @@ from cache.metrics import Metrics
 logger = logging.getLogger(__name__)
 
 EXCHANGE_TIMEOUT: Final = 3.0
-"""Seconds for one push-pull, and for the question before it."""
+"""Seconds for one push-pull, including the comparison of digests before it."""
 
 JOIN_RETRY_INTERVAL: Final = 0.2
 FAREWELL_ROUNDS: Final = 3
-"""How often the goodbye is sent: packets may be lost."""
+"""Number of times that the leave message is sent, because packets may be lost."""
 
 FAREWELL_INTERVAL: Final = 0.02
 EXCHANGES_MAX: Final = 16
 """Push-pulls under way at once."""
 
 SIGNS_OF_LIFE: Final = (IndeterminateError, OverloadedError)
-"""Errors of a call that only a running member causes: it took the call, or had no place for the caller."""
+"""Errors that prove that a member is running: it accepted the call, or was at its connection limit."""
 
 WARNINGS: Final = ("member.cannot_refute", "member.name_conflict", "member.no_room")
-"""Notes that somebody has to do something about."""
+"""Events that need an operator's attention."""
 
 
 class MembershipService:
-    """Knows who is here."""
+    """Maintains the member list: joins the cluster, detects failures and leaves."""
 
     def __init__(
         self,
@@ -122,9 +122,9 @@ class MembershipService:
         )
         self._subscribers: list[Callable[[], None]] = []
         self.on_noted: Callable[[str, MemberId], None] | None = None
-        """Called with what counters and logs are told, for example "member.suspect", and of whom."""
+        """Called with the name of each logged event, such as "member.suspect", and the member concerned."""
         self.may_begin = True
-        """Whether `join` may begin a cluster, or join one whose members are all leaving."""
+        """Whether `join` may form a cluster, or join one whose members are all leaving."""
         self._joined = False
         self._exchanging: dict[Address, None] = {}
         self._refused: dict[Address, None] = {}
@@ -142,7 +142,7 @@ class MembershipService:
         gauge("member.lag", lambda: book.local.lag)
         gauge("member.events_dropped", lambda: self._driver.dropped_count)
 
-    # -- what others ask ---------------------------------------------------------------------
+    # -- interface for other services --------------------------------------------------------
 
     def members(self) -> list[Member]:
         """Return the live members, oldest first, this one included."""
@@ -153,15 +153,15 @@ class MembershipService:
         return self._swim.book.local
 
     def member(self, member: MemberId) -> Member | None:
-        """Return what is known of a member, dead ones included."""
+        """Return the member with this id, even if it is dead, or None."""
         return self._swim.book.members.get(member)
 
     def dead_addresses(self, listed: Collection[MemberId]) -> list[Address]:
-        """Return where members listened that are dead; see `MemberList.dead_addresses`."""
+        """Return the addresses of dead members; see `MemberList.dead_addresses`."""
         return self._swim.book.members.dead_addresses(listed)
 
     def addresses(self) -> dict[Address, None]:
-        """Return where members are or were, dead ones included."""
+        """Return the addresses of all known members, including dead ones."""
         return dict.fromkeys(member.address for member in self._swim.book.members.all())
 
     def subscribe(self, callback: Callable[[], None]) -> None:
@@ -169,7 +169,7 @@ class MembershipService:
         self._subscribers.append(callback)
 
     def receive_packet(self, source: Address, payload: bytes) -> None:
-        """Take in a packet from the network."""
+        """Handle a packet from the network."""
         packet = self._codec.open(payload)
         if isinstance(packet, Drop):
             self._metrics.counter(f"packets.dropped.{packet.value}").add()
@@ -177,11 +177,11 @@ class MembershipService:
             self._driver.post(PacketReceived(source, self._believable(source, packet)))
 
     def _believable(self, source: Address, packet: Packet) -> Packet:
-        """Return the packet without updates, if it is from nobody known here; a stream tells who it is.
+        """Return the packet without its updates if the sender is unknown, and start a push-pull instead.
 
-        Numbers keep recorded packets out only from the first one of a sender on. So a packet of a life
-        that ended long ago could be such a first one, and its updates would bring that life back.
-        A stream's handshake cannot be recorded.
+        Replay protection begins only with a sender's first packet. A replayed packet of a long-dead instance
+        could be that first one, and its updates would revive the instance. A stream's handshake cannot be
+        replayed.
         """
         known = self.member(MemberId(packet.sender)) is not None
         if known or not self._codec.authenticates:
@@ -192,30 +192,30 @@ class MembershipService:
         return msgspec.structs.replace(packet, parts=parts)
 
     def report_refused(self, address: Address) -> None:
-        """Nobody listens at `address`: evidence that the member there is gone."""
+        """Report a refused connection, which is evidence that the member at `address` is gone."""
         self._refused[address] = None
         if self._joined:
             self._driver.post(Refused(address))
 
     def report_lost(self, address: Address) -> None:
-        """A link to `address` broke: look at once whether the member is still there."""
+        """Report a broken link, so that the member at `address` is checked at once."""
         if self._joined:
             self._driver.post(Refused(address))
 
-    # -- life --------------------------------------------------------------------------------
+    # -- lifecycle ---------------------------------------------------------------------------
 
     def resume_store(self, store: str) -> None:
-        """Record that this member has the Raft logs of an earlier life; before `join`."""
+        """Record that this member has the Raft logs of an earlier instance. Call it before `join`."""
         self._swim.book.members.set_local(resumed_store=store)
 
     async def join(self, patience: float | None = None) -> bool:
-        """Find the cluster through the peers that are known, or begin one; return whether it did that.
+        """Join the cluster through the known peers, or form a new one. Return True if it formed one.
 
-        Peers that do not answer have `patience` seconds; None: `join_timeout`.
+        Waits up to `patience` seconds for peers that do not respond, by default `join_timeout`.
 
         Raises:
-            JoinRefusedError: every peer that answered refused this node.
-            UnavailableError: members run, and none of them let this one in.
+            JoinRefusedError: every peer that responded rejected this node.
+            UnavailableError: members are running, but none admitted this node.
             StorageMismatchError: another member runs with a copy of this one's Raft logs.
         """
         patience = self._config.join_timeout if patience is None else patience
@@ -238,7 +238,7 @@ class MembershipService:
         self._swim.start(now)
         for answer in answers[:1]:
             book.adopt(answer.records, now)
-        book.merge(records, now)  # Where the answers differ there is something to tell.
+        book.merge(records, now)  # Gossip the records in which the responses differ.
         book.announce(now)
         self._driver.flush()
         if records:
@@ -250,10 +250,10 @@ class MembershipService:
         return not records
 
     async def _refuse_to_clone(self, answers: Sequence[PushPull]) -> None:
-        """Raise `StorageMismatchError` if a member with the same Raft logs answers.
+        """Raise `StorageMismatchError` if a member with the same Raft logs responds.
 
-        A silent one may be the life before this one, whose disk was moved. The vote of those logs counts
-        again once that life is declared dead.
+        A member that does not respond may be the previous instance, whose disk was moved. The vote of those
+        logs counts again once that instance is declared dead.
         """
         local = self.local()
         if not local.resumed_store:
@@ -275,16 +275,16 @@ class MembershipService:
             )
 
     async def _keep_looking(self) -> None:
-        """Ask for peers for ever; SWIM tries those that are no members."""
+        """Poll the discovery until shutdown. SWIM contacts the peers that are not members."""
         while True:
             await asyncio.sleep(self._config.gossip.rejoin_interval)
             self._swim.peers = await self._finder.find()
 
     async def _find_cluster(self, patience: float) -> list[PushPull]:
-        """Return what peers know, most first; nothing when there is no cluster to be found.
+        """Return the peers' member lists, longest first, or an empty list if there is no cluster.
 
-        Of nodes that look at the same time the one with the lowest id begins the cluster, once it has seen
-        for a whole round that the others still look: one that knows of a cluster has joined it by then.
+        If several nodes search at once, the one with the lowest id forms the cluster. It first waits for a
+        whole round in which the others still search, because a node that knows a cluster joins it by then.
         """
         deadline = self._clock.monotonic() + patience
         was_first = False
@@ -321,10 +321,10 @@ class MembershipService:
         return []
 
     def _refuse_to_split(self, answers: Sequence[Reply | CacheError]) -> None:
-        """Raise `UnavailableError` if a member runs at one of the peers, though none let this one in.
+        """Raise `UnavailableError` if a peer is a running member, although none admitted this node.
 
-        Beside their cluster, an empty one would find no key, and add keys that exist. A peer that gives no
-        sign of life may not have started yet.
+        A second, empty cluster would miss every key and add keys that already exist. A peer that does not
+        respond at all may not have started yet.
         """
         signs = [answer for answer in answers if isinstance(answer, SIGNS_OF_LIFE)]
         if signs:
@@ -334,7 +334,7 @@ class MembershipService:
             )
 
     async def _warn_if_still_alone(self, peers: Sequence[Address]) -> None:
-        """Warn if no peer has started within `join_timeout`; before that, it is how several hosts start."""
+        """Warn if no peer has started within `join_timeout`. A shorter delay is normal when hosts start."""
         await asyncio.sleep(self._config.join_timeout)
         answers = await asyncio.gather(*(self._ask_to_join(peer) for peer in peers))
         if all(isinstance(answer, CacheError) for answer in answers):
@@ -349,7 +349,7 @@ class MembershipService:
         )
 
     def _comes_before(self, peer: Address, answer: Reply | CacheError) -> bool:
-        """Return whether `peer` is absent, waits for this node to begin, or is this node itself."""
+        """Return whether `peer` is absent, waits for this node to form the cluster, or is this node."""
         if isinstance(answer, Looking):
             return answer.member >= self.local().id
         return peer in self._refused
@@ -364,12 +364,12 @@ class MembershipService:
             return error
 
     def announce_leaving(self) -> None:
-        """Tell everybody that this member is going and wants no new copies."""
+        """Announce that this member is leaving and takes no new replicas."""
         self._swim.announce_leaving(self._clock.monotonic())
         self._driver.flush()
 
     async def leave(self) -> None:
-        """Say goodbye to everybody; this member takes no part afterwards."""
+        """Send leave messages and stop taking part in membership."""
         for _ in range(FAREWELL_ROUNDS):
             self._swim.leave(self._clock.monotonic())
             self._driver.flush()
@@ -378,7 +378,7 @@ class MembershipService:
         self._driver.close()
 
     def close(self) -> None:
-        """Stop at once."""
+        """Stop at once, without leave messages."""
         self._joined = False
         self._driver.close()
 
@@ -414,7 +414,7 @@ class MembershipService:
         except UnavailableError:
             gone = probe.address in self._refused
         except RemoteProtocolError:
-            gone = True  # Another life answers at this address.
+            gone = True  # Another instance responds at this address.
         except CacheError as error:
             logger.debug("member.stream_probe_failed member=%s error=%s", probe.member, error)
         self._driver.post(StreamAnswered(probe.token, alive, gone))
@@ -472,7 +472,7 @@ class MembershipService:
 
 
 def _live_members(answers: Sequence[PushPull]) -> list[Member]:
-    """Return the members that some answer lists as live, once for each such answer."""
+    """Return the members that the responses list as live, once per response."""
     known = (member_from_record(record) for answer in answers for record in answer.records)
     return [one for one in known if one is not None and one.live]
 

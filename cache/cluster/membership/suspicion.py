@@ -1,4 +1,4 @@
-"""Lifeguard: suspicion that shortens as others confirm it, doubt of one's own health. Pure.
+"""Lifeguard: suspicion timeouts that shrink with confirmations, and the local health score. Pure.
 
 Source: Dadgar, Phillips, Currey, Lifeguard: Local Health Awareness for More Accurate Failure
 Detection, DSN 2018.
@@ -12,7 +12,7 @@ from cache.cluster.ids import MemberId
 
 
 def suspicion_timeout(multiplier: int, member_count: int, probe_interval: float) -> float:
-    """Return the shortest suspicion, seconds."""
+    """Return the minimum suspicion timeout in seconds."""
     return multiplier * max(1.0, math.log10(max(1, member_count))) * probe_interval
 
 
@@ -27,7 +27,7 @@ def remaining_suspicion(
 
 
 class Suspicion:
-    """One suspected member: since when, by whom, until when."""
+    """The accusers and the deadline of one suspected member."""
 
     __slots__ = ("_accusers", "_longest", "_needed", "_shortest", "_started_at", "deadline")
 
@@ -51,9 +51,9 @@ class Suspicion:
         )
 
     def confirm(self, accuser: MemberId, now: float, *, hearing: float = 0.0) -> bool:
-        """Another member suspects it too; return whether that was news.
+        """Add an accuser and shorten the deadline. Return whether the accuser counted.
 
-        The suspect is left `hearing` seconds from now on to be heard, however overdue it is.
+        The confirmation does not move the deadline closer than `hearing` seconds from now.
         """
         if accuser in self._accusers or len(self._accusers) > self._needed:
             return False
@@ -63,7 +63,7 @@ class Suspicion:
 
 
 class Awareness:
-    """Score of this member's own health: 0 is well, each point makes it more patient."""
+    """This member's local health score. 0 is healthy, and each point lengthens its timeouts."""
 
     __slots__ = ("_max", "score")
 

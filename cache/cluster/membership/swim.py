@@ -1,9 +1,8 @@
-"""SWIM with Lifeguard as a machine: probes, timers, and which update goes into which packet. Pure.
+"""The state machine of SWIM with Lifeguard: probes, timers and the contents of packets. Pure.
 
-Each probe interval one member is pinged. Is its answer late, relays are asked to ping it and it is
-asked over the stream, too; if nothing came by the end of the interval it is suspected. A member in
-doubt about itself (its own probes fail, it was accused, its loop stalled) is more patient by its
-awareness score, and with a member that says that its loop stalls (`lag.py`).
+A member pings one other member per probe interval. If the ack is late, it also probes through relays and over
+a stream. Without a response by the end of the interval, it suspects the target. Timeouts grow with the local
+health score (failed probes, accusations, stalls) and with the lag that the target reports (`lag.py`).
 
 Source: Das et al., SWIM, DSN 2002, §3-4; Dadgar et al., Lifeguard, DSN 2018, §3.
 """
@@ -38,19 +37,19 @@ from cache.cluster.membership.outputs import (
 from cache.cluster.wire.packets import Ack, MemberUpdate, Nack, PacketCodec, Part, Ping, PingRequest
 
 SECOND_EXCHANGE_DELAY: Final = 1.0
-"""Seconds after joining until a second random member is asked; closes the gap one lost update leaves."""
+"""Minimum seconds from joining to a second push-pull, which makes up for a lost update."""
 
 NACK_SHARE: Final = 0.8
-"""Part of the probe timeout after which a relay says that it has no answer yet."""
+"""Fraction of the probe timeout after which a relay sends a `Nack`."""
 
 RELAYS_MAX: Final = 1024
 """Probes relayed for others at once; further requests are ignored."""
 
 NEWCOMERS_MAX: Final = 64
-"""Unknown members taken in from one packet: twice what fits the usual size. Others come with the next."""
+"""Unknown members accepted per packet: twice what fits the default size. Later packets bring the rest."""
 
 SEQUENCE_BITS: Final = 16
-"""Each ping and each answer carries its number; an old one has long been refused when numbers recur."""
+"""Width of a ping's sequence number. An old number has long been invalid when the counter wraps."""
 
 
 @dataclass(slots=True)
@@ -65,12 +64,12 @@ class Probe:
     asked_relays: bool = False
     nacks_missing: int = 0
     answerers: dict[MemberId, None] = field(default_factory=dict)
-    """Whose acknowledgement counts: the target's, and those of the relays that were asked."""
+    """The relays of this probe. Only their acks and the target's count."""
 
 
 @dataclass(slots=True)
 class Relay:
-    """A ping made for somebody else."""
+    """A ping sent on behalf of another member."""
 
     source: Address
     target: MemberId
@@ -106,7 +105,7 @@ class Swim:
     ) -> None:
         self.book = Book(local, config, codec, rng)
         self.peers: Sequence[Address] = config.peers
-        """Who is asked for ever to join, unless it is a member already."""
+        """Addresses that are contacted periodically while they are not members."""
         self._gossip = config.gossip
         self._rng = rng
         self._sequence = rng.getrandbits(SEQUENCE_BITS)
@@ -128,7 +127,7 @@ class Swim:
         self._timers.rejoin_at = now + self._rejoin_interval()
 
     def handle(self, event: Event, now: float) -> None:
-        """Apply one event; none after leaving."""
+        """Apply one event. Events after leaving are ignored."""
         if self.book.left:
             return
         match event:
@@ -147,7 +146,7 @@ class Swim:
                 self._lag.note(seconds, now)
 
     def tick(self, now: float) -> None:
-        """Fire what is due."""
+        """Run the timers that are due."""
         if self.book.left:
             return
         if (lag := self._lag.worst(now)) != self.book.local.lag:
@@ -170,10 +169,10 @@ class Swim:
             self._rejoin(now)
 
     def _next_gossip(self, now: float) -> float:
-        """Return the next beat of this member's own rhythm.
+        """Return the time of the next gossip round, keeping this member's own phase.
 
-        Counted from `now` it would become everybody's rhythm: news reaches all members in the same
-        milliseconds, and whoever was missed would wait a whole interval for all of them at once.
+        Counting from `now` would synchronise all members, because an update reaches them within milliseconds.
+        A member that missed the update would then wait a whole interval.
         """
         interval, beat = self._gossip.gossip_interval, self._timers.gossip_at
         return beat + interval * (1 + (now - beat) // interval)
@@ -199,19 +198,19 @@ class Swim:
         return None if soonest == math.inf else soonest
 
     def take_outputs(self) -> list[Output]:
-        """Return and forget what is to be done."""
+        """Return and clear the pending outputs."""
         outputs, self.book.outputs = self.book.outputs, []
         return outputs
 
     # -- leaving -----------------------------------------------------------------------------
 
     def announce_leaving(self, now: float) -> None:
-        """Say that this member is going and wants no new copies."""
+        """Announce that this member is leaving and takes no new replicas."""
         self.book.announce(now, leaving=True)
         self.book.outputs.append(MembersChanged())
 
     def leave(self, now: float) -> None:
-        """Say goodbye; nothing is sent afterwards."""
+        """Send leave messages and stop all timers."""
         self.book.say_farewell(now)
         self._timers = _Timers()
         self._probe = None
@@ -242,10 +241,10 @@ class Swim:
         self._settle_doubts(sender, source, is_doubted=is_doubted)
 
     def _settle_doubts(self, sender: MemberId, source: Address, *, is_doubted: bool) -> None:
-        """Tell a suspected or buried member that talks of it, and whoever doubts this one that it lives.
+        """Notify a sender that it is suspect or dead here, and refute its accusation of this member.
 
-        Neither may be gossiped to the other: each believes that the other is dead, or will before long. And
-        a doubt that was refuted already shows that the refutation was not heard.
+        Gossip may not deliver either, because each side considers the other dead or soon will. An accusation
+        that was already refuted shows that the sender missed the refutation.
         """
         member = self.book.members.get(sender)
         if member is None or member.address != source:
@@ -260,11 +259,11 @@ class Swim:
             )
 
     def _on_pings(self, pings: list[Ping], source: Address, sender: MemberId) -> None:
-        """Answer those of one packet in one packet."""
+        """Acknowledge all pings of a packet in a single packet."""
         own = (self.book.local.id, _life_of(self.book.local.id))
         if acks := [Ack(sequence=ping.sequence) for ping in pings if ping.target in own]:
             known = self.book.members.get(sender)
-            # News for members only: an answer to a stranger is never larger than its question.
+            # Only members get updates, so that a response to an unknown sender amplifies nothing.
             news = self.book.take_news(16) if known is not None and known.address == source else []
             self.book.outputs.append(SendPacket(source, [*acks, *news]))
 
@@ -307,13 +306,13 @@ class Swim:
             if now >= probe.late_at and not probe.asked_relays:
                 self._ask_relays(probe)
             if now < probe.ends_at:
-                return  # It may end later than the next one begins, when its target is a slow one.
+                return  # The probe of a lagging target may outlast the probe interval.
             self._fail_probe(probe, now)
         if now >= self._timers.probe_at:
             self._start_probe(now)
 
     def _open_probe(self) -> Probe | None:
-        """Return the probe that still waits, unless its target left or died meanwhile."""
+        """Return the pending probe, unless its target has left or died since it began."""
         probe = self._probe
         if probe is None or probe.acked:
             return None
@@ -331,7 +330,7 @@ class Swim:
             self._probe = None
             return
         self._sequence = (self._sequence + 1) % 2**SEQUENCE_BITS
-        # A stall of `lag` beyond a timer was one of up to `lag + interval`: timers lie no further apart.
+        # A timer that was `lag` late means a stall of up to `lag + interval`, the longest gap between timers.
         longer = patience(target.lag, gossip.probe_interval)
         late_at = now + awareness.scale(gossip.probe_timeout) + longer
         self._probe = Probe(self._sequence, target, late_at, now + interval + longer)
@@ -358,7 +357,7 @@ class Swim:
 
     def _fail_probe(self, probe: Probe, now: float) -> None:
         self._probe = None
-        # Relays that said nothing at all hint that the fault is here (Lifeguard).
+        # Missing nacks suggest that the fault is local (Lifeguard).
         relays = self.book.members.count_live() > 2
         self.book.awareness.add(max(0, probe.nacks_missing) if relays else 1)
         member = self.book.members.get(probe.target.id)
@@ -385,7 +384,7 @@ class Swim:
                 self.book.bury_refused(member, now)
 
     def _on_refused(self, address: Address, now: float) -> None:
-        """A stream was refused: look once more, and believe it if it is refused again."""
+        """Probe a member whose stream was refused. A second refusal declares it dead."""
         member = self.book.members.at(address)
         if member is None or not self.book.believes_refusals(member.id, now):
             return
@@ -409,7 +408,7 @@ class Swim:
             self.book.outputs.append(StartExchange(member.address))
 
     def _rejoin(self, now: float) -> None:
-        """Try peers that are no members, and one dead member: this is what heals a split."""
+        """Contact the peers that are not members, and one dead member. This heals network splits."""
         members = self.book.members
         self.book.reap(now, FORGET_FACTOR * self._gossip.gossip_to_dead_time)
         reached = dict.fromkeys(member.address for member in members.live())
@@ -421,5 +420,5 @@ class Swim:
 
 
 def _life_of(member: MemberId) -> str:
-    """Return the part of an id that differs between any two lives: all that a ping has to name."""
+    """Return the instance suffix of a member id, which is enough to identify the target of a ping."""
     return member.rpartition(GENERATION_SEPARATOR)[2]

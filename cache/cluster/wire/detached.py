@@ -1,8 +1,8 @@
-"""Large values beside their message: neither encoded with it nor copied, they travel in frames before it.
+"""Out-of-band values: large values that are sent in frames before their message, without being copied.
 
-A message of which values were detached holds empty bytes in their places. A value is known by its index: in
-the column of values that the message has, or 0 for the one value it has. Which field that is, per type of
-message, stands here; what is not listed carries no large values, and is encoded whole.
+The message holds empty bytes in their places. A value is identified by its index in the message's column of
+values, or by 0 if the message has a single value. `_FIELDS` names that field for each message type. Other
+types are always encoded whole.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from cache.cluster.wire.messages import EntryRecord
 from cache.errors import RemoteProtocolError
 
 DETACHED_BYTES: Final = 64 * 1024
-"""A value of so many bytes is detached. Smaller ones cost less to copy than to send by themselves."""
+"""Size from which a value is sent out of band. Smaller values are cheaper to copy."""
 
 DETACHED_BYTES_MIN: Final = 1024
-"""A smaller one is refused from a peer, so that their number is bounded by their bytes."""
+"""Smallest out-of-band value accepted from a peer, so that the byte limit also limits their number."""
 
 Detached = Sequence[tuple[int, bytes]]
-"""(index, value) of each value that was detached."""
+"""(index, value) of each out-of-band value."""
 
 M = TypeVar("M", bound=msgspec.Struct)
 
@@ -56,7 +56,7 @@ _FIELDS: Final[Mapping[type, str]] = MappingProxyType(
 
 
 def detach(message: M) -> tuple[M, Detached]:
-    """Return a message without its large values, and those; the message itself when it has none."""
+    """Return the message without its large values, and those values. It is copied only if it has any."""
     field = _FIELDS.get(type(message))
     if field is None:
         return message, ()
@@ -74,21 +74,21 @@ def detach(message: M) -> tuple[M, Detached]:
 
 
 def is_large(value: bytes | None) -> bool:
-    """Return whether a value is to be detached."""
+    """Return whether a value is large enough to be sent out of band."""
     return value is not None and len(value) >= DETACHED_BYTES
 
 
 def attach(message: M, detached: Detached) -> M:
-    """Return a message with its values in their places.
+    """Return the message with its out-of-band values restored.
 
     Raises:
-        RemoteProtocolError: it has no such place, or something is there already.
+        RemoteProtocolError: the message has no such index, or the value there is not empty.
     """
     field = _FIELDS.get(type(message))
     if field is None:
         raise RemoteProtocolError(f"{type(message).__name__} with a detached value")
     held = getattr(message, field)
-    column: list[Any] = list(held) if type(held) is list else [held]  # Any: as above
+    column: list[Any] = list(held) if type(held) is list else [held]  # Any: values or records
     for index, value in detached:
         if index >= len(column) or _value(column[index]) != b"":
             raise RemoteProtocolError(f"{type(message).__name__} has no room for value {index}")
@@ -97,11 +97,11 @@ def attach(message: M, detached: Detached) -> M:
 
 
 def bytes_of(detached: Detached) -> int:
-    """Return the bytes that detached values take on the wire."""
+    """Return the bytes that out-of-band values take on the wire."""
     return sum(HEADER_BYTES + len(value) for _, value in detached)
 
 
-def _is_records(column: list[Any]) -> bool:  # Any: as above
+def _is_records(column: list[Any]) -> bool:  # Any: values or records
     return bool(column) and type(column[0]) is EntryRecord
 
 
@@ -113,6 +113,6 @@ def _put(one: bytes | EntryRecord | None, value: bytes) -> bytes | EntryRecord:
     return msgspec.structs.replace(one, value=value) if isinstance(one, EntryRecord) else value
 
 
-def _with(message: M, field: str, column: list[Any]) -> M:  # Any: as above
+def _with(message: M, field: str, column: list[Any]) -> M:  # Any: values or records
     held = column if type(getattr(message, field)) is list else column[0]
     return msgspec.structs.replace(message, **{field: held})

@@ -43,12 +43,12 @@ def encode_message(message: Request | Reply | Notice | Greeting) -> bytes:
 
 
 def encode_apart(message: Request | Reply, whole: bytes | None = None) -> tuple[bytes, Detached]:
-    """Return the bytes of a message without its large values, and those, which are not copied.
+    """Return the encoded message without its large values, and those values, which are not copied.
 
-    `whole` are its bytes with them, if they are known: those of a message that has none.
+    `whole` is the complete encoding, if known. It is reused if the message has no large values.
 
     Raises:
-        CodecError: as `encode_message`.
+        CodecError: a field cannot be encoded.
     """
     rest, detached = detach(message)
     if whole is not None and not detached:
@@ -57,9 +57,9 @@ def encode_apart(message: Request | Reply, whole: bytes | None = None) -> tuple[
 
 
 def exact_decoder(decoder: msgspec.msgpack.Decoder[T], what: str) -> Callable[[bytes], T]:
-    """Return a function that returns what a decoder makes of bytes, all of them.
+    """Return a decoding function that raises `RemoteProtocolError` unless its input is exactly one message.
 
-    It raises `RemoteProtocolError` for bytes that are not exactly one of `what`.
+    `what` names the expected message in the error.
     """
     decode = decoder.decode
 
@@ -84,4 +84,4 @@ decode_notice: Final[Callable[[bytes], Notice]] = exact_decoder(
 decode_greeting: Final[Callable[[bytes], Greeting]] = exact_decoder(
     msgspec.msgpack.Decoder(Greeting), "a greeting"
 )
-"""Return the message in bytes of a peer, or raise `RemoteProtocolError`."""
+"""Decodes a peer's greeting, or raises `RemoteProtocolError`."""

@@ -1,12 +1,12 @@
-"""Frames of the stream protocol: cutting bytes into frames and back; knows nothing of what a body means.
+"""Frames of the stream protocol: splits bytes into frames and back, without interpreting the bodies.
 
     length  4 bytes, big endian: bytes that follow it (9 + body)
     kind    1 byte: one of the constants below
-    id      8 bytes, big endian: chosen by the caller, repeated in the reply; 0 for greetings and notices
-    body    MessagePack, see `messages.py`; empty for PING and PONG; for DETACHED a value as it is
+    id      8 bytes, big endian: chosen by the caller, repeated in the reply; 0 for GREETING and NOTICE
+    body    MessagePack, see `messages.py`; empty for PING and PONG; a raw value for DETACHED
 
-A length is judged as soon as its four bytes are there, before anything is set aside for the body. For a large
-body no more memory is set aside than `ROOM_FIRST`, or twice of what has come.
+The parser checks a length as soon as its four bytes have arrived, before it allocates anything. For a large
+body it allocates at most `ROOM_FIRST`, or twice the bytes received so far.
 """
 
 from __future__ import annotations
@@ -23,24 +23,24 @@ REPLY: Final = 3
 PING: Final = 4
 PONG: Final = 5
 NOTICE: Final = 6
-"""From the calling side; nothing answers it."""
+"""A one-way message from the calling side."""
 DETACHED: Final = 7
-"""A value of the message that comes next on this stream, see `detached.py`; the id is the value's index."""
+"""An out-of-band value of the next message, see `detached.py`. The id is the value's index."""
 
 HEADER: Final = struct.Struct(">IBQ")
 HEADER_BYTES: Final = HEADER.size
 LENGTH_BYTES: Final = 4
 ENVELOPE_BYTES: Final = HEADER_BYTES - LENGTH_BYTES
-"""What the length counts besides the body."""
+"""Header bytes that the length field includes."""
 
 GREETING_BYTES_MAX: Final = 4096
 """Largest length accepted before the handshake is complete."""
 
 LARGE_BYTES: Final = 64 * 1024
-"""A body of so many bytes that comes in pieces is put together where it stays."""
+"""Size from which a body that arrives in pieces is assembled in its final buffer."""
 
 ROOM_FIRST: Final = 2 * 1024 * 1024
-"""Bytes set aside for a large body before any of it has come."""
+"""Maximum bytes allocated for a large body before any of it has arrived."""
 
 Frame = tuple[int, int, bytes]
 """(kind, id, body); a plain tuple because a frame is made for every request."""
@@ -66,24 +66,24 @@ class Body:
         self.id = request_id
         self.received = 0
         self.room = min(size, ROOM_FIRST)
-        """Bytes set aside."""
+        """Bytes allocated so far."""
         self._size = size
         self._store = BytesIO(bytes(self.room))
 
     @property
     def is_complete(self) -> bool:
-        """Whether all of it was received."""
+        """Whether the whole body has arrived."""
         return self.received == self._size
 
     def advance(self, count: int) -> bool:
-        """Note that so many bytes were put where `rest` said; return whether the body is complete now."""
+        """Record that `count` bytes were written to `rest()`. Return whether the body is complete."""
         self.received += count
         return self.received == self._size
 
     def rest(self) -> memoryview:
-        """Return where the next bytes belong; `advance` is then told how many were put there.
+        """Return the buffer for the next bytes. Call `advance` after writing to it.
 
-        It is empty only of a complete body, and of no use once `rest` is called again.
+        The buffer is empty only if the body is complete. The next call invalidates it.
         """
         if self.received == self.room < self._size:
             self.room = min(2 * self.room, self._size)
@@ -105,18 +105,18 @@ class Body:
         return self.received - begun_at
 
     def frame(self) -> Frame:
-        """Return the frame of a complete body. It is not copied, unless somebody holds what `rest` gave."""
+        """Return the frame of a complete body. It is copied only if a view from `rest` is still held."""
         return self.kind, self.id, self._store.getvalue()
 
 
 class FrameParser:
-    """Cuts a stream of bytes into frames; holds at most one incomplete frame.
+    """Splits a stream of bytes into frames. Buffers at most one incomplete frame.
 
     Args:
-        limit: largest length accepted; assign to `limit` to change it for the frames that follow.
+        limit: largest length accepted. Assign to `limit` to change it for later frames.
 
-    `body` is the large one that is being received, None for none. Its next bytes are fed like all others, or
-    put where `body.rest()` says. Once complete, its frame comes with what is fed next, were it nothing.
+    `body` is the large body being received, or None. Pass its bytes to `feed`, or write them to
+    `body.rest()`. In the second case the next `feed`, even of no bytes, returns the completed frame.
     """
 
     __slots__ = ("_needed", "_partial", "body", "limit")
@@ -129,7 +129,7 @@ class FrameParser:
 
     @property
     def held_bytes(self) -> int:
-        """Bytes set aside for the incomplete frame."""
+        """Bytes allocated for the incomplete frame."""
         return len(self._partial) + (0 if self.body is None else self.body.room)
 
     def feed(self, data: bytes) -> list[Frame]:

@@ -1,11 +1,11 @@
-"""The stream protocol: every request and reply that members (and clients) exchange over a connection.
+"""The stream protocol: every request and reply that members and clients exchange over a connection.
 
-This file *is* the protocol. Each message is a typed MessagePack array; decoding checks every field's type,
-so a handler never sees a malformed message. Values travel as opaque bytes. Instants never travel: times to
-live are seconds remaining (`NEVER` = no expiry). A version is the pair (`hlc`, `origin`): a hybrid logical
-clock reading and the 32-bit hash of the member that stamped it.
+Each message is a typed MessagePack array. Decoding checks the type of every field, so a handler never sees a
+malformed message. Values are opaque bytes. Times to live are sent as seconds remaining (`NEVER` = no expiry),
+never as instants. A version is the pair (`hlc`, `origin`): a hybrid logical clock timestamp and the 32-bit
+hash of the member that assigned it.
 
-Tags are fixed for ever; a changed meaning gets a new tag and a new `PROTOCOL_VERSION`.
+Tags never change. A changed meaning gets a new tag and a new `PROTOCOL_VERSION`.
 """
 
 from __future__ import annotations
@@ -17,38 +17,37 @@ import msgspec
 
 PROTOCOL_VERSION: Final = 3
 NEVER: Final = -1.0
-"""Seconds remaining of an entry that does not expire. In a request to write: none are given, and the owner
-takes those of the map's policy."""
+"""Seconds remaining of an entry that does not expire. In a write request it means that no time to live is
+given, so the owner applies the map's policy.
+"""
 
 ENDLESS: Final = math.inf
 """In a request to write: the entry does not expire, whatever the map's policy says."""
 
 SecondsRemaining = Annotated[float, msgspec.Meta(ge=NEVER)]
-"""A time to live. The bound also keeps out NaN, which compares as false with every instant: an entry that
-ends then would never end."""
+"""A time to live. The lower bound also rejects NaN, with which an entry would never expire."""
 
 Stamp = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
-"""Half of a version."""
+"""One component of a version: `hlc` or `origin`."""
 
 OPERATION_MAX: Final = 2**63 - 1
 
 Operation = Annotated[int, msgspec.Meta(ge=0, le=OPERATION_MAX)]
-"""Number of an operation, which all its attempts have; see routing/state.py. 0: it has none, and may be
-repeated without harm.
+"""Id that all attempts of an operation share. 0 marks an operation that is safe to repeat.
 
-With a request its caller may say `over`: it will ask for no operation below that number again. Members that
-keep results of operations forget those, see replication/operations.py.
+A request's `over` field promises that the caller will not retry any operation with a lower id. Members then
+discard the stored results of those operations.
 """
 
 Ordinal = Annotated[int, msgspec.Meta(ge=0, le=2**32)]
-"""Place among many that were asked for together, from 0."""
+"""Zero-based position in a batch."""
 
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=86_400)]
-"""A time to wait; neither NaN nor endless."""
+"""A finite duration to wait."""
 
 
 Ahead = Annotated[float, msgspec.Meta(ge=-1e12, le=1e12)]
-"""Seconds between two readings of wall clocks, or since the Unix epoch; neither NaN nor endless."""
+"""Finite seconds between two wall clocks, or since the Unix epoch."""
 
 
 class _Message(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -56,7 +55,7 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
 
 
 def _require_equal_lengths(*columns: list[Any]) -> None:  # Any: only their lengths matter
-    """Refuse columns that do not belong together; while decoding, this makes the message malformed."""
+    """Reject columns of different lengths. During decoding, this makes the message malformed."""
     count = len(columns[0])
     for other in columns:
         if len(other) != count:
@@ -67,7 +66,7 @@ def _require_equal_lengths(*columns: list[Any]) -> None:  # Any: only their leng
 
 
 class Hello(_Message, frozen=True, tag=1):
-    """First frame in each direction of a new connection: who is calling, and for which cluster."""
+    """First frame in each direction of a new connection. Identifies the sender and its cluster."""
 
     protocol_version: int
     cluster_name: str
@@ -77,7 +76,7 @@ class Hello(_Message, frozen=True, tag=1):
     address: str
     """Advertised address of the calling member, or ""."""
     nonce: bytes
-    """16 fresh bytes, to be proven over."""
+    """16 random bytes that the proofs cover."""
 
 
 class Proof(_Message, frozen=True, tag=2):
@@ -87,13 +86,13 @@ class Proof(_Message, frozen=True, tag=2):
 
 
 class Refusal(_Message, frozen=True, tag=3):
-    """Sent instead of a proof: why this connection is closed."""
+    """Rejects the handshake and gives the reason."""
 
     reason: str
 
 
 class NoPlace(_Message, frozen=True, tag=4):
-    """Sent instead of a proof: this member has no place for the caller now, who may try again."""
+    """Sent instead of a proof by a member at its connection limit. The caller may retry."""
 
     reason: str
 
@@ -115,7 +114,7 @@ CODE_OVERLOADED: Final = 4
 CODE_BAD_REQUEST: Final = 5
 CODE_CLOSED: Final = 6
 CODE_INDETERMINATE: Final = 7
-"""Applied here, but not confirmed by enough copies; retry with the same operation id."""
+"""Applied here, but not confirmed by enough replicas. Retry with the same operation id."""
 CODE_TYPE: Final = 8
 """The stored value has the wrong type for the operation (for example incr on text)."""
 CODE_STORE: Final = 140
@@ -129,7 +128,7 @@ class Done(_Message, frozen=True, tag=11):
 
 
 class StreamPing(_Message, frozen=True, tag=12):
-    """Membership's fallback probe over the stream; answered by `Done` by exactly that life."""
+    """Membership's fallback probe over a stream. Only the instance `target` replies with `Done`."""
 
     target: str
 
@@ -138,7 +137,7 @@ class StreamPing(_Message, frozen=True, tag=12):
 
 
 class MemberRecord(_Message, frozen=True):
-    """What one member knows of another (see membership/members.py for the meaning)."""
+    """The wire form of a `Member`; see membership/members.py for the fields."""
 
     id: str
     address: str
@@ -162,16 +161,16 @@ class PushPull(_Message, frozen=True, tag=20):
 
 
 class Looking(_Message, frozen=True, tag=120):
-    """Answer to a `PushPull` of one who joins: this node has not joined either, and looks for the cluster."""
+    """Reply to a joining node's `PushPull`: the responder has not found a cluster either."""
 
     member: str
 
 
 class CompareMembers(_Message, frozen=True, tag=21):
-    """Asked before a `PushPull`, which need not be sent when both believe the same of the living."""
+    """Precedes a `PushPull`, which is skipped if both sides have the same view of the live members."""
 
     digest: int
-    """See `membership/members.py`; of the sender's view."""
+    """The sender's `MemberList.digest`."""
 
 
 class MembersCompared(_Message, frozen=True, tag=22):
@@ -181,19 +180,19 @@ class MembersCompared(_Message, frozen=True, tag=22):
 
 
 class CompareClocks(_Message, frozen=True, tag=210):
-    """Asks the coordinator for the time; see `timekeeping.py`."""
+    """Requests the cluster time from the coordinator; see `timekeeping.py`."""
 
     ahead: Ahead | None
-    """Seconds by which the sender's wall clock was ahead of that member's steady clock; None: never asked."""
+    """Seconds by which the sender's wall clock was ahead of the coordinator's steady clock. None at first."""
 
 
 class ClocksCompared(_Message, frozen=True, tag=211):
-    """Tells the time that the cluster goes by."""
+    """Reply with the cluster time."""
 
     steady: Ahead
-    """Seconds since the Unix epoch, by a clock that nobody sets."""
+    """Seconds since the Unix epoch, by a clock that is never adjusted."""
     agreed: Ahead
-    """Seconds by which the time is ahead of that."""
+    """Seconds by which the cluster time is ahead of `steady`."""
     wrong: dict[str, Ahead]
     """Members whose clocks are wrong, and by how many seconds each is ahead."""
 
@@ -215,7 +214,7 @@ class RowRecord(_Message, frozen=True):
     replicas: list[int]
     joining: list[int]
     lost: int
-    """Version of the table in which every complete copy had died; 0 for never."""
+    """Version of the table in which the last complete replica was lost, or 0."""
 
 
 class TableRecord(_Message, frozen=True):
@@ -230,16 +229,16 @@ class TableRecord(_Message, frozen=True):
 
 
 class TableChanges(_Message, frozen=True, tag=195):
-    """Coordinator to member: adopt this table, which has other rows than `base` in these places only.
+    """Coordinator to member: adopt a table that is sent as its difference from `base`.
 
-    Answered by `TableAnswer`; refused by whoever goes by another table than `base`.
+    Answered by `TableAnswer`. A member whose table is not `base` rejects it.
     """
 
     base: TableId
     places: list[int]
     """The partition of each row."""
     table: TableRecord
-    """The table, with no other rows than those."""
+    """The new table, with only the changed rows."""
 
 
 class PushTable(_Message, frozen=True, tag=30):
@@ -249,11 +248,11 @@ class PushTable(_Message, frozen=True, tag=30):
 
 
 class FetchTable(_Message, frozen=True, tag=31):
-    """Ask for the peer's current table; answered by `TableAnswer` with `table` set."""
+    """Requests the peer's current table. Answered by `TableAnswer` with `table` set."""
 
 
 class TableAnswer(_Message, frozen=True, tag=32):
-    """What the peer holds now. `table` is set when it refused a push because of a fork."""
+    """Reply with the id of the peer's table. `table` is set if requested, or if a push met a fork."""
 
     accepted: bool
     id: TableId
@@ -261,7 +260,7 @@ class TableAnswer(_Message, frozen=True, tag=32):
 
 
 class CaughtUp(_Message, frozen=True, tag=33):
-    """Owner to coordinator: these (partition, joining member) pairs are complete copies now."""
+    """Owner to coordinator: these (partition, joining member) pairs are complete replicas now."""
 
     id: TableId
     pairs: list[tuple[int, str]]
@@ -275,13 +274,13 @@ class ReleasePartitions(_Message, frozen=True, tag=34):
 
 
 class Released(_Message, frozen=True, tag=35):
-    """Owner to coordinator: stopped serving these, and every copy listed has all of their data."""
+    """Owner to coordinator: the owner stopped serving these partitions, and all replicas are complete."""
 
     partitions: list[int]
 
 
 class Unreachable(_Message, frozen=True, tag=36):
-    """Owner to coordinator: strike this replica from these partitions, it does not answer me."""
+    """Owner to coordinator: remove this replica from these partitions, because it does not respond."""
 
     id: TableId
     replica: str
@@ -289,19 +288,19 @@ class Unreachable(_Message, frozen=True, tag=36):
 
 
 class CheckTable(_Message, frozen=True, tag=37):
-    """Is this the table you go by? Answered by `TableAnswer` without a table."""
+    """Checks whether the receiver uses this table. Answered by `TableAnswer` without a table."""
 
     id: TableId
 
 
 class Fenced(_Message, frozen=True, tag=38):
-    """Owner to coordinator: copies refuse my epoch as over, yet by this table I own these partitions."""
+    """Owner to coordinator: replicas reject the sender's epoch, although this table makes it the owner."""
 
     id: TableId
     partitions: list[int]
 
 
-# -- copies --------------------------------------------------------------------------------------
+# -- replication ---------------------------------------------------------------------------------
 
 
 class EntryRecord(_Message, frozen=True):
@@ -313,13 +312,13 @@ class EntryRecord(_Message, frozen=True):
     hlc: Stamp
     origin: Stamp
     ttl: SecondsRemaining
-    """Seconds remaining, or `NEVER`; for a tombstone, seconds until it may be forgotten."""
+    """Seconds remaining, or `NEVER`. For a tombstone, seconds until it may be discarded."""
 
 
 class OperationRecord(_Message, frozen=True):
-    """A finished operation, kept so that a retry takes effect once.
+    """A finished operation, kept so that a retry does not apply it again.
 
-    It travels with its key's entry: a copy that has the effect also knows that it was had.
+    It is sent with its key's entry, so every replica that has the effect also has the record.
     """
 
     id: Operation
@@ -327,7 +326,7 @@ class OperationRecord(_Message, frozen=True):
     """Empty for a plain write, whose key is enough."""
     key: bytes
     result: bytes | None
-    """Encoded reply to give again; None for a plain write, which has none."""
+    """Encoded reply for a retry, or None for a plain write."""
 
 
 class Replicate(_Message, frozen=True, tag=40):
@@ -338,9 +337,9 @@ class Replicate(_Message, frozen=True, tag=40):
     entries: list[EntryRecord]
     operations: list[OperationRecord]
     evicted: list[KeyVersion]
-    """Entries that the owner gave up to make room; holders of these very versions do the same."""
+    """Entries that the owner evicted. Replicas evict exactly these versions too."""
     plain: Operation = 0
-    """Number of the plain write that the first entry is, which has no result."""
+    """Operation id of the first entry, if that is a plain write without a result."""
     over: Operation = 0
 
 
@@ -349,13 +348,13 @@ class Replicated(_Message, frozen=True, tag=41):
 
     newer: list[EntryRecord]
     operations: list[OperationRecord]
-    """Remembered about the keys of `newer`."""
+    """Operation records for the keys of `newer`."""
 
 
 class ReplicateEach(_Message, frozen=True, tag=192):
     """Owner to holder: plain writes to one map, as parallel columns. Answered by `ReplicatedEach`.
 
-    Each stands for itself, as if it came in a `Replicate` of its own.
+    Each write is independent, as if it came in a separate `Replicate`.
     """
 
     map: str
@@ -366,7 +365,7 @@ class ReplicateEach(_Message, frozen=True, tag=192):
     values: list[bytes | None]
     hlcs: list[Stamp]
     operations: list[tuple[Operation, Annotated[list[Ordinal], msgspec.Meta(min_length=1)]]]
-    """For each request that some came with, in a row: its first number, and their places from there."""
+    """For each run of writes from one request: the request's first operation id, and each write's offset."""
     ttls: list[SecondsRemaining]
     """One for each entry, or a single one for all."""
     over: Operation = 0
@@ -383,7 +382,7 @@ class ReplicateEach(_Message, frozen=True, tag=192):
 
 
 class ReplicatedEach(_Message, frozen=True, tag=193):
-    """Holder to owner: all is applied, but for some of the writes, by their places in the columns."""
+    """Holder to owner: all writes were applied, except those listed by their index in the columns."""
 
     refused: list[tuple[int, Failure]]
     newer: list[tuple[int, Replicated]]
@@ -391,23 +390,20 @@ class ReplicatedEach(_Message, frozen=True, tag=193):
 
 
 class CopyEntries(_Message, frozen=True, tag=194):
-    """Owner to holder: entries of its copy, as parallel columns; apply them by version.
-
-    Answered by `Replicated`.
-    """
+    """Owner to holder: apply these entries, given as columns, by version. Answered by `Replicated`."""
 
     partition: int
     epoch: int
     maps: list[str]
     counts: list[Annotated[int, msgspec.Meta(ge=1)]]
-    """So many entries are of the first map, so many that follow of the second one."""
+    """Number of consecutive entries that belong to each of `maps`."""
     keys: list[bytes]
     values: list[bytes | None]
     hlcs: list[Stamp]
     origins: list[Stamp]
     """One for each entry, or a single one for all."""
     ttls: list[SecondsRemaining]
-    """As in `EntryRecord`; one for each entry, or a single one for all."""
+    """Values of `EntryRecord.ttl`: one for each entry, or a single one for all."""
 
     def __post_init__(self) -> None:
         _require_equal_lengths(self.maps, self.counts)
@@ -420,9 +416,9 @@ class CopyEntries(_Message, frozen=True, tag=194):
 
 
 class FetchDigests(_Message, frozen=True, tag=42):
-    """Owner to holder: digests of these partitions. Answered by `Digests`.
+    """Owner to holder: requests the digests of these partitions. Answered by `Digests`.
 
-    The epochs are those of the owner: who was owner before writes no more from then on.
+    `epochs` are the owner's. The holder rejects writes of earlier owners from then on.
     """
 
     partitions: list[int]
@@ -433,13 +429,13 @@ class FetchDigests(_Message, frozen=True, tag=42):
 
 
 class Digests(_Message, frozen=True, tag=43):
-    """(partition, entry count with tombstones, digest) of what is held."""
+    """Reply with (partition, entry count including tombstones, digest) for each replica."""
 
     digests: list[tuple[int, int, int]]
 
 
 class FetchBuckets(_Message, frozen=True, tag=44):
-    """Ask for the bucket digests of one partition. Answered by `Buckets`."""
+    """Requests the bucket digests of one partition. Answered by `Buckets`."""
 
     partition: int
 
@@ -451,17 +447,17 @@ class Buckets(_Message, frozen=True, tag=45):
 
 
 class KeyVersion(_Message, frozen=True):
-    """Which version of a key is held."""
+    """A key and its stored version."""
 
     map: str
     key: bytes
     hlc: Stamp
     origin: Annotated[int, msgspec.Meta(ge=0)]
-    """In maps whose entries may end early, twice that of the entry; see `PartitionReplica`."""
+    """The entry's origin, doubled in maps whose entries may expire early; see `PartitionReplica`."""
 
 
 class FetchVersions(_Message, frozen=True, tag=46):
-    """Ask which versions are held in these buckets. Answered by `Versions`."""
+    """Requests the versions in these buckets. Answered by `Versions`."""
 
     partition: int
     buckets: list[int]
@@ -474,73 +470,73 @@ class Versions(_Message, frozen=True, tag=47):
 
 
 class FetchEntries(_Message, frozen=True, tag=48):
-    """Ask for the entries of these keys, as (map, key). Answered by `Entries`."""
+    """Requests the entries of these (map, key) pairs. Answered by `Entries`."""
 
     partition: int
     keys: list[tuple[str, bytes]]
 
 
 class Entries(_Message, frozen=True, tag=49):
-    """Entries held."""
+    """Reply with the stored entries."""
 
     entries: list[EntryRecord]
     operations: list[OperationRecord]
-    """Remembered about these keys."""
+    """Operation records for the keys of `entries`."""
 
 
 class Offer(_Message, frozen=True, tag=50):
-    """A member that holds data it is not listed for, to the owner: merge this by version.
+    """Member to owner: merge these entries by version. The table does not list the sender as a replica.
 
-    Answered by `Offered` once every copy has it.
+    Answered by `Offered` once every replica has them.
     """
 
     partition: int
     entries: list[EntryRecord]
     operations: list[OperationRecord]
-    """Remembered about these keys."""
+    """Operation records for the keys of `entries`."""
 
 
 class Offered(_Message, frozen=True, tag=51):
-    """What the merge did."""
+    """Reply with the numbers of offered entries that won and lost the merge."""
 
     won: int
     lost: int
 
 
 class FetchProgress(_Message, frozen=True, tag=55):
-    """A member that starts asks how far another one is with its start. Answered by `StartProgress`."""
+    """A starting member requests another member's progress. Answered by `StartProgress`."""
 
 
 class StartProgress(_Message, frozen=True, tag=56):
-    """How far a member is with its start, and how far back the cluster remembers every delete."""
+    """A member's progress in starting, and how far back the cluster knows every delete."""
 
     is_open: bool
-    """It holds data, and serves its application."""
+    """Whether the member holds data and serves its application."""
     is_loading: bool
-    """It has dumps whose entries are not with their owners yet."""
+    """Whether the member has dumps whose entries have not reached their owners yet."""
     whole: list[int] | None
-    """Partitions of which its dumps had complete copies; None if it found none, or serves already."""
+    """Partitions that were complete in the member's dumps. None if it found no dump or already serves."""
     lived: SecondsRemaining
-    """Seconds since the cluster started, after nobody had run; infinite if that is not known."""
+    """Seconds since the cluster started after a full stop, or infinity if unknown."""
     before: SecondsRemaining
-    """Seconds before, in which earlier runs forgot no delete."""
+    """Seconds before the cluster's start for which earlier runs kept every tombstone."""
     downtime: SecondsRemaining = 0.0
     """Age of the latest dump that the cluster started with. While `lived` is not known, this and `before`
     describe the member's own dumps."""
     was_last: bool = False
-    """The writers of its dumps owned all partitions."""
+    """Whether the writers of the member's dumps owned all partitions."""
     is_dumping: bool = False
-    """It leaves, and has stopped serving to write its dump, or other leavers took entries along."""
+    """Whether the member is leaving and has stopped serving to dump, or other leavers took entries along."""
     is_leaving: bool = False
     settled_version: int = -1
-    """Version of its table, if no copy is being made and it has no orphans."""
+    """Version of the member's table, if no replica is being copied and the member has no orphans."""
 
 
 # -- map operations ------------------------------------------------------------------------------
 
 
 class Get(_Message, frozen=True, tag=60):
-    """Read one key. `backup` allows a complete copy that is not the owner to answer."""
+    """Read one key. With `backup`, a complete backup may serve the read."""
 
     map: str
     partition: int
@@ -567,7 +563,7 @@ class GetMany(_Message, frozen=True, tag=62):
 
 
 class Many(_Message, frozen=True, tag=63):
-    """Values in the order of the keys asked."""
+    """Values in the order of the requested keys."""
 
     values: list[bytes | None]
 
@@ -607,7 +603,7 @@ MODIFY_TOUCH: Final = 5
 MODIFY_PERSIST: Final = 6
 MODIFY_INCREMENT: Final = 7
 MODIFY_NOTHING: Final = 8
-"""A read with a place in the order: before the writes that follow it in a pipeline."""
+"""A read that is ordered before the writes that follow it in a pipeline."""
 
 
 class SetMany(_Message, frozen=True, tag=66):
@@ -619,7 +615,7 @@ class SetMany(_Message, frozen=True, tag=66):
     values: list[bytes]
     ttl: SecondsRemaining
     operation: Operation
-    """Number of the first write; each of the others has one more than the one before."""
+    """Operation id of the first write. The others have consecutive ids."""
     over: Operation = 0
 
     def __post_init__(self) -> None:
@@ -633,7 +629,7 @@ class DeleteMany(_Message, frozen=True, tag=67):
     partitions: list[int]
     keys: list[bytes]
     operation: Operation
-    """As in `SetMany`."""
+    """Operation id of the first delete. The others have consecutive ids."""
     over: Operation = 0
 
     def __post_init__(self) -> None:
@@ -647,17 +643,17 @@ class Outcomes(_Message, frozen=True, tag=68):
 
 
 class TimeToLive(_Message, frozen=True, tag=69):
-    """Ask for the remaining seconds of a key. Answered by `Remaining`."""
+    """Requests a key's remaining time to live. Answered by `Remaining`."""
 
     map: str
     partition: int
     key: bytes
     operation: int = 0
-    """Number of a read in a pipeline that a write of the key follows; else 0."""
+    """Operation id if a write of the key follows in the same pipeline, or else 0."""
 
 
 class Remaining(_Message, frozen=True, tag=70):
-    """`exists` False: no entry. Else seconds remaining, or `NEVER`."""
+    """Reply: whether the entry exists, and its seconds remaining or `NEVER`."""
 
     exists: bool
     ttl: SecondsRemaining
@@ -676,7 +672,7 @@ class ClearEntries(_Message, frozen=True, tag=72):
     map: str
     partitions: list[int]
     operation: Operation
-    """Number of the operation on partition 0; that on partition p has p more."""
+    """Base operation id. Partition p uses this id plus p."""
     over: Operation = 0
 
 
@@ -711,7 +707,7 @@ class InvalidateTags(_Message, frozen=True, tag=78):
     partitions: list[int]
     tags: list[str]
     operation: Operation
-    """As in `ClearEntries`."""
+    """Base operation id. Partition p uses this id plus p."""
     over: Operation = 0
 
 
@@ -723,11 +719,11 @@ class Execute(_Message, frozen=True, tag=94):
     key: bytes
     operation: Operation
     function: str
-    """Its name."""
+    """Registered name of the entry processor."""
     arguments: bytes
     """Encoded list."""
     ttl: SecondsRemaining
-    """The map's own, as the caller has it."""
+    """Default time to live of the caller's map handle."""
     over: Operation = 0
 
 
@@ -735,7 +731,7 @@ class Raised(_Message, frozen=True, tag=95):
     """The function raised, and nothing was changed."""
 
     error: bytes
-    """As owner/remote_errors.py packs it."""
+    """The encoded exception."""
 
 
 class Pipelined(_Message, frozen=True, tag=96):
@@ -751,9 +747,9 @@ class PipelineReplies(_Message, frozen=True, tag=97):
 
 
 class BeginLoad(_Message, frozen=True, tag=85):
-    """Ask for a key that is loaded when absent, by one caller of the whole cluster. Answered by `LoadTurn`.
+    """Read a key that, if absent, only one caller in the cluster may load. Answered by `LoadTurn`.
 
-    `token` names the caller's attempt: asking again with the same one is the same attempt.
+    `token` identifies the attempt. A retry with the same token continues that attempt.
     """
 
     map: str
@@ -763,31 +759,31 @@ class BeginLoad(_Message, frozen=True, tag=85):
     min_ttl: SecondsRemaining
     """A value with fewer seconds left counts as absent."""
     tags: list[str]
-    """Of what will be loaded, as far as they are known before."""
+    """Tags of the value to be loaded, as far as they are known in advance."""
 
 
 class LoadTurn(_Message, frozen=True, tag=86):
-    """What the caller is to do: one of the `LOAD_…` constants, with what goes with it."""
+    """Reply with the caller's next step: one of the `LOAD_…` constants, and its data."""
 
     turn: int
     value: bytes
     """The value, or for `LOAD_FAILED` the loader's error; empty for the others."""
     epoch: int = 0
-    """For `LOAD_YOURS`: that of the ownership in which the lease was given."""
+    """For `LOAD_YOURS`, the partition's epoch in which the lease was granted."""
 
 
 LOAD_PRESENT: Final = 0
-"""Here is the value."""
+"""The reply contains the value."""
 LOAD_YOURS: Final = 1
-"""Load it, renew the lease meanwhile, and end it with `EndLoad`."""
+"""The caller loads the value, renews the lease while it loads, and finishes with `EndLoad`."""
 LOAD_BUSY: Final = 2
-"""Another caller loads; ask again."""
+"""Another caller is loading. Repeat the request."""
 LOAD_FAILED: Final = 3
 """The other caller's loader failed."""
 
 
 class RenewLoad(_Message, frozen=True, tag=87):
-    """The load goes on. Answered by `LoadTurn`: `LOAD_YOURS`, or `LOAD_BUSY` when the lease is gone."""
+    """Renew a load's lease. Answered by `LoadTurn`: `LOAD_YOURS`, or `LOAD_BUSY` if the lease is lost."""
 
     map: str
     partition: int
@@ -796,9 +792,9 @@ class RenewLoad(_Message, frozen=True, tag=87):
 
 
 class EndLoad(_Message, frozen=True, tag=88):
-    """The load has ended. Answered by `Done`, also when the key was written meanwhile and nothing was stored.
+    """Finish a load. Answered by `Done`, even if a write during the load kept the value from being stored.
 
-    Answered by `LOAD_BUSY` when the lease is unknown because it was given in another ownership.
+    Answered by `LOAD_BUSY` if the lease is unknown because it was granted in another epoch.
     """
 
     map: str
@@ -811,24 +807,24 @@ class EndLoad(_Message, frozen=True, tag=88):
     """The value, or for `LOADED_ERROR` the error."""
     ttl: SecondsRemaining
     epoch: int = 0
-    """As `LoadTurn` told it."""
+    """The epoch from `LoadTurn`."""
 
 
 LOADED_STORE: Final = 0
 LOADED_PASS: Final = 1
-"""Give the value to those who wait, and store nothing."""
+"""Pass the value to the waiters without storing it."""
 LOADED_ERROR: Final = 2
 LOADED_NOTHING: Final = 3
-"""The load was given up; whoever waits may take over."""
+"""The load was abandoned, so a waiter may take over."""
 
 
 # -- locks ---------------------------------------------------------------------------------------
 
 
 class AcquireLock(_Message, frozen=True, tag=130):
-    """Ask for the lock of a key, and for a place in its queue. Answered by `LockTurn`.
+    """Acquire the lock of a key, or queue for it. Answered by `LockTurn`.
 
-    `attempt` names the acquisition: asking again with the same one is the same attempt.
+    `attempt` identifies the acquisition. A retry with the same value continues that attempt.
     """
 
     map: str
@@ -837,35 +833,35 @@ class AcquireLock(_Message, frozen=True, tag=130):
     attempt: bytes
     lease: SecondsRemaining
     wait: SecondsRemaining
-    """Seconds that the caller has still; 0 takes no place."""
+    """Seconds that the caller will still wait. With 0 it is not queued."""
     waited: SecondsRemaining
-    """Seconds since it first asked, which decide its place."""
+    """Seconds since the caller's first request, which determine its position in the queue."""
 
 
 class LockTurn(_Message, frozen=True, tag=131):
-    """What became of a request about a lock: one of the `LOCK_…` constants."""
+    """Reply to a lock request: one of the `LOCK_…` constants."""
 
     turn: int
     token: int
-    """Fencing number of a lock that was just given, else 0."""
+    """Fencing token of a lock that was just granted, or else 0."""
     kept: SecondsRemaining
     """Seconds between the request's arrival and the beginning of the lease, by the owner's clock."""
 
 
 LOCK_FREE: Final = 0
-"""Nobody holds it; the reply to a release that took effect."""
+"""The lock is free. Also the reply to a successful release."""
 LOCK_HELD: Final = 1
-"""The caller holds it; the reply to `CheckLock`: somebody does."""
+"""The caller holds the lock. In reply to `CheckLock`, any caller holds it."""
 LOCK_BUSY: Final = 2
-"""Another holds it; one that has a place asks again at once to keep it."""
+"""Another caller holds the lock. A waiter repeats its request at once to keep its position."""
 LOCK_FULL: Final = 3
-"""Too many wait."""
+"""The owner has too many waiters."""
 LOCK_LOST: Final = 4
-"""The attempt does not hold it, or not any more; nothing was changed."""
+"""The attempt does not hold the lock. Nothing was changed."""
 
 
 class RenewLock(_Message, frozen=True, tag=132):
-    """Begin the lease of a lock anew. Answered by `LockTurn`: `LOCK_HELD` or `LOCK_LOST`."""
+    """Renew the lease of a lock. Answered by `LockTurn`: `LOCK_HELD` or `LOCK_LOST`."""
 
     map: str
     partition: int
@@ -875,7 +871,7 @@ class RenewLock(_Message, frozen=True, tag=132):
 
 
 class ReleaseLock(_Message, frozen=True, tag=133):
-    """Give a lock back, or a place in its queue. Answered by `LockTurn`: `LOCK_FREE` or `LOCK_LOST`."""
+    """Release a lock or leave its queue. Answered by `LockTurn`: `LOCK_FREE` or `LOCK_LOST`."""
 
     map: str
     partition: int
@@ -884,7 +880,7 @@ class ReleaseLock(_Message, frozen=True, tag=133):
 
 
 class CheckLock(_Message, frozen=True, tag=134):
-    """Is the lock of a key held? Answered by `LockTurn`: `LOCK_HELD` or `LOCK_FREE`."""
+    """Check whether the lock of a key is held. Answered by `LockTurn`: `LOCK_HELD` or `LOCK_FREE`."""
 
     map: str
     partition: int
@@ -910,15 +906,15 @@ class ScanEntries(_Message, frozen=True, tag=135):
 
 
 class EntriesPage(_Message, frozen=True, tag=136):
-    """Entries found, and how far that went."""
+    """A page of entries, and the position that the scan reached."""
 
     keys: list[bytes]
     values: list[bytes]
-    """One for each key, or none at all if they were not asked for."""
+    """One value per key, or none if values were not requested."""
     finished: list[int]
     """Partitions listed to their end."""
     halfway: int
-    """Partition that goes on after `after`, -1 for none."""
+    """Partition to continue after the key `after`, or -1."""
     after: bytes
     refused: list[int]
     """Partitions that this member does not serve."""
@@ -930,10 +926,10 @@ class ConditionRecord(_Message, frozen=True):
     path: str
     """Names of nested maps, joined by dots."""
     low: bytes
-    """Encoded value; empty for no end on this side."""
+    """Encoded lower bound, or empty if there is none."""
     high: bytes
     is_open: tuple[bool, bool]
-    """Whether the ends themselves are outside."""
+    """Whether the lower and the upper bound are exclusive."""
 
 
 class FindEntries(_Message, frozen=True, tag=137):
@@ -946,17 +942,17 @@ class FindEntries(_Message, frozen=True, tag=137):
     limit: int
 
 
-# -- near copies ---------------------------------------------------------------------------------
+# -- near caches ---------------------------------------------------------------------------------
 
 NEAR_CHANGES_MAX: Final = 65_536
-"""Changes of one reply, at most; a journal keeps fewer."""
+"""Maximum changes per reply. A journal keeps fewer."""
 
 NEAR_ALL: Final = -1
-"""Instead of a digest: every key of the partition, whatever the map."""
+"""A digest that stands for every key of the partition, in all maps."""
 
 
 class GetNear(_Message, frozen=True, tag=90):
-    """Read one key on its owner, to keep a copy of it. Answered by `NearValue`."""
+    """Read one key on its owner, for a near cache. Answered by `NearValue`."""
 
     map: str
     partition: int
@@ -964,17 +960,17 @@ class GetNear(_Message, frozen=True, tag=90):
 
 
 class NearValue(_Message, frozen=True, tag=91):
-    """The value (None: no entry), seconds remaining or `NEVER`, and how far the owner's journal was then."""
+    """The value (None if absent), seconds remaining or `NEVER`, and the position of the owner's journal."""
 
     value: bytes | None
     ttl: SecondsRemaining
     journal: int
-    """Which journal: a member begins another one in each life, and after a time without readers."""
+    """Id of the journal. A member starts a new one after a restart, and after a time without readers."""
     sequence: int
 
 
 class NearPoll(_Message, frozen=True, tag=92):
-    """What changed after `sequence`? Answered by `NearChanges`, at the latest after `wait` seconds."""
+    """Long-polls for changes after `sequence`. Answered by `NearChanges` within `wait` seconds."""
 
     journal: int
     sequence: int
@@ -982,16 +978,16 @@ class NearPoll(_Message, frozen=True, tag=92):
 
 
 class NearChanges(_Message, frozen=True, tag=93):
-    """Every change after the sequence asked about, up to `sequence`, one number each.
+    """All changes after the requested sequence number, up to `sequence`.
 
-    Change i, with the number asked about + 1 + i, is that of `digests[i]` (xxh3_64 of the key, seeded
-    with that of the map's name; or `NEAR_ALL`) in `partitions[i]`.
+    Change i has the requested number + 1 + i. It concerns `digests[i]` in `partitions[i]`. A digest is the
+    xxh3_64 of the key, seeded with that of the map's name, or `NEAR_ALL`.
     """
 
     journal: int
     sequence: int
     is_complete: bool
-    """False: they are not known any more, or those of another journal were asked for; none are given."""
+    """False if the changes were discarded or the poll named another journal. The reply then has none."""
     kept: SecondsRemaining
     """Seconds between the poll's arrival and this reply, by the owner's clock."""
     partitions: Annotated[list[int], msgspec.Meta(max_length=NEAR_CHANGES_MAX)]
@@ -1007,14 +1003,14 @@ CURSOR_MAX: Final = 256
 """Segments of one reliable topic, and of one cursor."""
 
 TOPIC_COLUMNS_MAX: Final = 65_536
-"""Messages, or names, of one request. Everything that a member has subscribers of is told by one."""
+"""Maximum messages or names per request. All subscriptions of a member must fit into one request."""
 
 
 class TellInterest(_Message, frozen=True, tag=100):
-    """What the sender has subscribers of. Answered by `InterestTold`."""
+    """Announces the sender's subscriptions. Answered by `InterestTold`."""
 
     is_first: bool
-    """This is all there is; else: this is what changed."""
+    """True for the full list of subscriptions, and False for changes only."""
     patterns: Annotated[list[bool], msgspec.Meta(max_length=TOPIC_COLUMNS_MAX)]
     """Per name whether it is a pattern of topics."""
     names: list[str]
@@ -1025,7 +1021,7 @@ class TellInterest(_Message, frozen=True, tag=100):
 
 
 class InterestTold(_Message, frozen=True, tag=101):
-    """Whether it was taken in; if not, the receiver has to be told everything."""
+    """Reply: whether the announcement was accepted. If not, the sender must send the full list."""
 
     accepted: bool
 
@@ -1034,9 +1030,9 @@ class Deliver(_Message, frozen=True, tag=102):
     """Messages for the receiver's subscribers, in the order they were published. Answered by `Done`."""
 
     stream: int
-    """Rises whenever the sender begins to count anew."""
+    """Increases whenever the sender restarts its sequence numbers."""
     sequence: int
-    """Number of the first message, one more for each after it."""
+    """Sequence number of the first message. The others follow consecutively."""
     topics: Annotated[list[str], msgspec.Meta(max_length=TOPIC_COLUMNS_MAX)]
     values: list[bytes]
 
@@ -1045,7 +1041,7 @@ class Deliver(_Message, frozen=True, tag=102):
 
 
 class AppendMessage(_Message, frozen=True, tag=103):
-    """Add a message to a reliable topic. Answered by `Appended` when every copy has it."""
+    """Append a message to a reliable topic. Answered by `Appended` once every replica has it."""
 
     topic: str
     partition: int
@@ -1054,42 +1050,43 @@ class AppendMessage(_Message, frozen=True, tag=103):
     capacity: Annotated[int, msgspec.Meta(ge=1)]
     """Messages that the topic keeps from now on."""
     capacity_bytes: Annotated[int, msgspec.Meta(ge=1)]
-    """Bytes of values that it keeps; the latest message stays whatever its size."""
+    """Bytes of values that the topic keeps. The latest message stays regardless of its size."""
     over: Operation = 0
 
 
 Place = tuple[int, int, int]
-"""A message of a reliable topic: (stamp, origin) of its segment and number within that; or how far a
-segment was read. See topics/ring.py."""
+"""Position of a message or a reader in a reliable topic: the segment's timestamp and origin, and the number
+within the segment. See topics/ring.py.
+"""
 
 
 class Appended(_Message, frozen=True, tag=104):
-    """Where the message stands."""
+    """Reply with the position of the appended message."""
 
     place: Place
 
 
 class ReadTopic(_Message, frozen=True, tag=105):
-    """What of a reliable topic does a cursor not cover? Answered by `TopicSlice` within `wait` seconds."""
+    """Long-polls a reliable topic for messages after `cursor`. Answered by `TopicSlice` within `wait` s."""
 
     topic: str
     partition: int
     cursor: Annotated[list[Place], msgspec.Meta(max_length=CURSOR_MAX)] | None
-    """How far each segment was read; None asks for the cursor of what is there now."""
+    """Read position in each segment. None requests the cursor of the topic's current end."""
     limit: int
     wait: SecondsRemaining
 
 
 class TopicSlice(_Message, frozen=True, tag=106):
-    """Messages, in order, and how many are gone that stood before each of them."""
+    """Messages in order, each with the number of discarded messages before it."""
 
     places: list[Place]
     values: list[bytes]
     missed: list[int]
     cursor: list[Place]
-    """After the last of them."""
+    """Read position after the last message."""
     missed_after: int
-    """Messages that are gone and stood after the last of them, within `cursor`."""
+    """Number of discarded messages between the last message and `cursor`."""
 
     def __post_init__(self) -> None:
         _require_equal_lengths(self.places, self.values, self.missed)
@@ -1099,28 +1096,28 @@ class TopicSlice(_Message, frozen=True, tag=106):
 
 
 class WatchEntries(_Message, frozen=True, tag=107):
-    """What happened to a map's entries after `sequence`? Answered by `EntryChanges` within `wait` seconds."""
+    """Long-polls for a map's changes after `sequence`. Answered by `EntryChanges` within `wait` seconds."""
 
     map: str
     journal: int
-    """0 to begin now, -1 to begin where the receiver's journal does; one it does not have is a gap."""
+    """Id of the journal. 0 starts now, and -1 at the journal's beginning. An unknown id counts as a gap."""
     sequence: int
     kinds: list[int]
     key: bytes | None
     prefix: bytes
-    """Only text and bytes that begin so; empty for all keys."""
+    """Prefix that text and bytes keys must have, or empty for all keys."""
     include_value: bool
     wait: SecondsRemaining
 
 
 class EntryChanges(_Message, frozen=True, tag=108):
-    """Changes that were asked for, in columns, and how far the journal was looked through."""
+    """The matching changes as columns, and the position up to which the journal was searched."""
 
     journal: int
     sequence: int
     latest: int
     missed: int
-    """Changes, asked for or not, that are not known any more; -1 when nobody knows how many."""
+    """Number of discarded changes, matching or not, or -1 if unknown."""
     owned: int
     """Partitions that the sender serves."""
     sequences: list[int]
@@ -1129,7 +1126,7 @@ class EntryChanges(_Message, frozen=True, tag=108):
     keys: list[bytes]
     values: list[bytes | None]
     stamps: list[int]
-    """Clock reading of the version that the change is about."""
+    """Timestamp of the version that each change concerns."""
 
     def __post_init__(self) -> None:
         columns = (self.kinds, self.keys, self.values, self.stamps)
@@ -1140,23 +1137,23 @@ class EntryChanges(_Message, frozen=True, tag=108):
 
 
 class FetchView(_Message, frozen=True, tag=121):
-    """A client asks which table a member goes by. The reply is a `ClusterView`."""
+    """A client requests a member's partition table. Answered by `ClusterView`."""
 
     id: TableId
-    """What the client goes by; version 0 for nothing yet."""
+    """Id of the client's table, with version 0 if it has none."""
     confirm: bool
-    """Whether the member is to make sure first that its own is the current one."""
+    """Whether the member must first verify that its table is current."""
     hold: Seconds = 0.0
-    """How long the member may keep the question while it goes by the client's table."""
+    """Long polling: seconds that the member may wait while it has the same table as the client."""
 
 
 class ClusterView(_Message, frozen=True, tag=122):
-    """What a client needs to know of the cluster."""
+    """The partition table and the settings that a client needs."""
 
     table: TableRecord | None
-    """None: the one that was asked about."""
+    """The member's table, or None if the client already has it."""
     is_current: bool
-    """Whether the table was the coordinator's during the call; only said when asked for."""
+    """Whether the table was the coordinator's during the call. Set only for a request with `confirm`."""
     replica_count: int
     read_quorum: int
 
@@ -1171,12 +1168,12 @@ class Call(_Message, frozen=True, tag=80):
 
 
 class ForwardRequest(_Message, frozen=True, tag=123):
-    """Pass a request of a map on to a member that the caller cannot reach. Answered as by that member."""
+    """Forward a map request to a member that the caller cannot reach, and return that member's reply."""
 
     to: str
     """Id of the member."""
     timeout: Seconds
-    """For its answer."""
+    """Seconds to wait for the member's reply."""
     request: bytes
 
 
@@ -1187,68 +1184,68 @@ class Called(_Message, frozen=True, tag=81):
 
 
 class Inspect(_Message, frozen=True, tag=82):
-    """Ask a member about itself: "status", "members", "table", "stats" or "copies:<map>:<hex key>"."""
+    """Query a member's state: "status", "members", "table", "stats" or "copies:<map>:<hex key>"."""
 
     what: str
 
 
 class Inspected(_Message, frozen=True, tag=83):
-    """MessagePack of the answer."""
+    """Reply with the result as MessagePack."""
 
     result: bytes
 
 
 class Drain(_Message, frozen=True, tag=84):
-    """Ask a member to leave gracefully; answered by `Inspected` with the receipt."""
+    """Make a member leave gracefully. Answered by `Inspected` with the drain result."""
 
 
 # -- consensus -----------------------------------------------------------------------------------
 
 
 class FindGroup(_Message, frozen=True, tag=177):
-    """What do you know of the Raft group of that name? Answered by a `GroupView`."""
+    """Requests a member's view of a Raft group. Answered by `GroupView`."""
 
     group: str
     is_wanted: bool = False
-    """Somebody wants to use it: found it, if there is none."""
+    """Whether a caller needs the group, so that it should be created if it does not exist."""
 
 
 class KnowGroup(_Message, frozen=True, tag=187):
-    """A leader tells a member of its group, lest it found another. Answered by a `GroupView`."""
+    """A leader announces its group, so that the receiver creates no second one. Answered by `GroupView`."""
 
     group: str
     uuid: bytes
 
 
 class ForgetGroup(_Message, frozen=True, tag=188):
-    """An operator gave up a group whose majority is lost: forget it. Answered by a `GroupView`."""
+    """Discard a group, because an operator is recovering from quorum loss. Answered by `GroupView`."""
 
     group: str
     uuid: bytes
     gone: list[str]
-    """Logs that do not exist any more, as the members say whose they were."""
+    """Logs that no longer exist, according to the members that held them."""
 
 
 class GroupView(_Message, frozen=True, tag=178):
     """A group as one member knows it."""
 
     uuid: bytes
-    """Empty: this member knows of none."""
+    """Id of the group, or empty if this member knows none."""
     born: bool
     """Whether the group had a leader, as far as this member knows."""
     expected_size: int
-    """As this member was told, see `ConsistentConfig`."""
+    """This member's `ConsistentConfig.expected_size`."""
     term: int
     leader: str
     """Replica that leads in that term, or ""."""
     commit: int
-    """What the replica here knows to be committed; 0 without one."""
+    """Commit index of this member's replica, or 0 if it has none."""
     voters: list[str]
     learners: list[str]
 
 
 class ReserveMember(_Message, frozen=True, tag=179):
-    """A founder asks a member to hold a place; with `seconds` 0 it gives it back. Answered by `Enlisted`."""
+    """Reserve a member for a new group, or release it with `seconds` 0. Answered by `Enlisted`."""
 
     group: str
     uuid: bytes
@@ -1256,7 +1253,7 @@ class ReserveMember(_Message, frozen=True, tag=179):
 
 
 class EnlistReplica(_Message, frozen=True, tag=180):
-    """The leader wants a member to have a replica, and asks for its name. Answered by `Enlisted`."""
+    """Leader to member: host a replica and return its name. Answered by `Enlisted`."""
 
     group: str
     uuid: bytes
@@ -1269,24 +1266,24 @@ class Enlisted(_Message, frozen=True, tag=181):
 
 
 class OfferGroup(_Message, frozen=True, tag=182):
-    """A new group, for one of its first voters. Answered by `OfferAnswer`."""
+    """Offers a new group to one of its initial voters. Answered by `OfferAnswer`."""
 
     group: str
     uuid: bytes
     replica: str
-    """Of the member that is asked."""
+    """Name of the receiver's replica."""
     voters: list[str]
 
 
 class OfferAnswer(_Message, frozen=True, tag=183):
-    """What the member says to it."""
+    """Reply to `OfferGroup`."""
 
     reply: int
     """See `raft/founding.py`."""
 
 
 class CallGroup(_Message, frozen=True, tag=184):
-    """Bring an entry into the log of a group. Answered by `GroupAnswer`."""
+    """Propose an entry for the log of a group. Answered by `GroupAnswer`."""
 
     group: str
     uuid: bytes
@@ -1301,54 +1298,54 @@ class CallGroup(_Message, frozen=True, tag=184):
 
 
 class QueryGroup(_Message, frozen=True, tag=185):
-    """Ask the state of a group. Answered by `GroupAnswer`."""
+    """Query the state of a group. Answered by `GroupAnswer`."""
 
     group: str
     uuid: bytes
     data: bytes
     wait: Seconds
-    """Seconds for which the question may be held until there is an answer."""
+    """Long polling: seconds that the query may wait for a result."""
     lease: bool
     remaining: Seconds
     """Seconds that the caller waits, not counting `wait`."""
 
 
 class GroupAnswer(_Message, frozen=True, tag=186):
-    """What became of a `CallGroup` or a `QueryGroup`."""
+    """Reply to `CallGroup` or `QueryGroup`."""
 
     outcome: int
     """See `raft/calls.py`."""
     data: bytes = b""
     leader: str = ""
-    """Whom to ask instead, when this member knows."""
+    """The leader to contact instead, if known."""
 
 
-# -- notices -------------------------------------------------------------------------------------
+# -- one-way messages ----------------------------------------------------------------------------
 
 
 class RaftNotice(_Message, frozen=True, tag=175):
-    """Notice: a message from one replica of a Raft group to another."""
+    """A one-way message from one replica of a Raft group to another."""
 
     uuid: bytes
-    """The group's own, so that two groups of one name cannot mix."""
+    """Id of the group, which keeps two groups of the same name apart."""
     target: str
-    """The replica it is for."""
+    """The receiving replica."""
     body: bytes
     """See `raft/messages.py`."""
 
 
 class ReplicaGone(_Message, frozen=True, tag=176):
-    """Notice: a message came for a replica that the sender, a member of that name, does not have."""
+    """One-way report that the sender lacks the addressed replica, although it has that member name."""
 
     uuid: bytes
     group: str
     replica: str
     is_foreign: bool = False
-    """It belongs to another member of that name, and may still exist there."""
+    """Whether the replica belongs to another member of the same name, where it may still exist."""
 
 
 Notice = RaftNotice | ReplicaGone
-"""What is told without an answer; lost when the link is down."""
+"""One-way messages. They get no reply, and are lost if the link is down."""
 
 Request = (
     StreamPing
@@ -1415,7 +1412,7 @@ Request = (
     | Inspect
     | Drain
 )
-"""What a connection may ask."""
+"""Messages that the calling side sends and that get a reply."""
 
 Reply = (
     Failure
@@ -1459,7 +1456,7 @@ Reply = (
     | Called
     | Inspected
 )
-"""What a connection may answer."""
+"""Messages that respond to a request."""
 
 Greeting = Hello | Proof | Refusal | NoPlace
-"""What may pass before a connection is established."""
+"""Messages of the handshake."""

@@ -1,13 +1,14 @@
-"""The packet protocol of membership: small, unordered, possibly lost or repeated.
+"""The packet protocol of membership. Packets are small and may be reordered, lost or duplicated.
 
-Layout: 2 magic bytes, 1 version byte, 4 bytes naming the cluster (hash of its name), with a secret
-16 bytes of keyed BLAKE2b over everything else, then a MessagePack array of sender, parts, number and lag.
-A packet is decoded whole, or dropped whole.
+Layout: 2 magic bytes, 1 version byte, a 4-byte hash of the cluster name, with a secret 16 bytes of keyed
+BLAKE2b over everything else, then a MessagePack array of sender, parts, number and lag. A packet is decoded
+whole or dropped whole.
 
-The number rises with each packet of one life of a member. With a secret, a receiver remembers for each
-sender which numbers it has taken in, and drops those it had before or that are far behind: a recorded packet
-is of no use to anybody. No clock is involved. Without a secret numbers are ignored, because a stranger could
-shut a member out with one forged high number. Source: RFC 4303 §3.4.3 (the window of IPsec).
+The number increases with each packet of a member instance. With a secret, the receiver tracks each sender's
+numbers and drops duplicates and very old packets. This prevents replay without a clock. Without a secret,
+numbers are ignored, because one forged high number could shut a member out.
+
+Source: RFC 4303 §3.4.3 (the anti-replay window of IPsec).
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ LAG_TENTHS_MAX: Final = 127
 """Largest lag that a packet carries, 12.7 seconds: what fits one byte."""
 
 SENDERS_MAX: Final = 8192
-"""Senders whose numbers are remembered; the one silent for longest is forgotten first."""
+"""Senders whose numbers are tracked. The least recently seen sender is discarded first."""
 
 PINGS_MAX: Final = 3
 """Pings answered per packet, so that one small packet cannot cause many."""
@@ -49,14 +50,14 @@ class _Part(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
 
 
 class Ping(_Part, frozen=True, tag=1):
-    """Are you there? Answered only by the life that is named."""
+    """A direct probe. Only the instance named by `target` acknowledges it."""
 
     sequence: int
     target: str
 
 
 class PingRequest(_Part, frozen=True, tag=2):
-    """Ping this member for me, and pass its answer on."""
+    """Requests an indirect probe: the receiver pings `target` and forwards the ack."""
 
     sequence: int
     target: str
@@ -64,19 +65,19 @@ class PingRequest(_Part, frozen=True, tag=2):
 
 
 class Ack(_Part, frozen=True, tag=3):
-    """I am here (or: the member you asked about is)."""
+    """Acknowledges a direct or indirect probe."""
 
     sequence: int
 
 
 class Nack(_Part, frozen=True, tag=4):
-    """The relay is here, but the member asked about has not answered it."""
+    """Reports that the relay is alive, but the target has not responded to it."""
 
     sequence: int
 
 
 class MemberUpdate(_Part, frozen=True, tag=5):
-    """News about a member; `accuser` says who suspects or buries it."""
+    """A membership update. `accuser` is the member that raised the suspicion or declared the death."""
 
     record: MemberRecord
     accuser: str
@@ -86,12 +87,12 @@ Part = Ping | PingRequest | Ack | Nack | MemberUpdate
 
 
 class Packet(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """What one packet carries."""
+    """The contents of one packet."""
 
     sender: str
     parts: list[Part]
     lag_tenths: int = 0
-    """By how much the sender's event loop was late of late, tenths of a second."""
+    """Longest recent stall of the sender's event loop, in tenths of a second."""
 
 
 class _Numbered(_Part, frozen=True):
@@ -104,7 +105,7 @@ class _Numbered(_Part, frozen=True):
 
 
 class Drop(enum.Enum):
-    """Why a packet was not accepted."""
+    """The reason why a packet was dropped."""
 
     TOO_SHORT = "too_short"
     TOO_LARGE = "too_large"
@@ -118,20 +119,19 @@ class Drop(enum.Enum):
 
 
 class _Window:
-    """Which numbers of one sender were taken in: the highest, and a bit for each of the last ones.
+    """The anti-replay window of one sender: its highest number, and one bit for each recent number.
 
-    What is behind the first number that was ever seen counts as taken in: whoever comes to know a
-    sender has no use for what it said before.
+    Numbers below the first one seen count as received, because a sender's earlier packets are not needed.
     """
 
     __slots__ = ("_highest", "_taken")
 
     def __init__(self, number: int) -> None:
         self._highest = number
-        self._taken = (1 << WINDOW) - 1  # Bit k: `_highest - k` was taken in.
+        self._taken = (1 << WINDOW) - 1  # Bit k: `_highest - k` was received.
 
     def admit(self, number: int) -> bool:
-        """Take a number in; False when it was before, or is too far behind to know."""
+        """Record a number. Return False if it is a duplicate or older than the window."""
         ahead = number - self._highest
         if ahead > 0:
             kept = (self._taken << ahead) % (1 << WINDOW) if ahead < WINDOW else 0
@@ -145,10 +145,10 @@ class _Window:
 
 
 class PacketCodec:
-    """Seals and opens packets of one cluster, for one life of a member.
+    """Encodes, authenticates and decodes the packets of one member instance.
 
     Args:
-        secret: the cluster's secret, or a ring of them: the first one seals, each opens.
+        secret: the cluster's secrets. The first is used for sending, and all are accepted.
     """
 
     __slots__ = ("_decoder", "_encoder", "_header", "_keys", "_number", "_windows")
@@ -169,7 +169,7 @@ class PacketCodec:
 
     @property
     def overhead_bytes(self) -> int:
-        """Bytes around the parts of a packet, about."""
+        """Approximate bytes that a packet needs besides its parts and the sender's id."""
         return HEADER_BYTES + (MAC_BYTES if self._keys else 0) + 9 + NUMBER_BYTES
 
     def size(self, part: Part) -> int:
@@ -220,7 +220,7 @@ class PacketCodec:
         is_new = window is None or window.admit(number)
         if window is None and len(self._windows) >= SENDERS_MAX:
             del self._windows[next(iter(self._windows))]
-        # Put back at the end: the first one is the one silent for longest.
+        # Reinserted at the end, so that the least recently seen sender comes first.
         self._windows[sender] = _Window(number) if window is None else window
         return is_new
 

@@ -28,7 +28,7 @@ async def run(
     seed: int,
     until_eof: bool,
 ) -> None:
-    """Serve until told to end."""
+    """Serve until a signal arrives or, with `until_eof`, standard input ends."""
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGINT, signal.SIGTERM):

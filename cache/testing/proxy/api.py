@@ -1,10 +1,10 @@
-"""Toxiproxy's HTTP API (version 2) over `Proxies`, so that its clients in any language drive them.
+"""Toxiproxy's HTTP API (version 2) over `Proxies`, for Toxiproxy clients in any language.
 
-Paths, JSON fields, status codes and the shape of errors (`{"error": …, "status": …}`) are Toxiproxy's. So is
-what it refuses: browsers, so that no page that somebody reads changes a proxy. It listens on loopback unless
-told otherwise, and asks for no password.
+Paths, JSON fields, status codes and errors (`{"error": …, "status": …}`) match Toxiproxy's. Like Toxiproxy,
+the server rejects browsers, so that a web page cannot change a proxy. It listens on loopback by default and
+has no authentication.
 
-One field of a proxy is our own: with `"packets": true` it relays UDP on the same port, too.
+One field is an extension: with `"packets": true`, a proxy also relays UDP on the same port.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from cache.testing.proxy.proxies import Proxies, Proxy
 from cache.testing.proxy.toxics import ProxyError, toxic_from_json
 
 VERSION: Final = "2.12.0"
-"""The version of Toxiproxy whose API this is; clients look at it."""
+"""The Toxiproxy version that this API implements. Clients check it."""
 
 BODY_BYTES_MAX: Final = 1024 * 1024
 DEFAULT_ADDRESS: Final = "127.0.0.1:8474"
@@ -30,7 +30,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class Api:
-    """The requests of one server."""
+    """The HTTP handlers of one server."""
 
     def __init__(self, proxies: Proxies) -> None:
         self._proxies = proxies
@@ -149,10 +149,10 @@ async def _body(request: web.Request, shape: type[Any]) -> Any:  # Any: JSON of 
 
 
 def checked_list(given: list[Any]) -> list[Mapping[str, Any]]:  # Any: JSON
-    """Return a list of proxies once all of its fields are found to be what they should be.
+    """Validate and return a list of proxy definitions.
 
     Raises:
-        ProxyError: 400, a field is missing or of another type; 500, a name comes twice.
+        ProxyError: 400 if a field is missing or has the wrong type; 500 if a name occurs twice.
     """
     names = [_fields(one, place) for place, one in enumerate(given, start=1)]
     if len(set(names)) < len(names):

@@ -1,8 +1,8 @@
-"""A member's or a client's own end: a transport that takes the ways of `Links`.
+"""A transport that routes the traffic of a member or client through the proxies of `Links`.
 
-It maps the real address of a member to the proxy of the link when it dials, and puts the real addresses back
-on packets, so that nothing in a node knows of the proxy. A dial while the way is cut hears nothing until it
-is healed, as in a network that loses the first segment; only who is known to be gone refuses.
+It dials the link's proxy instead of the member's address, and restores the real addresses on packets, so the
+node never sees the proxy. A dial over a cut link hangs until the link heals, as if the SYN were lost. Only a
+member that is known to have stopped refuses connections.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from cache.testing.proxy.links import Links, Route
 from cache.testing.proxy.switch import unwrap, wrap
 
 ASK_AGAIN_INTERVAL: Final = 0.05
-"""Seconds after which a dial that hears nothing looks whether the cut was healed."""
+"""Seconds between two checks of a blocked dial whether the cut has healed."""
 
 ANSWER_TIMEOUT: Final = 10.0
-"""Seconds for the test's process to answer; it may be busy with other members."""
+"""Seconds to wait for the test's process, which may be busy with other members."""
 
 LINE_BYTES_MAX: Final = 4096
 
 
 class Guide(Protocol):
-    """Who knows the ways from one member or client."""
+    """Provides the routes of one member or client."""
 
     async def listening(self, address: Address) -> Address:
-        """Say where this member listens; return where it sends packets."""
+        """Register this member's address, and return the address of the packet switch."""
         ...
 
     async def route(self, to: Address, *, is_first: bool) -> Route:
@@ -39,7 +39,7 @@ class Guide(Protocol):
 
 
 class DetouringTransport:
-    """`base.Transport` over another one, by the ways of a guide."""
+    """A `Transport` that wraps another one and uses the routes of a `Guide`."""
 
     def __init__(self, inner: Transport, guide: Guide) -> None:
         self._inner = inner
@@ -47,7 +47,7 @@ class DetouringTransport:
         self._switch: Address | None = None
 
     async def listen(self, on_packet: PacketHandler, on_stream: ProtocolFactory) -> Address:
-        """Bind packets and streams, and make it known before any peer hears of it."""
+        """Bind packets and streams, and register the address before any peer learns of it."""
 
         def receive(source: Address, packet: bytes) -> None:
             unwrapped = unwrap(packet) if source == self._switch else (source, packet)
@@ -84,7 +84,7 @@ class DetouringTransport:
 
 
 class LocalGuide:
-    """The links are in this process."""
+    """A `Guide` for links in this process."""
 
     def __init__(self, links: Links, switch: Address, index: int) -> None:
         self._links = links
@@ -92,7 +92,7 @@ class LocalGuide:
         self._index = index
 
     async def listening(self, address: Address) -> Address:
-        """Say where this member listens; return where it sends packets."""
+        """Register this member's address, and return the address of the packet switch."""
         await self._links.listening(self._index, address)
         return self._switch
 
@@ -102,14 +102,14 @@ class LocalGuide:
 
 
 class RemoteGuide:
-    """The links are in the process of the test; one connection to `Counter` for each question."""
+    """A `Guide` for links in the test's process. Each request opens a connection to the `RouteServer`."""
 
     def __init__(self, counter: Address, index: int) -> None:
         self._counter = counter
         self._index = index
 
     async def listening(self, address: Address) -> Address:
-        """Say where this member listens; return where it sends packets."""
+        """Register this member's address, and return the address of the packet switch."""
         return Address((await self._ask(listening=address))["switch"])
 
     async def route(self, to: Address, *, is_first: bool) -> Route:
@@ -131,7 +131,7 @@ class RemoteGuide:
 
 
 class Counter:
-    """Answers the questions of members in other processes: one JSON line each way."""
+    """Serves routes to members in other processes: one JSON line in each direction."""
 
     def __init__(self, links: Links, switch: Address) -> None:
         self._links = links
@@ -141,22 +141,22 @@ class Counter:
         self._open: dict[asyncio.Transport, None] = {}
 
     async def open(self) -> Address:
-        """Listen on loopback; return where."""
+        """Listen on loopback and return the address."""
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(lambda: _Question(self), "127.0.0.1", 0)
         host, port = self._server.sockets[0].getsockname()
         return Address(f"{host}:{port}")
 
     def opened(self, transport: asyncio.Transport) -> None:
-        """Keep a connection, to close it."""
+        """Track a connection, so that `close` can abort it."""
         self._open[transport] = None
 
     def closed(self, transport: asyncio.Transport) -> None:
-        """Forget it."""
+        """Stop tracking a connection."""
         self._open.pop(transport, None)
 
     def asked(self, line: bytes, transport: asyncio.Transport) -> None:
-        """Answer a question in a task."""
+        """Serve a request in a task."""
         self._scope.spawn(self._answer(json.loads(line), transport), name="answer")
 
     async def _answer(self, question: dict[str, Any], transport: asyncio.Transport) -> None:
@@ -172,18 +172,18 @@ class Counter:
         transport.close()
 
     async def close(self) -> None:
-        """Stop answering; idempotent."""
+        """Stop serving. Idempotent."""
         if self._server is not None:
             self._server.close()
             self._server = None
         await self._scope.close()
         for transport in list(self._open):
             transport.abort()
-        await asyncio.sleep(0)  # One turn of the loop, in which the sockets are really closed.
+        await asyncio.sleep(0)  # The sockets close in the next loop iteration.
 
 
 class _Question(asyncio.Protocol):
-    """One connection of a member that asks."""
+    """Reads one request from a member's connection."""
 
     def __init__(self, counter: Counter) -> None:
         self._counter = counter

@@ -1,4 +1,4 @@
-"""The links among members of a test cluster: one proxy for each direction, and what goes wrong there.
+"""The links between the members of a test cluster, with one proxy per direction, and their faults.
 
 ```
 member 0 ── dials ──> proxy 0-1 ──> member 1        streams: upstream is 0 to 1, downstream is 1 to 0
@@ -6,10 +6,10 @@ member 1 ── dials ──> proxy 1-0 ──> member 0        streams: upstrea
 member 0 ─ packets ─> switch    ──> member 1        packets: the path 0-1
 ```
 
-What one member sends another thus goes three ways: up the streams it opened, down those it accepted, and as
-packets. A fault of a direction is put on all three, and counted by one tally.
+A member's traffic to another takes three paths: the streams that it opened, the streams that it accepted, and
+packets. A fault of that direction applies to all three and has one tally.
 
-Members are told apart by their index in the cluster, and addressed by the addresses they really have.
+Members are identified by their index in the cluster, and use their real addresses.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from cache.testing.proxy.shaping import Tally
 from cache.testing.proxy.toxics import PacketPath, Stream, Toxic, toxic_from_json
 
 Direction = tuple[int, int]
-"""Who sends, and to whom."""
+"""Indexes of the sender and the receiver."""
 
 REORDERED: Final = 0.01
-"""Seconds by which a reordered packet is late, at least."""
+"""Minimum extra delay of a reordered packet, in seconds."""
 
 CONDITIONS: Final = ("latency", "jitter", "loss", "duplicate", "reorder", "bandwidth")
 
@@ -39,15 +39,15 @@ class Route:
     """How to dial a member."""
 
     state: Literal["via", "refused", "wait"]
-    """Dial `via`; or it is known to be gone; or the way there or back is cut, so that nothing is heard."""
+    """Dial `via`; or "refused", because the member has stopped; or "wait", because a direction is cut."""
     via: Address | None = None
 
 
 class Streams(Protocol):
-    """Who runs the proxies of streams: this process, or a Toxiproxy server."""
+    """Runs the stream proxies, in this process or on a Toxiproxy server."""
 
     async def open(self, name: str, upstream: Address) -> Address:
-        """Make a proxy; return where it listens."""
+        """Create a proxy and return its address."""
         ...
 
     async def remove(self, name: str) -> None:
@@ -55,11 +55,11 @@ class Streams(Protocol):
         ...
 
     def add_toxic(self, name: str, toxic: Toxic) -> None:
-        """Let a toxic work on the streams of a proxy, in the place of the one of its name."""
+        """Add a toxic to a proxy, replacing any toxic of the same name."""
         ...
 
     def remove_toxic(self, name: str, toxic: str) -> None:
-        """Let it work no longer."""
+        """Remove a toxic from a proxy."""
         ...
 
     async def close(self) -> None:
@@ -74,7 +74,7 @@ class OwnStreams:
         self.proxies = proxies
 
     async def open(self, name: str, upstream: Address) -> Address:
-        """Make a proxy; return where it listens."""
+        """Create a proxy and return its address."""
         return Address((await self.proxies.create(name, upstream)).listen)
 
     async def remove(self, name: str) -> None:
@@ -82,11 +82,11 @@ class OwnStreams:
         await self.proxies.delete(name)
 
     def add_toxic(self, name: str, toxic: Toxic) -> None:
-        """Let a toxic work on the streams of a proxy."""
+        """Add a toxic to a proxy, replacing any toxic of the same name."""
         self.proxies.get(name).put_toxic(toxic)
 
     def remove_toxic(self, name: str, toxic: str) -> None:
-        """Let it work no longer."""
+        """Remove a toxic from a proxy."""
         self.proxies.get(name).remove_toxic(toxic)
 
     async def close(self) -> None:
@@ -114,7 +114,7 @@ class Links:
     # -- members -----------------------------------------------------------------------------
 
     async def listening(self, index: int, address: Address) -> None:
-        """Hear where a member listens, before anybody else does; make its links."""
+        """Register a member's address and create its links, before any peer knows the address."""
         former = self._addresses.get(index)
         self._addresses[index] = address
         self._indexes[address] = index
@@ -130,16 +130,16 @@ class Links:
                     await self._open((other, index))
 
     def left(self, index: int) -> None:
-        """Hear that a member's process has ended: nobody listens there."""
+        """Record that a member's process has ended, so that dials to it are refused."""
         if index in self._addresses:
             self._gone[index] = None
 
     def index_of(self, address: Address) -> int | None:
-        """Return who listens at an address; None for a stranger."""
+        """Return the index of the member at `address`, or None."""
         return self._indexes.get(address)
 
     async def route(self, source: int, to: Address, *, is_first: bool = True) -> Route:
-        """Return how `source` dials `to`; strangers are dialled without a detour."""
+        """Return the route from `source` to `to`. Unknown addresses are dialled directly."""
         target = self.index_of(to)
         if target is None or target == source:
             return Route("via", to)
@@ -189,7 +189,7 @@ class Links:
                 self._add(direction, Toxic(name="cut", type="cut", tally=self._stopped))
 
     def heal(self) -> int:
-        """Undo all cuts; return how much they stopped since the last time."""
+        """Undo all cuts. Return the number of transmissions blocked since the last `heal`."""
         self.set_cuts(())
         affected = self._stopped.count - self._stopped_before
         self._stopped_before = self._stopped.count
@@ -215,7 +215,7 @@ class Links:
             self._add(direction, replace(toxic, tally=tally))
 
     def mend(self, direction: Direction) -> int:
-        """Give one direction the conditions of any other; return how much they affected."""
+        """Reset the conditions of one direction. Return the number of transmissions that they affected."""
         self._conditions.pop(direction, None)
         affected = 0
         for toxic in list(self._toxics.get(direction, {}).values()):
@@ -244,9 +244,9 @@ class Links:
 
 
 def toxics_for(conditions: Mapping[str, float]) -> list[Toxic]:
-    """Return the toxics that make a direction fare so: seconds, parts of 1, bytes a second.
+    """Return the toxics for link conditions, given in seconds, probabilities and bytes per second.
 
-    `jitter` adds up to so much, as in the simulator: ± half of it around the middle, for Toxiproxy.
+    `jitter` is a maximum extra delay, as in the simulator. Toxiproxy gets it as ± half around the middle.
     """
     latency, jitter = conditions.get("latency", 0.0), conditions.get("jitter", 0.0)
     late = max(REORDERED, 10 * latency) * 1000
@@ -281,7 +281,7 @@ def _toxic(kind: str, attributes: Mapping[str, Any]) -> Toxic:  # Any: numbers
 
 
 def _streams_of(direction: Direction) -> tuple[tuple[Direction, Stream], tuple[Direction, Stream]]:
-    """Return the proxies whose streams carry a direction, and which way: those dialled, those accepted."""
+    """Return the (proxy, stream) pairs that carry a direction: the dialled streams, then the accepted."""
     source, target = direction
     return ((source, target), "upstream"), ((target, source), "downstream")
 

@@ -1,7 +1,4 @@
-"""The packets of one proxy: a UDP socket, and for each client one to the upstream.
-
-So an answer finds back to who asked. `Later` is for all that is delayed.
-"""
+"""Relays the UDP packets of one proxy. Each client gets its own upstream socket, so responses reach it."""
 
 from __future__ import annotations
 
@@ -15,21 +12,21 @@ from typing import Any, Final, cast
 from cache.testing.proxy.toxics import PacketPath
 
 PENDING_MAX: Final = 10_000
-"""Packets that wait for their time; further ones are dropped."""
+"""Maximum number of delayed packets. Further ones are dropped."""
 
 SESSIONS_MAX: Final = 256
-"""Clients of one proxy; a further one takes the place of the oldest."""
+"""Maximum clients of one proxy. A further client replaces the oldest."""
 
 PACKET_BYTES_MAX: Final = 65_507
 READS_MAX: Final = 64
-"""Packets read from one socket in a turn of the loop."""
+"""Packets read from one socket per loop iteration."""
 
 SocketAddress = tuple[Any, ...]
-"""Any: as of the socket module."""
+"""An address of the socket module."""
 
 
 class Later:
-    """Actions that wait for their time."""
+    """A bounded set of delayed actions."""
 
     def __init__(self) -> None:
         self._timers: dict[int, asyncio.TimerHandle] = {}
@@ -52,7 +49,7 @@ class Later:
         action()
 
     def close(self) -> None:
-        """Forget what waits; idempotent."""
+        """Cancel the pending actions. Idempotent."""
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()
@@ -94,7 +91,7 @@ class PacketRelay(asyncio.DatagramProtocol):
         session = self._sessions.get(client)
         if session is None:
             session = self._open_session(client)
-        with suppress(OSError):  # lost, as packets may be
+        with suppress(OSError):  # Packets are best effort.
             session.send(data)
 
     def _open_session(self, client: SocketAddress) -> socket.socket:
@@ -102,7 +99,7 @@ class PacketRelay(asyncio.DatagramProtocol):
             self._close_session(next(iter(self._sessions)))
         session = self._sessions[client] = socket.socket(self._family, socket.SOCK_DGRAM)
         session.setblocking(False)
-        with suppress(OSError):  # no way there: what is sent is lost
+        with suppress(OSError):  # Without a route, packets are lost.
             session.connect(self._upstream)
         asyncio.get_running_loop().add_reader(session.fileno(), self._read, session, client)
         return session
@@ -128,7 +125,7 @@ class PacketRelay(asyncio.DatagramProtocol):
         session.close()
 
     def close(self) -> None:
-        """Stop; what waits is lost. Idempotent."""
+        """Close the sockets and drop delayed packets. Idempotent."""
         self._later.close()
         for client in list(self._sessions):
             self._close_session(client)

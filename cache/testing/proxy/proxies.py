@@ -1,4 +1,4 @@
-"""Proxies by name: what Toxiproxy's API creates, changes, lists and resets."""
+"""The named proxies that Toxiproxy's API creates, changes, lists and resets."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from cache.testing.proxy.toxics import STREAMS, PacketPath, ProxyError, Toxic, c
 logger = logging.getLogger(__name__)
 
 CONNECTIONS_MAX: Final = 1024
-"""Streams of one proxy at a time; further ones are refused by a reset."""
+"""Maximum open streams of one proxy. Further ones are closed at once."""
 
 BIND_ATTEMPTS: Final = 32
-"""With port 0: how often another port is tried when its UDP twin is taken."""
+"""Ports tried for port 0, because a free TCP port may be taken for UDP."""
 
 TOXICS_MAX: Final = 100
 PROXIES_MAX: Final = 4096
@@ -51,16 +51,16 @@ class Proxy:
 
     @property
     def is_enabled(self) -> bool:
-        """Whether it listens."""
+        """Whether the proxy is listening."""
         return self._server is not None
 
     @property
     def connection_count(self) -> int:
-        """Streams that are open through it."""
+        """Number of open streams."""
         return len(self._connections)
 
     def to_json(self) -> dict[str, Any]:  # Any: JSON
-        """Return it as Toxiproxy's API shows it."""
+        """Return the proxy in the format of Toxiproxy's API."""
         shown = {
             "name": self.name,
             "listen": self.listen,
@@ -90,7 +90,7 @@ class Proxy:
         self.listen = format_address(host, bound)
 
     async def _bind(self, host: str, port: int) -> int:
-        """Listen on one port for streams and, if asked for, packets; return it."""
+        """Listen for streams, and for packets if enabled. Return the port."""
         for attempt in range(BIND_ATTEMPTS):
             server = await asyncio.get_running_loop().create_server(self._accept, host, port)
             bound: int = server.sockets[0].getsockname()[1]
@@ -133,16 +133,16 @@ class Proxy:
             connection.close(reset=False)
         if scope is not None:
             await scope.close()
-        await asyncio.sleep(0)  # One turn of the loop, in which the sockets are really closed.
+        await asyncio.sleep(0)  # The sockets close in the next loop iteration.
 
     def ended(self, connection: Connection) -> None:
-        """Forget a connection that is over."""
+        """Stop tracking a closed connection."""
         self._connections.pop(connection, None)
 
     # -- toxics ------------------------------------------------------------------------------
 
     def toxics(self) -> list[Toxic]:
-        """Return the toxics, those of the way up first."""
+        """Return the toxics, upstream ones first."""
         return sorted(self._toxics.values(), key=lambda toxic: toxic.stream == "downstream")
 
     def toxic(self, name: str) -> Toxic:
@@ -157,10 +157,10 @@ class Proxy:
             raise ProxyError(404, "toxic not found") from None
 
     def add_toxic(self, toxic: Toxic) -> Toxic:
-        """Let a toxic work on all streams, those that are open too.
+        """Apply a new toxic to all streams, including open ones.
 
         Raises:
-            ProxyError: 409, there is one of that name; 400, there are too many.
+            ProxyError: 409 if the name is taken; 400 if the proxy has too many toxics.
         """
         if toxic.name in self._toxics:
             raise ProxyError(409, "toxic already exists")
@@ -177,7 +177,7 @@ class Proxy:
         return self.put_toxic(changed_toxic(self.toxic(name), given))
 
     def put_toxic(self, toxic: Toxic) -> Toxic:
-        """Let a toxic work on all streams, in the place of the one of its name."""
+        """Apply a toxic to all streams, replacing any toxic of the same name."""
         self._toxics[toxic.name] = toxic
         self._paths[toxic.stream].add(toxic)
         for connection in list(self._connections):
@@ -185,10 +185,10 @@ class Proxy:
         return toxic
 
     def remove_toxic(self, name: str) -> Toxic:
-        """Let a toxic work no longer.
+        """Remove a toxic and return it.
 
         Raises:
-            ProxyError: 404, there is none of that name.
+            ProxyError: 404 if no toxic has that name.
         """
         toxic = self.toxic(name)
         del self._toxics[name]
@@ -199,19 +199,19 @@ class Proxy:
 
 
 class _Refusing(asyncio.Protocol):
-    """A stream too many."""
+    """Closes a stream that exceeds the connection limit."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport.close()
 
 
 class Proxies:
-    """All proxies of one server. Leaving it stops them."""
+    """All proxies of one server. Leaving the `async with` block stops them."""
 
     def __init__(self, seed: int = 0) -> None:
         self._seed = seed
         self._proxies: dict[str, Proxy] = {}
-        self._changing = asyncio.Lock()  # Guards what stands in `_proxies` while listeners open.
+        self._changing = asyncio.Lock()  # Guards `_proxies` while listeners open.
 
     def __iter__(self) -> Iterator[Proxy]:
         return iter(list(self._proxies.values()))
@@ -242,11 +242,11 @@ class Proxies:
         enabled: bool = True,
         packets: bool = False,
     ) -> Proxy:
-        """Make a proxy and, unless it is not `enabled`, let it listen; for `packets`, too, if asked for.
+        """Create a proxy, and start it if `enabled`. With `packets`, it also relays UDP.
 
         Raises:
-            ProxyError: 400, the name or the upstream is missing; 409, the name is taken; 500, it cannot
-                listen, or there are too many.
+            ProxyError: 400 if the name or the upstream is missing; 409 if the name is taken; 500 if the proxy
+                cannot listen or there are too many proxies.
         """
         async with self._changing:
             return await self._create(name, upstream, listen, enabled=enabled, packets=packets)
@@ -271,10 +271,10 @@ class Proxies:
     async def change(
         self, name: str, *, listen: str | None, upstream: str | None, enabled: bool | None
     ) -> Proxy:
-        """Change fields of a proxy; other addresses end its streams.
+        """Change fields of a proxy. Changing an address closes its streams.
 
         Raises:
-            ProxyError: 404, there is none of that name; 500, it cannot listen.
+            ProxyError: 404 if no proxy has that name; 500 if it cannot listen.
         """
         async with self._changing:
             proxy = self.get(name)
@@ -288,10 +288,10 @@ class Proxies:
             return proxy
 
     async def delete(self, name: str) -> None:
-        """Stop a proxy and forget it.
+        """Stop and remove a proxy.
 
         Raises:
-            ProxyError: 404, there is none of that name.
+            ProxyError: 404 if no proxy has that name.
         """
         async with self._changing:
             await self.get(name).stop()
@@ -332,7 +332,7 @@ class Proxies:
                     proxy.remove_toxic(toxic.name)
 
     async def close(self) -> None:
-        """Stop and forget every proxy; idempotent."""
+        """Stop and remove every proxy. Idempotent."""
         for proxy in self:
             await proxy.stop()
         self._proxies.clear()

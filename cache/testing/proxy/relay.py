@@ -1,8 +1,7 @@
-"""The streams of one proxy: a listener, and for each stream accepted one to the upstream.
+"""Relays the streams of one proxy: each accepted stream gets a stream to the upstream.
 
-Each direction is a `Pipe`; this module reads, writes and waits. What the two ends say about the end of the
-stream (more to come or not, closed or reset) goes through the pipe like the bytes before it, so that a link
-that is slow or cut is so for the end, too. Reading stops while a pipe is full, as on a slow network.
+Each direction is a `Pipe`, and this module does the I/O. An EOF, close or reset passes through the pipe like
+data, so a slow or cut link delays it too. Reading pauses while a pipe is full, as on a slow network.
 """
 
 from __future__ import annotations
@@ -21,10 +20,10 @@ from cache.testing.proxy.toxics import STREAMS, Stream, Toxic
 logger = logging.getLogger(__name__)
 
 PIPE_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Bytes on their way in one direction of one stream; reading goes on below half of it."""
+"""Bytes in flight in one direction above which reading pauses. It resumes below half of this."""
 
 CONNECT_TIMEOUT: Final = 10.0
-"""Seconds for the stream to the upstream."""
+"""Seconds for connecting to the upstream."""
 
 NO_LINGER: Final = struct.pack("ii", 1, 0)
 
@@ -37,7 +36,7 @@ class Owner(Protocol):
         ...
 
     def ended(self, connection: Connection) -> None:
-        """Hear that a connection is over."""
+        """Called when a connection has closed."""
         ...
 
 
@@ -58,7 +57,7 @@ class Flow:
         self._timer: asyncio.TimerHandle | None = None
 
     def feed(self, item: Item) -> None:
-        """Let bytes, or the end, begin their way; only one end counts."""
+        """Put bytes or an end marker into the pipe. Items after the first end marker are ignored."""
         if self._fed_end or self.is_over:
             return
         self._fed_end = isinstance(item, End)
@@ -66,7 +65,7 @@ class Flow:
         self.run()
 
     def run(self) -> None:
-        """Write what has arrived, and wake up for what has not."""
+        """Write the items that are due, and set a timer for the next one."""
         self._disarm()
         if not self.is_over and self.sink is not None and self._writable:
             for item in self.pipe.take(_now()):
@@ -95,7 +94,7 @@ class Flow:
                 self._connection.close(reset=item is End.RESET)
 
     def _regulate(self) -> None:
-        """Read while there is room."""
+        """Pause or resume reading, depending on how full the pipe is."""
         if self.source is None or self.source.is_closing():
             return
         size = self.pipe.size_bytes
@@ -107,12 +106,12 @@ class Flow:
             self.source.resume_reading()
 
     def set_writable(self, *, writable: bool) -> None:
-        """Hear from the sink whether it takes more."""
+        """Record whether the sink accepts more data."""
         self._writable = writable
         self.run()
 
     def stop(self) -> None:
-        """Write no more; what is read from now on is lost."""
+        """Stop writing, and discard all further input."""
         self.is_over = True
         self._disarm()
         self.pipe = Pipe()
@@ -127,7 +126,7 @@ class Flow:
 
 
 class _Side(asyncio.Protocol):
-    """One socket of a connection: what it says goes into `inward`, what `outward` brings is written to it."""
+    """One socket of a connection: the source of `inward` and the sink of `outward`."""
 
     def __init__(self, connection: Connection, inward: Flow, outward: Flow) -> None:
         self._connection = connection
@@ -187,14 +186,14 @@ class Connection:
             self.close(reset=True)
 
     def opened(self, transport: asyncio.Transport) -> None:
-        """Keep a socket, to close it."""
+        """Track a socket, so that `close` can close it."""
         if self._closed:
             transport.abort()
             return
         self._transports.append(transport)
 
     def add(self, toxic: Toxic) -> None:
-        """Let a toxic work on this connection, if it draws it."""
+        """Apply a toxic to this connection, with the probability of its toxicity."""
         flow = self._flow(toxic.stream)
         shaper = toxic.shaper(self._rng)
         if shaper is not None:
@@ -204,7 +203,7 @@ class Connection:
             self.remove(toxic)
 
     def remove(self, toxic: Toxic) -> None:
-        """Let a toxic work no longer."""
+        """Remove a toxic from this connection."""
         flow = self._flow(toxic.stream)
         if toxic.name in flow.pipe:
             flow.pipe.remove(toxic.name, _now())

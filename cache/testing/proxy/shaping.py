@@ -1,10 +1,10 @@
-"""What happens to the bytes of one direction of one stream, as a function of the bytes and the time.
+"""Traffic shaping for one direction of one stream.
 
-A `Pipe` is a row of shapers, one for each toxic at work. Items (bytes, or the end of the stream) are fed
-at one end and taken at the other once their time has come; order is always kept. A shaper that is taken
-out hands on at once what it held back, as the networks it stands for do when they recover.
+A `Pipe` is a chain of shapers, one per active toxic. Items (bytes, or the end of the stream) enter at one end
+and leave at the other when they are due, always in order. A removed shaper releases its delayed items at
+once, like a network that recovers.
 
-Pure: time is an argument, randomness arrives as a `Random`. The sockets are in `relay.py`.
+Pure: time and randomness are arguments. The sockets are in `relay.py`.
 """
 
 from __future__ import annotations
@@ -17,21 +17,22 @@ from random import Random
 from typing import Final
 
 RETRANSMISSION: Final = 0.2
-"""Seconds after which TCP sends again what was lost, at first; then twice as many each time. RFC 6298 §2.4
-has a second, Linux this."""
+"""Initial TCP retransmission timeout in seconds, which doubles with each loss. This is Linux's value;
+RFC 6298 §2.4 specifies one second.
+"""
 
 RETRANSMISSIONS_MAX: Final = 6
-"""Doublings; a stream whose every segment is lost stands still."""
+"""Maximum doublings of the timeout. A stream that loses every segment stalls instead."""
 
 SLICE_INTERVAL: Final = 0.1
-"""Seconds of a narrow link that one piece takes at most, so that bytes trickle."""
+"""Maximum seconds that one piece occupies a link of limited bandwidth, so that bytes trickle."""
 
 
 class End(enum.Enum):
     """How a stream ends."""
 
     EOF = "eof"
-    """One side has no more to say; the other may go on."""
+    """One side has finished sending. The other may continue."""
     CLOSE = "close"
     """Both directions end, as by `close`."""
     RESET = "reset"
@@ -50,12 +51,12 @@ class Tally:
         self.count = 0
 
     def add(self) -> None:
-        """One more."""
+        """Count one affected item."""
         self.count += 1
 
 
 class Shaper:
-    """One toxic at work on one direction of one stream. This one lets everything pass."""
+    """Applies one toxic to one direction of a stream. The base class passes everything through."""
 
     def __init__(self, tally: Tally) -> None:
         self.tally = tally
@@ -63,20 +64,20 @@ class Shaper:
         self._waiting: deque[tuple[float, Item]] = deque()
 
     def begin(self, now: float) -> None:
-        """Take up work: the stream was opened, or the toxic was added."""
+        """Called when the stream opens or the toxic is added."""
 
     def feed(self, item: Item, now: float) -> None:
         """Take one item that arrives at `now`."""
         self._put(item, now)
 
     def deadline(self) -> float | None:
-        """When the next item leaves; None while nothing is going to."""
+        """Return the time at which the next item is due, or None."""
         if not self._waiting or self._waiting[0][0] == inf:
             return None
         return self._waiting[0][0]
 
     def due(self, now: float) -> list[tuple[float, Item]]:
-        """Hand on what leaves by `now`, with the instants at which it does."""
+        """Remove and return the items that are due by `now`, with their due times."""
         leaving = []
         while self._waiting and self._waiting[0][0] <= now:
             at, item = self._waiting.popleft()
@@ -85,21 +86,21 @@ class Shaper:
         return leaving
 
     def flush(self) -> list[Item]:
-        """Stop working; hand on everything that was held back."""
+        """Remove and return all delayed items."""
         items = [item for _, item in self._waiting]
         self._waiting.clear()
         self.size_bytes = 0
         return items
 
     def leave(self) -> list[Item]:
-        """Stop working because the toxic is removed; hand on what follows from that."""
+        """Return the items to pass on when the toxic is removed."""
         return self.flush()
 
     def succeed(self, former: Shaper, now: float) -> None:
         """Take over from the same toxic with other attributes."""
 
     def _put(self, item: Item, at: float) -> None:
-        """Let an item leave at `at`, but not before those before it."""
+        """Queue an item to leave at `at`, but not before earlier items."""
         self._waiting.append((at, item))
         self.size_bytes += _size(item)
 
@@ -109,14 +110,14 @@ def _size(item: Item) -> int:
 
 
 class Delayed(Shaper):
-    """Each item leaves after a time of its own."""
+    """Delays each item by a separately drawn time."""
 
     def __init__(self, tally: Tally, delay: Callable[[], float]) -> None:
         super().__init__(tally)
         self._delay = delay
 
     def feed(self, item: Item, now: float) -> None:
-        """Hold it back for as long as the draw says."""
+        """Queue the item with a random delay."""
         delay = self._delay()
         if delay > 0:
             self.tally.add()
@@ -124,7 +125,7 @@ class Delayed(Shaper):
 
 
 class Narrow(Shaper):
-    """So many bytes a second; none at all for 0."""
+    """Limits the bandwidth. A rate of 0 blocks all data."""
 
     def __init__(self, tally: Tally, bytes_per_second: float) -> None:
         super().__init__(tally)
@@ -132,7 +133,7 @@ class Narrow(Shaper):
         self._free_at = 0.0
 
     def feed(self, item: Item, now: float) -> None:
-        """Queue it piece by piece."""
+        """Queue the item in pieces."""
         if isinstance(item, End):
             self._put(item, now)
             return
@@ -148,7 +149,7 @@ class Narrow(Shaper):
 
 
 class SlowClose(Shaper):
-    """The end of the stream comes late."""
+    """Delays the end of the stream."""
 
     def __init__(self, tally: Tally, delay: float) -> None:
         super().__init__(tally)
@@ -164,34 +165,34 @@ class SlowClose(Shaper):
 
 
 class Swallowing(Shaper):
-    """Nothing gets through; the stream is closed after a time, and when the toxic is removed."""
+    """Discards all data. Closes the stream after a timeout, or when the toxic is removed."""
 
     def __init__(self, tally: Tally, timeout: float) -> None:
         super().__init__(tally)
         self._timeout = timeout
 
     def begin(self, now: float) -> None:
-        """Set the time of the end."""
+        """Schedule the close."""
         if self._timeout > 0:
             self._put(End.CLOSE, now + self._timeout)
 
     def feed(self, item: Item, now: float) -> None:
-        """Lose it."""
+        """Discard the item."""
         self.tally.add()
 
     def flush(self) -> list[Item]:
-        """Hand on nothing: what was swallowed is gone."""
+        """Cancel the scheduled close and return nothing."""
         super().flush()
         return []
 
     def leave(self) -> list[Item]:
-        """End the stream: it has a hole."""
+        """Close the stream, because it has lost data."""
         super().flush()
         return [End.CLOSE]
 
 
 class Resetting(Shaper):
-    """The first bytes bring a reset, some time later; nothing gets through."""
+    """Discards all data, and resets the stream a timeout after its first bytes."""
 
     def __init__(self, tally: Tally, timeout: float) -> None:
         super().__init__(tally)
@@ -199,24 +200,24 @@ class Resetting(Shaper):
         self._hit = False
 
     def feed(self, item: Item, now: float) -> None:
-        """Lose it, and arm the reset once."""
+        """Discard the item, and schedule the reset once."""
         self.tally.add()
         if not self._hit:
             self._hit = True
             self._put(End.RESET, now + self._timeout)
 
     def flush(self) -> list[Item]:
-        """Hand on nothing: the successor will reset."""
+        """Return nothing, because the successor will reset the stream."""
         super().flush()
         return []
 
     def leave(self) -> list[Item]:
-        """Reset now what lost bytes already."""
+        """Reset the stream now if it has lost data."""
         super().flush()
         return [End.RESET] if self._hit else []
 
     def succeed(self, former: Shaper, now: float) -> None:
-        """What lost bytes already is reset."""
+        """Schedule the reset if the former shaper has discarded data."""
         if isinstance(former, Resetting) and former._hit:
             self._hit = True
             self._put(End.RESET, now + self._timeout)
@@ -236,7 +237,7 @@ class Sliced(Shaper):
         self._free_at = 0.0
 
     def feed(self, item: Item, now: float) -> None:
-        """Cut it into pieces of `average` ± `variation` bytes."""
+        """Split the item into pieces of `average` ± `variation` bytes."""
         at = max(self._free_at, now)
         if isinstance(item, End):
             self._put(item, at)
@@ -253,7 +254,7 @@ class Sliced(Shaper):
 
 
 class Limited(Shaper):
-    """The stream is closed once so many bytes have passed."""
+    """Closes the stream after `limit_bytes` bytes."""
 
     def __init__(self, tally: Tally, limit_bytes: int) -> None:
         super().__init__(tally)
@@ -262,7 +263,7 @@ class Limited(Shaper):
         self._ended = False
 
     def succeed(self, former: Shaper, now: float) -> None:
-        """What has passed before counts."""
+        """Continue the former shaper's byte count."""
         if isinstance(former, Limited):
             self.passed_bytes = former.passed_bytes
 
@@ -284,7 +285,7 @@ class Limited(Shaper):
 
 
 def retransmitted(probability: float, rng: Random) -> float:
-    """Draw how long a segment takes longer when each attempt is lost with this probability."""
+    """Draw the extra delay of a segment whose transmissions are each lost with `probability`."""
     if probability >= 1:
         return inf
     delay = 0.0
@@ -305,16 +306,16 @@ class Pipe:
 
     @property
     def size_bytes(self) -> int:
-        """Bytes inside, for the shell to stop reading when there are too many."""
+        """Buffered bytes, by which the caller decides when to pause reading."""
         return self._out_bytes + sum(stage.size_bytes for stage in self._stages.values())
 
     def feed(self, item: Item, now: float) -> None:
-        """Let an item begin its way."""
+        """Put an item into the pipe."""
         self._into(0, item, now)
         self._advance(now)
 
     def take(self, now: float) -> list[Item]:
-        """Return what has arrived at the far end by `now`."""
+        """Remove and return the items that have passed all shapers by `now`."""
         self._advance(now)
         arrived = list(self._out)
         self._out.clear()
@@ -322,12 +323,12 @@ class Pipe:
         return arrived
 
     def deadline(self) -> float | None:
-        """When something moves next by itself; None while nothing is going to."""
+        """Return the time at which the next item is due in any shaper, or None."""
         deadlines = [stage.deadline() for stage in self._stages.values()]
         return min((at for at in deadlines if at is not None), default=None)
 
     def add(self, name: str, shaper: Shaper, now: float) -> None:
-        """Put a shaper last in the row, or in the place of the one of that name."""
+        """Append a shaper to the chain, or replace the one of the same name."""
         former = self._stages.get(name)
         self._stages[name] = shaper
         shaper.begin(now)
@@ -336,7 +337,7 @@ class Pipe:
             self._move_on(former.flush(), self._position(name) + 1, now)
 
     def remove(self, name: str, now: float) -> None:
-        """Take a shaper out; what it held back moves on."""
+        """Remove a shaper and pass on its delayed items."""
         position = self._position(name)
         former = self._stages.pop(name)
         self._move_on(former.leave(), position, now)

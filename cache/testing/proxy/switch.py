@@ -1,11 +1,12 @@
-"""Packets among the members of a test cluster: one UDP socket they all send to, which passes them on.
+"""The packet switch of a test cluster: one UDP socket that forwards the packets of all members.
 
-A packet on its way names the other end in front of the payload: to the switch, whom it is for; from the
-switch, whom it is from. So members see the addresses that members have, and need to know one address more.
+A packet to the switch is prefixed with its destination, and a packet from the switch with its source. Members
+therefore see real addresses, and need to know only the switch's address in addition.
+
 ```
 1 byte   length of the address
 n bytes  the address, ASCII
-         payload
+payload
 ```
 """
 
@@ -27,7 +28,7 @@ def wrap(other_end: Address, payload: bytes) -> bytes:
 
 
 def unwrap(packet: bytes) -> tuple[Address, bytes] | None:
-    """Return the address and the payload; None for what was not wrapped."""
+    """Return the address and the payload, or None if the packet has no valid prefix."""
     if not packet or len(packet) < 1 + packet[0]:
         return None
     name = packet[1 : 1 + packet[0]]
@@ -44,10 +45,10 @@ class Switch(asyncio.DatagramProtocol):
         self._transport: asyncio.DatagramTransport | None = None
         self._later = Later()
         self.dropped_count = 0
-        """Packets of strangers, to strangers, or without an address."""
+        """Packets with an unknown source, an unknown destination or no prefix."""
 
     async def open(self) -> Address:
-        """Listen; return where."""
+        """Listen on loopback and return the address."""
         loop = asyncio.get_running_loop()
         transport, _ = await loop.create_datagram_endpoint(
             lambda: self, local_addr=("127.0.0.1", 0)
@@ -59,8 +60,8 @@ class Switch(asyncio.DatagramProtocol):
         self._transport = cast("asyncio.DatagramTransport", transport)  # event loops have their own
 
     def datagram_received(self, data: bytes, addr: tuple[Any, ...]) -> None:
-        """Pass a packet on, now or later, once or more, or not at all."""
-        # Any: as of the socket module.
+        """Forward a packet, which the link may delay, duplicate or drop."""
+        # Any: an address of the socket module.
         unwrapped, origin = unwrap(data), format_address(addr[0], addr[1])
         source = self._links.index_of(origin)
         target = None if unwrapped is None else self._links.index_of(unwrapped[0])
@@ -78,9 +79,9 @@ class Switch(asyncio.DatagramProtocol):
             self._transport.sendto(packet, parse_address(to))
 
     async def close(self) -> None:
-        """Stop; what waits is lost. Idempotent."""
+        """Close the socket and drop delayed packets. Idempotent."""
         self._later.close()
         if self._transport is not None:
             self._transport.abort()
             self._transport = None
-        await asyncio.sleep(0)  # One turn of the loop, in which the socket is really closed.
+        await asyncio.sleep(0)  # The socket closes in the next loop iteration.

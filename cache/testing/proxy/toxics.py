@@ -1,25 +1,25 @@
-"""Toxics: what may go wrong on a link, by the names and attributes of Toxiproxy, and some of our own.
+"""Toxics: the faults of a link, with Toxiproxy's names and attributes.
 
 ```
 type        attributes                           streams                            packets
-latency     latency, jitter (ms)                 later, by latency ± jitter         the same
-bandwidth   rate (kB/s)                          so many bytes a second             later
-slow_close  delay (ms)                           the end comes late                 -
-timeout     timeout (ms)                         nothing passes; closed after it    nothing passes
-reset_peer  timeout (ms)                         a reset, so long after the first   nothing passes
-                                                 bytes; nothing passes
+latency     latency, jitter (ms)                 delayed by latency ± jitter        the same
+bandwidth   rate (kB/s)                          limited to the rate                delayed
+slow_close  delay (ms)                           the close is delayed               -
+timeout     timeout (ms)                         data lost; closed after timeout    lost
+reset_peer  timeout (ms)                         data lost; reset a timeout after   lost
+                                                 the first bytes
 slicer      average_size, size_variation         small pieces, with pauses          -
             (bytes), delay (µs)
-limit_data  bytes                                closed after so many bytes         -
-cut         -                                    everything waits, nothing is lost  lost
-drop        probability (0..1)                   later, as if it were sent again    lost
+limit_data  bytes                                closed at the limit                -
+cut         -                                    stalled, nothing is lost           lost
+drop        probability (0..1)                   delayed, as by retransmission      lost
 duplicate   probability                          -                                  arrive twice
-reorder     probability, delay (ms)              -                                  later, behind others
+reorder     probability, delay (ms)              -                                  delayed behind others
 ```
 
-The last four are ours. A cut stream stands still and goes on when the cut is removed, as TCP does;
-`timeout` with 0 loses what it is given, as Toxiproxy does, and closes the stream when it is removed.
-`toxicity` is the probability with which a toxic works on a stream, or on a packet.
+The last four are extensions. A cut stream resumes when the cut is removed, as TCP does. A `timeout` of 0
+discards data, as in Toxiproxy, and closes the stream when it is removed. `toxicity` is the probability that a
+toxic applies to a stream or a packet.
 
 Pure. Source: the description of the toxics in Toxiproxy's README (version 2).
 """
@@ -53,7 +53,7 @@ Attributes = Mapping[str, float]
 
 
 class ProxyError(Exception):
-    """A request that cannot be met, with the status that the HTTP API answers."""
+    """A failed request, with its HTTP status."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
@@ -62,14 +62,14 @@ class ProxyError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """What is the same for all toxics of one type."""
+    """The attributes and the behaviour of one type of toxic."""
 
     attributes: Mapping[str, float]
     """Names and defaults."""
     stream: Callable[[Attributes, Random, Tally], Shaper] | None = None
-    """Makes the shaper of one stream; None when streams are not touched."""
+    """Creates the shaper for one stream. None if the toxic does not affect streams."""
     packet: Callable[[Attributes, Random], Callable[[int, float], list[float]]] | None = None
-    """Makes what says, of a packet of some bytes at some time, when its copies arrive: [] is lost."""
+    """Creates a function from a packet's size and send time to its arrival times. [] means lost."""
 
 
 def _latency(given: Attributes, rng: Random) -> float:
@@ -167,10 +167,10 @@ class Toxic:
     toxicity: float = 1.0
     attributes: Attributes = field(default_factory=dict)
     tally: Tally = field(default_factory=Tally, compare=False)
-    """What it has touched, under all attributes it has had."""
+    """Counts the affected items, across changes of the attributes."""
 
     def to_json(self) -> dict[str, Any]:  # Any: JSON
-        """Return it as Toxiproxy's API shows it."""
+        """Return the toxic in the format of Toxiproxy's API."""
         return {
             "name": self.name,
             "type": self.type,
@@ -180,7 +180,7 @@ class Toxic:
         }
 
     def shaper(self, rng: Random) -> Shaper | None:
-        """Draw whether it works on a stream just opened; return what does the work."""
+        """Return a shaper for a new stream, or None if the toxic does not apply to that stream."""
         make = KINDS[self.type].stream
         if make is None or (self.toxicity < 1 and rng.random() >= self.toxicity):
             return None
@@ -188,10 +188,10 @@ class Toxic:
 
 
 def toxic_from_json(given: Mapping[str, Any]) -> Toxic:  # Any: JSON
-    """Read a new toxic.
+    """Parse a new toxic.
 
     Raises:
-        ProxyError: 400, the type, the stream or an attribute is not one there is.
+        ProxyError: 400 if the type, the stream or an attribute is invalid.
     """
     stream = given.get("stream") or "downstream"
     if stream not in STREAMS:
@@ -212,10 +212,10 @@ def toxic_from_json(given: Mapping[str, Any]) -> Toxic:  # Any: JSON
 
 
 def changed_toxic(toxic: Toxic, given: Mapping[str, Any]) -> Toxic:  # Any: JSON
-    """Return a toxic with other attributes, or another toxicity; what is not given stays.
+    """Return a copy of the toxic with the given attributes or toxicity changed.
 
     Raises:
-        ProxyError: 400, as `toxic_from_json`.
+        ProxyError: 400 if a value is invalid.
     """
     return Toxic(
         name=toxic.name,
@@ -254,20 +254,20 @@ def _number(
 
 
 class PacketPath:
-    """The way of packets in one direction of a link, under the toxics given to it."""
+    """Applies toxics to the packets of one direction of a link."""
 
     def __init__(self, rng: Random) -> None:
         self._rng = rng
         self._stages: dict[str, tuple[Toxic, Callable[[int, float], list[float]]]] = {}
 
     def add(self, toxic: Toxic) -> None:
-        """Let a toxic work on packets from now on, in the place of the one of its name."""
+        """Add a toxic, replacing any toxic of the same name."""
         make = KINDS[toxic.type].packet
         if make is not None:
             self._stages[toxic.name] = (toxic, make(toxic.attributes, self._rng))
 
     def remove(self, name: str) -> None:
-        """Let it work no longer."""
+        """Remove a toxic."""
         self._stages.pop(name, None)
 
     def arrivals(self, size_bytes: int, now: float) -> list[float]:

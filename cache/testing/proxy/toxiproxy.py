@@ -1,10 +1,10 @@
-"""A real Toxiproxy server in the place of our own proxies: the streams of `Links`, by its HTTP API.
+"""Runs the stream proxies of `Links` on a real Toxiproxy server, through its HTTP API.
 
-It knows streams only, so packets stay with our switch. What it lacks is put in terms it has: a cut is its
-`timeout` of 0, which loses what it is given and closes the stream when it is healed; loss of segments, which
-a stream shows as latency, is left out. Numbers are whole, as its attributes are.
+Toxiproxy handles only streams, so packets still use the switch. A cut becomes a `timeout` of 0, which
+discards data and closes the stream when it is healed. Segment loss is left out. Attributes are rounded,
+because Toxiproxy takes integers.
 
-Requests block, for a few milliseconds on the same host: faults take effect before the call returns.
+Requests block, for a few milliseconds on the same host, so that a fault is active when the call returns.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from cache.testing.proxy.toxics import ProxyError, Toxic
 REQUEST_TIMEOUT: Final = 10.0
 
 ENVIRONMENT: Final = "TOXIPROXY_URL"
-"""Where tests look for the URL of a Toxiproxy server to use."""
+"""Environment variable with the URL of the Toxiproxy server that tests use."""
 
 
 class ToxiproxyStreams:
@@ -38,7 +38,7 @@ class ToxiproxyStreams:
         self._present: dict[tuple[str, str], None] = {}
 
     async def open(self, name: str, upstream: Address) -> Address:
-        """Make a proxy; return where it listens."""
+        """Create a proxy and return its address."""
         given = {"name": self._prefix + name, "listen": "127.0.0.1:0", "upstream": upstream}
         made = self._request("POST", "/proxies", given)
         self._names[name] = None
@@ -52,7 +52,7 @@ class ToxiproxyStreams:
             del self._present[key]
 
     def add_toxic(self, name: str, toxic: Toxic) -> None:
-        """Let a toxic work on the streams of a proxy, in the place of the one of its name."""
+        """Add a toxic to a proxy, replacing any toxic of the same name."""
         wanted = _translated(toxic)
         if wanted is None:
             return
@@ -61,7 +61,7 @@ class ToxiproxyStreams:
         self._present[name, toxic.name] = None
 
     def remove_toxic(self, name: str, toxic: str) -> None:
-        """Let it work no longer."""
+        """Remove a toxic from a proxy."""
         if (name, toxic) in self._present:
             path = f"/proxies/{quote(self._prefix + name)}/toxics/{quote(toxic)}"
             self._request("DELETE", path)
@@ -88,7 +88,7 @@ class ToxiproxyStreams:
 
 
 def _translated(toxic: Toxic) -> dict[str, Any] | None:  # Any: JSON
-    """Return a toxic in Toxiproxy's terms; None for what streams do not show."""
+    """Return the toxic in Toxiproxy's format, or None if it has no equivalent there."""
     match toxic.type:
         case "cut":
             kind, attributes = "timeout", {"timeout": 0}
