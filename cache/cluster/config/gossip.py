@@ -24,7 +24,7 @@ class GossipConfig:
     """Recipients per gossip round. 3 reaches n members in approximately log4(n) rounds."""
 
     gossip_to_dead_time: float = 30.0
-    """Seconds for which a member declared dead still receives gossip, so that it can refute a false verdict."""
+    """Seconds for which a member declared dead still receives gossip, so that it can refute that."""
 
     push_pull_interval: float = 30.0
     """Seconds between two full state exchanges with a random member; repairs what gossip missed."""

@@ -75,7 +75,7 @@ class LimitsConfig:
     """Open connections of Redis clients, including idle ones. One more gets an error and is closed."""
 
     resp_arguments_max: int = 1024 * 1024
-    """Arguments of one Redis command. A longer command closes its connection. The default is Redis's limit."""
+    """Arguments of one Redis command. More close the connection. The default is the same as in Redis."""
 
     resp_query_bytes_max: int = 128 * MIB
     """Bytes of one Redis command, plus 64 per argument. A longer command closes its connection. Must hold the

@@ -299,7 +299,7 @@ def _secured(context: ssl.SSLContext) -> dict[str, Any]:  # Any: arguments of th
 
 
 class _Tracker(asyncio.Protocol):
-    """Registers a new stream and then installs the real protocol, so that it adds no cost to the data path."""
+    """Registers a new stream and then installs the real protocol, adding no cost to the data path."""
 
     def __init__(
         self, track: Callable[[asyncio.Transport], None], factory: ProtocolFactory

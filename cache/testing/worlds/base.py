@@ -1,4 +1,4 @@
-"""What a world has to offer to the test cluster, and the faults it may decline."""
+"""The interface between the test cluster and the world in which its members run."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cache.cluster.ids import Address, MemberId
 from cache.testing.members import Backend, LoopClient
 
 ClientMaker = Callable[[Environment | None], ClusterClient]
-"""Makes a client in an environment, the real one for None."""
+"""Creates a client in an environment. None means the real environment."""
 
 
 class UnsupportedFaultError(Exception):
@@ -50,7 +50,7 @@ class ClusterWorld(Protocol):
         ...
 
     async def resume(self, index: int) -> None:
-        """Let a paused member run on."""
+        """Resume a paused member."""
         ...
 
     def set_cuts(self, cuts: Sequence[tuple[int, int]]) -> None:
@@ -66,11 +66,11 @@ class ClusterWorld(Protocol):
         ...
 
     def mend(self, source: int, target: int) -> int | None:
-        """Undo what `link` did to one direction; return how much that affected, None if it is not counted."""
+        """Undo `link` for one direction. Return the number of affected transmissions, if it is counted."""
         ...
 
     def slow(self, index: int, seconds: float) -> None:
-        """Let each piece of work of a member take so long."""
+        """Make each callback on a member's event loop take `seconds`."""
         ...
 
     def clock(self, index: int, **shifts: float) -> None:
@@ -78,7 +78,7 @@ class ClusterWorld(Protocol):
         ...
 
     def data_dir(self, index: int) -> str:
-        """Return where a member that is to have a disk has it: a folder of its own."""
+        """Return a member's own data folder."""
         ...
 
     def copy_disk(self, source: int, target: int) -> None:
@@ -86,7 +86,7 @@ class ClusterWorld(Protocol):
         ...
 
     def drop_disk(self, index: int) -> None:
-        """Remove all that a stopped member kept there."""
+        """Erase the disk of a stopped member."""
         ...
 
     def disk(self, index: int, **faults: Any) -> None:  # Any: fields of DiskFaults
@@ -94,15 +94,15 @@ class ClusterWorld(Protocol):
         ...
 
     def mend_disk(self, index: int) -> Mapping[str, int]:
-        """Undo them; return how often each that was set has happened."""
+        """Remove the faults of a member's disk. Return how often each occurred."""
         ...
 
     def rot(self, index: int, text: str) -> str:
-        """Flip a bit for good in a record whose name has this text; return its name."""
+        """Permanently flip a bit in a record whose name contains `text`. Return the full name."""
         ...
 
     def now(self) -> float:
-        """Seconds of this world's clock."""
+        """Return this world's time in seconds."""
         ...
 
     async def sleep(self, seconds: float) -> None:
@@ -123,10 +123,10 @@ async def eventually(
     describe: Callable[[], Awaitable[Sequence[str]]],
     what: str,
 ) -> None:
-    """Wait until `probe` is true.
+    """Wait until `probe` returns true.
 
     Raises:
-        AssertionError: it was not within `within` seconds of the world's clock; says what each member saw.
+        AssertionError: `within` seconds of the world's time have passed. The message has each member's view.
     """
     deadline = world.now() + within
     while not await probe():

@@ -1,17 +1,17 @@
-"""A network that exists only for a test: one namespace per member, joined by a bridge, faults by nftables.
+"""A private network for a test: one namespace per member, joined by a bridge, with faults by nftables.
 
 ```
   namespace …-1          namespace …-hub             namespace …-2
   eth0 10.77.0.1 ──veth── p1 ─┐ bridge ┌─ p2 ──veth── eth0 10.77.0.2
-                              └────────┘  nftables: who may send to whom, and how much gets through
+                              └────────┘  nftables: cuts and packet loss
 ```
 
-The hub has no way out and members have no default route: no packet leaves, and nothing of the machine's own
-interfaces, routes or rules changes. Only IPv4 is cut, ARP passes: otherwise a cut in one direction would
-soon be one in both, for want of the answer to "who has 10.77.0.1?".
+The hub has no uplink and members have no default route. No packet leaves, and the machine's own interfaces,
+routes and rules stay unchanged. Cuts block IPv4 but not ARP, because missing ARP replies would soon turn a
+one-way cut into a two-way cut.
 
-Names begin with the process they belong to, so that a later run finds and removes what a killed one left.
-Linux, root, `ip` and `nft` are needed; `why_unavailable` says which is missing.
+Each namespace is named after its process, so that a later run can remove the leftovers of a killed one.
+This needs Linux, root, `ip` and `nft`. `why_unavailable` reports which is missing.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ COMMAND_TIMEOUT: Final = 20.0
 CLONE_NEWNET: Final = 0x40000000
 NAMESPACES: Final = Path("/run/netns")
 SHARES: Final = 100_000
-"""Parts in which the share of lost packets is counted."""
+"""Resolution of the packet loss probability."""
 
 UNLIMITED_BITS: Final = 100_000_000_000
 """Bits per second of a link whose bandwidth was not set."""
 
 DELAYING: Final = ("latency", "jitter", "duplicate", "reorder")
-"""Conditions of a link that take the kernel's netem."""
+"""Link conditions that need the kernel's netem."""
 
 RULES: Final = """
 table bridge faults {
@@ -64,11 +64,11 @@ Direction = tuple[str, str]
 
 
 class LanError(Exception):
-    """The network cannot be made or changed here; says which command failed, and how."""
+    """The network cannot be created or changed. The message names the failed command and its error."""
 
 
 class Lan:
-    """One such network. Calls are synchronous and take some milliseconds; `close` removes everything."""
+    """A private test network. Calls block for a few milliseconds, and `close` removes everything."""
 
     def __init__(self) -> None:
         self._name = f"{PREFIX}-{os.getpid()}-{_started_at(os.getpid())}-{secrets.token_hex(2)}"
@@ -76,14 +76,14 @@ class Lan:
         self._namespaces: list[str] = []
         self._links: dict[Direction, dict[str, float]] = {}
         self._shaped: dict[str, None] = {}
-        # Also at the interpreter's exit, should nobody call close(); not at that of a fork of this process.
+        # Also runs at interpreter exit if close() was not called, but not in a forked child.
         self._remove = weakref.finalize(self, _remove_own, self._namespaces, os.getpid())
 
     def open(self) -> None:
-        """Make the hub; remove what runs that were killed left behind.
+        """Create the hub, and remove the leftovers of killed runs.
 
         Raises:
-            LanError: something is missing, or the kernel refuses.
+            LanError: a prerequisite is missing, or the kernel rejects a command.
         """
         if missing := _missing():
             raise LanError(missing)
@@ -128,15 +128,15 @@ class Lan:
         return self._namespaces[_number(address)]
 
     def command(self, address: str) -> list[str]:
-        """Return what to put before a command so that it runs on a host, under the same process id."""
+        """Return the prefix that runs a command on a host, under the same process id."""
         return [_tool("ip"), "netns", "exec", self.namespace_of(address)]
 
     def open_socket(
         self, address: str, kind: socket.SocketKind = socket.SOCK_STREAM
     ) -> socket.socket:
-        """Return a socket that lives on a host: what it sends to that host itself meets no fault.
+        """Return a socket inside a host's namespace. No fault affects its traffic to that host.
 
-        A socket stays in the network its thread was in when it was made; the thread goes in for that only.
+        A socket stays in the namespace in which it was created, so the thread enters it only briefly.
         """
         here = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
         there = os.open(NAMESPACES / self.namespace_of(address), os.O_RDONLY | os.O_CLOEXEC)
@@ -167,13 +167,13 @@ class Lan:
         return self._count("lost")
 
     def set_link(self, direction: Direction, conditions: Mapping[str, float]) -> None:
-        """Give one direction these conditions and no others; none at all mends it.
+        """Replace the conditions of one direction. An empty mapping restores the defaults.
 
-        `loss` is done by nftables, `bandwidth` (bytes per second) by the kernel's htb; `latency`, `jitter`,
-        `duplicate` and `reorder` take netem, which not every kernel has, see `has_netem`.
+        `loss` uses nftables, and `bandwidth` (bytes per second) uses htb. `latency`, `jitter`, `duplicate`
+        and `reorder` need netem, which not every kernel has; see `has_netem`.
 
         Raises:
-            LanError: the kernel cannot do it.
+            LanError: the kernel does not support a condition.
         """
         self._links.pop(direction, None)
         if conditions:
@@ -201,7 +201,7 @@ class Lan:
         self._nft("flush chain bridge faults loss\n" + "".join(rules))
 
     def _shape(self, target: str) -> None:
-        """Queue what goes to a host: a class for each source that has a condition, none for the others."""
+        """Rebuild the queues to a host, with one class for each source that has conditions."""
         port = f"p{_number(target)}"
         links = {
             s: link for (s, t), link in self._links.items() if t == target and {*link} - {"loss"}
@@ -238,7 +238,7 @@ class Lan:
 
 
 def why_unavailable() -> str | None:
-    """Return why there can be no such network here, or None; tries it out."""
+    """Try to create a test network. Return the reason if that fails, or else None."""
     lan = Lan()
     try:
         lan.open()
@@ -251,7 +251,7 @@ def why_unavailable() -> str | None:
 
 
 def remove_leftovers() -> None:
-    """Remove what processes that no longer run left behind, the members that ran there included."""
+    """Remove the namespaces of dead test processes, and kill the members in them."""
     left = [name for name in _namespaces() if name.startswith(f"{PREFIX}-") and not _is_owned(name)]
     _remove_all(left)
 
@@ -268,7 +268,7 @@ def _missing() -> str | None:
 
 
 def _find(tool: str) -> str | None:
-    """Look in the folders of administrators, too: a PATH need not have them."""
+    """Find a tool on PATH or in the sbin folders, which PATH may lack."""
     return shutil.which(tool) or shutil.which(tool, path="/usr/sbin:/sbin")
 
 
@@ -303,13 +303,13 @@ def _remove_own(namespaces: list[str], process: int) -> None:
 
 
 def _remove_all(namespaces: list[str]) -> None:
-    """Kill what runs in these namespaces and delete them; a link ends with either end of it."""
+    """Kill the processes in these namespaces and delete the namespaces, which also removes their links."""
     there = frozenset(_namespaces())
     while namespaces:
         name = namespaces.pop()
         if name not in there:
             continue
-        with suppress(LanError):  # Somebody else may clean up the same left-overs.
+        with suppress(LanError):  # Another run may be removing the same leftovers.
             for process in _run(f"ip netns pids {name}").split():
                 with suppress(ProcessLookupError):
                     os.kill(int(process), signal.SIGKILL)
@@ -327,7 +327,7 @@ def _is_owned(name: str) -> bool:
 
 
 def _started_at(process: int) -> str:
-    """Return when a process started, in ticks since the machine did; empty when there is none."""
+    """Return a process's start time in ticks since boot, or "" if it does not exist."""
     try:
         stat = Path(f"/proc/{process}/stat").read_text()
     except OSError:
@@ -346,7 +346,7 @@ def _netem(link: Mapping[str, float]) -> str:
 
 
 def _enter(namespace: int) -> None:
-    """Let this thread use another network; `os.setns` is there from Python 3.12 on only."""
+    """Move this thread into a network namespace. `os.setns` would need Python 3.12."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.setns(namespace, CLONE_NEWNET) != 0:
         number = ctypes.get_errno()

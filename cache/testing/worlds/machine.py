@@ -1,4 +1,4 @@
-"""What worlds on this machine share: its time, its disk, its network, and faults it cannot have."""
+"""The base class of the worlds that use this machine's real clock, disk and network."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cache.testing.worlds.relayed import NetworkFaults
 
 
 class RealMachine(NetworkFaults):
-    """Real time and a real disk; a folder that ends with the world, made when it is first needed."""
+    """A world with real time and a real disk."""
 
     def __init__(self, *, faults: bool) -> None:
         super().__init__(faults=faults)
@@ -23,7 +23,7 @@ class RealMachine(NetworkFaults):
         self._folder: tempfile.TemporaryDirectory[str] | None = None
 
     def folder(self) -> Path:
-        """Return where everything is that is to end with this world."""
+        """Return the world's temporary folder, creating it on first use."""
         if self._folder is None:
             self._folder = tempfile.TemporaryDirectory(prefix="cache-test-")
         return Path(self._folder.name)
@@ -40,14 +40,14 @@ class RealMachine(NetworkFaults):
             await client.close()
 
     async def _close_rest(self) -> None:
-        """Stop what is between the members, and remove what they kept."""
+        """Stop the proxy and remove the temporary folder."""
         if self._relays is not None:
             await self._relays.close()
         if self._folder is not None:
             self._folder.cleanup()
 
     def _left(self, index: int) -> None:
-        """A member has ended: nothing goes to it any more."""
+        """Notify the proxy that a member has stopped."""
         if self._relays is not None:
             self._relays.links.left(index)
 
@@ -60,7 +60,7 @@ class RealMachine(NetworkFaults):
         raise UnsupportedFaultError("clock: real clocks")
 
     def data_dir(self, index: int) -> str:
-        """Return a folder that ends with this world."""
+        """Return a member's data folder, which is removed with this world."""
         return str(self.folder() / f"m{index}")
 
     def copy_disk(self, source: int, target: int) -> None:
@@ -68,7 +68,7 @@ class RealMachine(NetworkFaults):
         shutil.copytree(self.data_dir(source), self.data_dir(target))
 
     def drop_disk(self, index: int) -> None:
-        """Remove that folder."""
+        """Remove a member's data folder."""
         shutil.rmtree(self.data_dir(index), ignore_errors=True)
 
     def disk(self, index: int, **faults: object) -> None:
@@ -84,7 +84,7 @@ class RealMachine(NetworkFaults):
         raise UnsupportedFaultError("rot: a real disk")
 
     def now(self) -> float:
-        """Seconds of the event loop."""
+        """Return the event loop's time in seconds."""
         return asyncio.get_running_loop().time()
 
     async def sleep(self, seconds: float) -> None:

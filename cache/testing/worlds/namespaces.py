@@ -1,8 +1,7 @@
-"""Each member its own process on a network of its own (`lan.py`): the processes world, and real cuts.
+"""Runs each member as a process in its own network namespace (`lan.py`), so that cuts are real.
 
-Members listen on addresses that are not loopback, so that the cluster has a secret, as users' clusters do.
-The test reaches each member over that member's own loopback: no fault comes between the two, and what the
-cuts stop is what members sent each other.
+Members listen on non-loopback addresses, so the cluster needs a secret, as in production. The test reaches
+each member over that member's own loopback. Faults therefore affect only the traffic between members.
 """
 
 from __future__ import annotations
@@ -34,10 +33,10 @@ class NamespacesWorld(ProcessesWorld):
         self._stopped_before = 0
 
     async def start(self, index: int, config: ClusterConfig) -> ProcessBackend:
-        """Start a process on a host of its own; a restarted member, or a full address, keeps the host.
+        """Start a process on a new host, or on the existing host that `config.bind` names.
 
         Raises:
-            LanError: there can be no such network here.
+            LanError: the network cannot be created on this machine.
         """
         if not self._opened:
             self._lan.open()
@@ -60,7 +59,7 @@ class NamespacesWorld(ProcessesWorld):
         return affected
 
     def link(self, source: int, target: int, **conditions: float) -> None:
-        """Change the conditions of one direction; those of time need a kernel with netem."""
+        """Change the conditions of one direction. Those in `DELAYING` need a kernel with netem."""
         if any(name in conditions for name in DELAYING) and not self._lan.has_netem():
             raise UnsupportedFaultError(f"{', '.join(conditions)}: this kernel has no netem")
         link = self._links.setdefault((source, target), {})
@@ -68,13 +67,13 @@ class NamespacesWorld(ProcessesWorld):
         self._lan.set_link((self._hosts[source], self._hosts[target]), link)
 
     def mend(self, source: int, target: int) -> int | None:
-        """Give one direction the conditions of any other."""
+        """Restore the default conditions of one direction."""
         if self._links.pop((source, target), None) is not None:
             self._lan.set_link((self._hosts[source], self._hosts[target]), {})
         return None
 
     async def client(self, index: int, client: ClientMaker) -> LoopClient:
-        """Not possible: this process is on none of its hosts."""
+        """Not possible, because the test's process is outside the members' network."""
         raise UnsupportedFaultError("client: the test is outside of the network of its members")
 
     async def close(self) -> None:
@@ -120,4 +119,4 @@ class _OnHost:
         for stream in self._streams:
             stream.abort()
         self._streams.clear()
-        await asyncio.sleep(0)  # One turn of the loop, in which the sockets are really closed.
+        await asyncio.sleep(0)  # The sockets close in the next loop iteration.

@@ -1,9 +1,8 @@
-"""One member as a process of its own, for the processes world: configuration in, ready line out.
+"""The main program of a member in the `processes` world.
 
-Standard input carries one JSON line, the fields of `ClusterConfig`, and under `relays` where to ask for the
-ways to other members, if a proxy stands between them; standard output answers with one JSON line once the
-node serves. The process ends when its standard input ends, so that it never outlives the test that
-started it.
+It reads one JSON line from standard input: the fields of `ClusterConfig` and, if a proxy is used, the route
+server's address under `relays`. It prints one JSON line once the node serves. It exits when standard input
+ends, so that it never outlives its test.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from cache.testing.worlds.relayed import environment_from
 
 
 def parse_config(line: str) -> ClusterConfig:
-    """Return the configuration that `json.dumps(asdict(config))` wrote, whatever stands under `relays`."""
+    """Parse the output of `json.dumps(asdict(config))`, ignoring the key `relays`."""
     fields = json.loads(line)
     fields.pop("relays", None)
     gossip, limits = GossipConfig(**fields.pop("gossip")), LimitsConfig(**fields.pop("limits"))

@@ -1,6 +1,6 @@
-"""Each member its own process on loopback: kills are SIGKILL, pauses are SIGSTOP.
+"""Runs each member as a process on loopback. Kills are SIGKILL, and pauses are SIGSTOP.
 
-Network faults are those of the fault-injecting proxy in the test's process, if a test asks for it.
+With `faults=True`, a proxy in the test's process injects network faults.
 """
 
 from __future__ import annotations
@@ -73,15 +73,15 @@ class ProcessBackend:
         return self._client
 
     async def call(self, map_name: str, method: str, arguments: Mapping[str, Any]) -> Any:
-        """Run a map method on the member.  # Any: as the map's method."""
+        """Call a map method on the member."""
         return await self.client.call(map_name, method, **arguments)
 
     async def inspect(self, what: str) -> Any:
-        """Ask the member about itself.  # Any: MessagePack values."""
+        """Query the member's state; see `Node.inspect`."""
         return await self.client.inspect(what)
 
     async def drain(self) -> Mapping[str, Any]:
-        """Let the member leave gracefully.  # Any: MessagePack values."""
+        """Let the member leave gracefully, and return its drain result."""
         return await self.client.drain()
 
     async def close(self) -> None:
@@ -167,7 +167,7 @@ class ProcessesWorld(RealMachine):
         os.kill(self._members[index].process.pid, signal.SIGCONT)
 
     async def close(self) -> None:
-        """Kill every process by its id, stop what is between them, and remove what they kept."""
+        """Kill every process by its id, stop the proxy, and remove the members' files."""
         try:
             await self._close_clients()
             for index in sorted(self._members):

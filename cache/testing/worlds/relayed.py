@@ -1,7 +1,7 @@
-"""Network faults for members on loopback: what they send each other goes through the fault-injecting proxy.
+"""Network faults for members on loopback, by routing their traffic through the fault-injecting proxy.
 
-Only the members' own transports (`proxy/dialler.py`) know of it: the addresses that members advertise are the
-ones they have, and the test talks to them directly, so that no fault comes between the two.
+Only the members' transports (`proxy/dialler.py`) know about the proxy. Members advertise their real
+addresses, and the test connects to those directly, so faults do not affect it.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from cache.testing.worlds.base import UnsupportedFaultError
 
 
 def detouring(guide: Guide, tls: TlsConfig | None) -> Environment:
-    """Return the real world, but for the ways to other members."""
+    """Return the system environment with a transport that uses the routes of `guide`."""
     real = system_environment(tls=tls)
     return replace(real, transport=lambda bind: DetouringTransport(real.transport(bind), guide))
 
 
 def environment_from(settings: dict[str, Any], tls: TlsConfig | None) -> Environment:
-    """Return the environment of a member's process, by the settings it was given.  # Any: JSON."""
+    """Return the environment of a member's process from the result of `Relays.settings`."""
     return detouring(RemoteGuide(Address(settings["counter"]), settings["index"]), tls)
 
 
@@ -47,7 +47,7 @@ class Relays:
         self._counter_address = Address("")
 
     async def open(self) -> None:
-        """Start what members need; idempotent."""
+        """Start the packet switch and the route server. Idempotent."""
         if self._counter is None:
             self._switch_address = await self._switch.open()
             self._counter = Counter(self.links, self._switch_address)
@@ -58,7 +58,7 @@ class Relays:
         return detouring(LocalGuide(self.links, self._switch_address, index), tls)
 
     def settings(self, index: int) -> dict[str, Any]:
-        """Return what a member in another process has to know.  # Any: JSON."""
+        """Return the JSON settings with which a member in another process finds its routes."""
         return {"counter": self._counter_address, "index": index}
 
     async def close(self) -> None:
@@ -70,7 +70,7 @@ class Relays:
 
 
 class NetworkFaults:
-    """The network faults of a world on loopback, if it was asked for them."""
+    """Network faults for a world on loopback. They need `faults=True`."""
 
     def __init__(self, *, faults: bool) -> None:
         self._relays = Relays() if faults else None
@@ -95,5 +95,5 @@ class NetworkFaults:
         self._faulty("link").link((source, target), conditions)
 
     def mend(self, source: int, target: int) -> int | None:
-        """Give one direction the conditions of any other; return how much they affected."""
+        """Restore the default conditions of one direction. Return the number of affected transmissions."""
         return self._faulty("mend").mend((source, target))

@@ -31,23 +31,23 @@ class SimulatedBackend:
         self.address = node.address
 
     async def call(self, map_name: str, method: str, arguments: Mapping[str, Any]) -> Any:
-        """Run a map method on the node's loop.  # Any: as the map's method."""
+        """Call a map method on the node's loop."""
 
-        async def call() -> Any:  # Any: as above
+        async def call() -> Any:  # Any: the method's result
             return await call_method(self.node.map(map_name), method, arguments)
 
         return await self.process.run(call())
 
     async def run(self, function: Callable[[Node], Coroutine[Any, Any, R]]) -> R:
-        """Run `function(node)` on the node's loop.  # Any: what coroutines send and yield."""
+        """Run `function(node)` on the node's loop."""
         return await self.process.run(function(self.node))
 
     async def inspect(self, what: str) -> Any:
-        """Look into the node; takes no virtual time.  # Any: MessagePack values."""
+        """Query the node's state, without using virtual time."""
         return self.node.inspect(what)
 
     async def drain(self) -> Mapping[str, Any]:
-        """Let the node leave gracefully.  # Any: MessagePack values."""
+        """Let the node leave gracefully, and return its drain result."""
         return asdict(await self.process.run(self.node.drain()))
 
 
@@ -63,7 +63,7 @@ class SimulatedWorld:
         self._faulty: dict[int, tuple[list[str], Counter[str]]] = {}
         """By member: the faults that were set, and how often each had happened before."""
         self._originals: dict[int, SimDisk] = {}
-        """By member that is about to start: the disk that it gets a copy of."""
+        """The disk to copy for each member that is about to start."""
         self._lives = 0
         self._affected_before = 0
 
@@ -103,7 +103,7 @@ class SimulatedWorld:
         return LoopClient(await process.run(build()), process.run)
 
     async def kill(self, index: int, *, power_loss: bool = False) -> None:
-        """Kill the process, and what its disk did not sync if the power is lost, too."""
+        """Kill the process. With `power_loss`, its disk may lose unsynced data."""
         self._members.pop(index).process.kill()
         self._release(index, power_loss=power_loss)
 
@@ -117,11 +117,11 @@ class SimulatedWorld:
             self._disks[index].crash(power_loss=power_loss)
 
     async def pause(self, index: int) -> None:
-        """Stop the process."""
+        """Pause the process."""
         self._members[index].process.pause()
 
     async def resume(self, index: int) -> None:
-        """Let the process run on."""
+        """Resume the process."""
         self._members[index].process.resume()
 
     def set_cuts(self, cuts: Sequence[tuple[int, int]]) -> None:
@@ -131,7 +131,7 @@ class SimulatedWorld:
             self.world.network.cut(self._hosts[source], self._hosts[target])
 
     def heal(self) -> int:
-        """Undo all cuts; return what they stopped."""
+        """Undo all cuts. Return the number of transmissions blocked since the last `heal`."""
         self.world.network.heal()
         total = self.world.network.affected.get("cut", 0)
         affected, self._affected_before = total - self._affected_before, total
@@ -142,7 +142,7 @@ class SimulatedWorld:
         self.world.network.set_link(self._hosts[source], self._hosts[target], **conditions)
 
     def mend(self, source: int, target: int) -> int | None:
-        """Give one direction the conditions of any other."""
+        """Restore the default conditions of one direction."""
         self.world.network.reset_link(self._hosts[source], self._hosts[target])
         return None
 
@@ -151,7 +151,7 @@ class SimulatedWorld:
         self._members[index].process.loop.lane.slowness = seconds
 
     def clock(self, index: int, **shifts: float) -> None:
-        """Change a member's clocks: `skew` or `jump` (wall, seconds), `drift` (part)."""
+        """Change a member's clocks: `skew` or `jump` (seconds of wall time), or `drift` (a fraction)."""
         process = self._members[index].process
         process.clock.skew = shifts.get("skew", process.clock.skew) + shifts.get("jump", 0.0)
         if "drift" in shifts:
@@ -166,7 +166,7 @@ class SimulatedWorld:
         self._originals[target] = self._disks[source]
 
     def drop_disk(self, index: int) -> None:
-        """Give the member's host a new disk there."""
+        """Replace the member's disk by an empty one."""
         if self._disks.pop(index, None) is not None:
             self.world.drop_disk(self._hosts[index], self.data_dir(index))
 
@@ -181,14 +181,14 @@ class SimulatedWorld:
         names += [name for name in faults if name != "latency" and name not in names]
 
     def mend_disk(self, index: int) -> Mapping[str, int]:
-        """Let the disk work as a new one; what is on it stays as it is."""
+        """Remove the disk's faults but keep its content. Return how often each fault occurred."""
         names, before = self._faulty.pop(index, ([], Counter()))
         disk = self._disks[index]
         disk.faults = DiskFaults()
         return {name: disk.happened[name] - before[name] for name in names}
 
     def rot(self, index: int, text: str) -> str:
-        """Damage the first of the records whose name has this text."""
+        """Corrupt the first record whose name contains `text`, and return its name."""
         disk = self._disks[index]
         found = [position for position in disk.content.content if text in describe(position)]
         assert found, f"disk {disk.name} has no record with {text!r} in its name"
@@ -196,7 +196,7 @@ class SimulatedWorld:
         return describe(found[0])
 
     def now(self) -> float:
-        """Virtual seconds."""
+        """Return the virtual time in seconds."""
         return self.world.now
 
     async def sleep(self, seconds: float) -> None:

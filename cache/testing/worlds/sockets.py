@@ -16,7 +16,7 @@ R = TypeVar("R")
 
 
 class NodeBackend:
-    """Calls a node that runs on this very event loop."""
+    """Calls a node that runs on the test's event loop."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
@@ -24,19 +24,19 @@ class NodeBackend:
         self.address = node.address
 
     async def call(self, map_name: str, method: str, arguments: Mapping[str, Any]) -> Any:
-        """Run a map method.  # Any: as the map's method."""
+        """Call a map method on the node."""
         return await call_method(self.node.map(map_name), method, arguments)
 
     async def run(self, function: Callable[[Node], Coroutine[Any, Any, R]]) -> R:
-        """Run `function(node)`.  # Any: what coroutines send and yield."""
+        """Run `function(node)`."""
         return await function(self.node)
 
     async def inspect(self, what: str) -> Any:
-        """Ask the node about itself.  # Any: MessagePack values."""
+        """Query the node's state; see `Node.inspect`."""
         return self.node.inspect(what)
 
     async def drain(self) -> Mapping[str, Any]:
-        """Let the node leave gracefully.  # Any: MessagePack values."""
+        """Let the node leave gracefully, and return its drain result."""
         return asdict(await self.node.drain())
 
 
@@ -59,7 +59,7 @@ class SocketsWorld(RealMachine):
         return NodeBackend(node)
 
     async def kill(self, index: int, *, power_loss: bool = False) -> None:
-        """Close the node's sockets without a goodbye."""
+        """Abort the node without a graceful shutdown."""
         if power_loss:
             raise UnsupportedFaultError("power_loss: nodes in one process")
         await self._ended(index)
@@ -81,7 +81,7 @@ class SocketsWorld(RealMachine):
         raise UnsupportedFaultError("resume: nodes in one process share its event loop")
 
     async def close(self) -> None:
-        """Stop every node, then what is between them, and remove what they kept."""
+        """Stop every node and the proxy, and remove the members' files."""
         try:
             await self._close_clients()
             for index in sorted(self._nodes):
