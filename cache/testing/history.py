@@ -329,7 +329,7 @@ def _problem(event: Any) -> str:  # Any: whatever JSON held
         if not isinstance(event.get(name), kind):
             return f"{name}={event.get(name)!r}: missing, or of the wrong type"
     if event["event"] == "invoke" and not isinstance(event.get("name"), str):
-        return "an invocation has a name"
+        return "an invocation needs a name"
     return ""
 
 

@@ -271,11 +271,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
         prog="python -m cache.testing.linearizability", description="Check recorded histories."
     )
-    parser.add_argument("files", nargs="+", type=Path, metavar="FILE", help="of one history")
-    parser.add_argument("--model", choices=sorted(MODELS), required=True, help="what was called")
-    parser.add_argument("--steps", type=int, default=STEPS_MAX, help="of the search, for each key")
+    parser.add_argument("files", nargs="+", type=Path, metavar="FILE", help="files of one history")
+    parser.add_argument(
+        "--model", choices=sorted(MODELS), required=True, help="the sequential specification"
+    )
+    parser.add_argument("--steps", type=int, default=STEPS_MAX, help="search steps per key")
     parser.add_argument("--timeout", type=float, default=math.inf, help="seconds for everything")
-    parser.add_argument("--no-shrink", action="store_true", help="print all that led to a fault")
+    parser.add_argument("--no-shrink", action="store_true", help="print the whole failing prefix")
     options = parser.parse_args(arguments)
     linearizable, violated, bad, undecided = EXIT_CODES
     try:

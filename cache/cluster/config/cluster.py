@@ -277,7 +277,7 @@ class ClusterConfig:
             self.secret is not None or self.allow_insecure_bind or is_loopback(host),
             "bind",
             self.bind,
-            "other hosts can reach this address: set `secret`, or say allow_insecure_bind=True",
+            "other hosts can reach this address: set `secret`, or pass allow_insecure_bind=True",
         )
 
     def _check_discovery(self) -> None:
@@ -307,7 +307,7 @@ class ClusterConfig:
                 not open_to_all or is_loopback(parse_address(self.resp_bind)[0]),
                 "resp_bind",
                 self.resp_bind,
-                "other hosts can reach this address: set `resp_password`, or say allow_insecure_bind=True",
+                "other hosts can reach this address: set `resp_password`, or pass allow_insecure_bind=True",
             )
 
     def _check_secret(self) -> None:

@@ -101,7 +101,12 @@ class StoreConfig:
         require(isinstance(self.store, MapStore), "store", self.store, "must be a MapStore")
         require(self.write in WRITES, "write", self.write, f"must be one of {WRITES}")
         require(isinstance(self.read, bool), "read", self.read, "must be True or False")
-        require(self.read or self.write is not None, "write", None, "then the store is of no use")
+        require(
+            self.read or self.write is not None,
+            "write",
+            None,
+            "with read=False too, the store would never be used",
+        )
         require_seconds(self, "timeout", "delay", "backoff_max")
         require_count(self, "batch_max", "queue_max")
         pairs = {"load": self.read, "store": self.write, "delete": self.write}

@@ -80,7 +80,7 @@ class EtcdPeers(Discovery):
         require(is_lease, "EtcdPeers lease", self.lease, "must be 5 to 3600 seconds")
         for one, other in (("username", "password"), ("certificate", "key")):
             together = (getattr(self, one) is None) == (getattr(self, other) is None)
-            require(together, f"EtcdPeers {one}", "…", f"goes with {other}; give both or neither")
+            require(together, f"EtcdPeers {one}", "…", f"requires {other}; give both or neither")
 
     def presence(self) -> Presence:
         """Return the state for one node, without contacting etcd."""

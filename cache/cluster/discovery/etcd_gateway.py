@@ -130,7 +130,7 @@ class EtcdGateway:
                 async for chunk in response.content.iter_any():
                     body += chunk
                     if len(body) > ANSWER_BYTES_MAX:
-                        raise EtcdError(f"{url}: an answer over {ANSWER_BYTES_MAX} bytes")
+                        raise EtcdError(f"{url}: the response is over {ANSWER_BYTES_MAX} bytes")
         except aiohttp.ClientError as error:
             raise EtcdError(f"{error!r}") from error
         if response.status == UNAUTHENTICATED:
@@ -147,7 +147,7 @@ def _parse(url: str, body: bytearray) -> Json:
     try:
         answer = json.loads(body)
     except (ValueError, RecursionError) as error:
-        raise EtcdError(f"{url}: an answer that is not JSON; is this etcd?") from error
+        raise EtcdError(f"{url}: the response is not JSON; is this etcd?") from error
     if not isinstance(answer, dict):
-        raise EtcdError(f"{url}: an answer that is no object; is this etcd?")
+        raise EtcdError(f"{url}: the response is not a JSON object; is this etcd?")
     return answer

@@ -57,9 +57,9 @@ def make_private_folder(path: Path) -> None:
     except FileNotFoundError:
         if path.parent.is_dir():
             raise
-        raise ConfigError(f"siblings folder {str(path)!r}: {path.parent} is no folder") from None
+        raise ConfigError(f"siblings folder {str(path)!r}: {path.parent} is not a folder") from None
     except OSError as error:
-        raise ConfigError(f"siblings folder {str(path)!r} cannot be made: {error}") from error
+        raise ConfigError(f"siblings folder {str(path)!r} cannot be created: {error}") from error
 
 
 def _why_not_private(path: Path) -> str | None:
@@ -68,7 +68,7 @@ def _why_not_private(path: Path) -> str | None:
     except FileNotFoundError:
         raise
     except OSError as error:
-        return f"cannot be looked at ({error.strerror})"
+        return f"cannot be inspected ({error.strerror})"
     return _why_not_ours(status, stat.S_ISDIR(status.st_mode), "folder")
 
 
@@ -86,7 +86,7 @@ def _check_parent(parent: Path) -> None:
     mode = parent.stat().st_mode
     if mode & stat.S_IWOTH and not mode & stat.S_ISVTX:
         raise ConfigError(
-            f"siblings folder in {str(parent)!r}: anyone may exchange files there (mode"
+            f"siblings folder in {str(parent)!r}: anyone may replace files there (mode"
             f" {stat.S_IMODE(mode):04o}); set the sticky bit, or give Siblings(directory=…) another place"
         )
 

@@ -201,7 +201,7 @@ class Register:
             os.utime(self.folder / SECRET)
             os.utime(self.folder / LOCK)
         except FileNotFoundError:
-            logger.warning("siblings.files_removed folder=%s: put back", self.folder)
+            logger.warning("siblings.files_removed folder=%s: restoring them", self.folder)
             make_private_folder(self.folder.parent)
             make_private_folder(self.folder)
             self._offer_secret(self._secret)

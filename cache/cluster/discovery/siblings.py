@@ -196,7 +196,7 @@ class SiblingsPresence(Presence, StreamPaths):
             return config
         if config.peers and not place.is_listed:
             logger.warning(
-                "siblings.host_not_in_peers address=%s peers=%s: this host has no vote in what is consistent;"
+                "siblings.host_not_in_peers address=%s peers=%s: this host has no vote in the Raft groups;"
                 " if it should, write the same list on all hosts, this one included",
                 place.address,
                 config.peers,

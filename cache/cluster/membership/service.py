@@ -226,7 +226,7 @@ class MembershipService:
                 await asyncio.sleep(JOIN_RETRY_INTERVAL)
                 answers = await self._find_cluster(patience)
             if not answers:
-                raise UnavailableError("no member answers, and this one may not begin a cluster")
+                raise UnavailableError("no member responds, and this one may not form a cluster")
         await self._refuse_to_clone(answers)
         records = [record for answer in answers for record in answer.records]
         now = self._clock.monotonic()
@@ -310,7 +310,10 @@ class MembershipService:
                 break
             is_first = all(map(self._comes_before, peers, answers))
             if is_first and was_first:
-                logger.info("member.first peers=%s: they look too, and wait for this one", peers)
+                logger.info(
+                    "member.first peers=%s: they are waiting, so this member forms the cluster",
+                    peers,
+                )
                 break
             was_first = is_first
             if self._clock.monotonic() >= deadline:
@@ -329,7 +332,7 @@ class MembershipService:
         signs = [answer for answer in answers if isinstance(answer, SIGNS_OF_LIFE)]
         if signs:
             raise UnavailableError(
-                f"members run, but none let this one in within {self._config.join_timeout:g} s "
+                f"members are running, but none admitted this one within {self._config.join_timeout:g} s "
                 f"(join_timeout): {'; '.join(map(str, signs))}"
             )
 

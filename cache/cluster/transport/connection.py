@@ -369,7 +369,7 @@ class Connection(asyncio.Protocol):
             self._refuse_unsealed()
 
     def _refuse_unsealed(self, *_: object) -> None:
-        raise RemoteProtocolError("more than a greeting at the end of the handshake")
+        raise RemoteProtocolError("unauthenticated data after the last greeting")
 
     def _end_refused(self) -> None:
         handshake = self._handshake

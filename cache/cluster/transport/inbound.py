@@ -233,7 +233,7 @@ class InboundConnection(Connection):
 
     def _take_notice(self, request_id: int, body: bytes) -> None:
         if request_id:
-            raise RemoteProtocolError(f"a notice with the id {request_id}, as if it were a request")
+            raise RemoteProtocolError(f"a one-way message has the request id {request_id}")
         notice = decode_notice(body)
         if self._detached:
             notice = self.attached(notice)

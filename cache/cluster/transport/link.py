@@ -122,7 +122,7 @@ class Link(Connection):
             self._on_refused(self.address)
         except TimeoutError:
             self.was_unreachable = True
-            ending = Ending("no connection within the time for it, or no handshake")
+            ending = Ending("the connection or its handshake timed out")
         except (OSError, ValueError) as error:
             self.was_unreachable = True
             ending = Ending(f"cannot connect: {error}")
@@ -205,7 +205,7 @@ class Link(Connection):
         if waiting >= self._in_flight_max:
             self.context.overloads.add()
             raise OverloadedError(
-                f"{self.address}: {waiting} calls, or notices, wait (limits.in_flight_max)"
+                f"{self.address}: {waiting} messages are pending (limits.in_flight_max)"
             )
         buffered = self.buffered_bytes() if self.congested else self.batch_bytes
         buffered += self._unsent_bytes
@@ -311,7 +311,7 @@ class Link(Connection):
         elif now - self._pinged_at >= SILENCE_AFTER_PING:
             self.context.links_silent.add()
             self.was_unreachable = True
-            self.end(Ending(f"silent for {now - self._heard_at:.1f} s"))
+            self.end(Ending(f"not responding for {now - self._heard_at:.1f} s"))
         self._unwritten_bytes = unwritten
 
     @property

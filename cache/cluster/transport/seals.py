@@ -115,9 +115,7 @@ class Opener:
             self._hash.update(payload)
             tag = data[start + LENGTH_BYTES : start + HEADER_BYTES]
             if not hmac.compare_digest(tag, self._hash.digest()):
-                raise RemoteProtocolError(
-                    "a record that the other side of the handshake did not send"
-                )
+                raise RemoteProtocolError("a record failed authentication")
             payloads.append(payload)
             start = end
         if start < size:

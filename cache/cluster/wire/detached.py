@@ -91,7 +91,9 @@ def attach(message: M, detached: Detached) -> M:
     column: list[Any] = list(held) if type(held) is list else [held]  # Any: values or records
     for index, value in detached:
         if index >= len(column) or _value(column[index]) != b"":
-            raise RemoteProtocolError(f"{type(message).__name__} has no room for value {index}")
+            raise RemoteProtocolError(
+                f"{type(message).__name__} has no empty slot for value {index}"
+            )
         column[index] = _put(column[index], value)
     return _with(message, field, column)
 

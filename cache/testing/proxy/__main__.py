@@ -49,7 +49,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m cache.testing.proxy", description=__doc__)
     parser.add_argument("--api", default=DEFAULT_ADDRESS, help="where to serve, host:port")
     parser.add_argument("--config", type=Path, help="JSON list of proxies, as for /populate")
-    parser.add_argument("--seed", type=int, default=0, help="of everything random")
+    parser.add_argument("--seed", type=int, default=0, help="random seed")
     parser.add_argument("--until-eof", action="store_true", help="end with standard input")
     given = parser.parse_args()
     populate = [] if given.config is None else json.loads(given.config.read_text("utf-8"))

@@ -258,7 +258,7 @@ def remove_leftovers() -> None:
 
 def _missing() -> str | None:
     if sys.platform != "linux":
-        return "network namespaces are Linux's"
+        return "network namespaces need Linux"
     if os.geteuid() != 0:
         return "network namespaces need root"
     for tool, package in (("ip", "iproute2"), ("nft", "nftables")):

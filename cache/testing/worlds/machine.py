@@ -73,11 +73,11 @@ class RealMachine(NetworkFaults):
 
     def disk(self, index: int, **faults: object) -> None:
         """Not possible: the disk is the machine's."""
-        raise UnsupportedFaultError("disk: a real one")
+        raise UnsupportedFaultError("disk: a real disk")
 
     def mend_disk(self, index: int) -> Mapping[str, int]:
         """Not possible, see `disk`."""
-        raise UnsupportedFaultError("mend_disk: a real one")
+        raise UnsupportedFaultError("mend_disk: a real disk")
 
     def rot(self, index: int, text: str) -> str:
         """Not possible, see `disk`."""

@@ -78,7 +78,7 @@ class NetworkFaults:
     def _faulty(self, fault: str) -> Links:
         if self._relays is None:
             raise UnsupportedFaultError(
-                f"{fault}: real sockets on loopback; ask for it by faults=True"
+                f"{fault}: real sockets on loopback; enable it with faults=True"
             )
         return self._relays.links
 

@@ -74,7 +74,7 @@ def test_a_last_line_that_was_cut_off_is_left_out(tmp_path: Path) -> None:
         ),
         ([INVOKED.replace('"at": 1.0', '"at": "now"')], "at='now': missing, or of the wrong type"),
         ([INVOKED.replace('"client": 1, ', "")], "client=None: missing"),
-        ([INVOKED.replace('"name": "read", ', "")], "an invocation has a name"),
+        ([INVOKED.replace('"name": "read", ', "")], "an invocation needs a name"),
         ([INVOKED, INVOKED], "line 2: client 1 uses op 1 twice"),
         ([ENDED], "client 1 ends op 1, which was not invoked"),
         ([INVOKED, ENDED, ENDED], "line 3: client 1 ends op 1 twice"),

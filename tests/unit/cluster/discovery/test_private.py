@@ -80,7 +80,7 @@ def test_a_folder_of_another_user_is_refused(place: Path) -> None:
 def test_a_place_where_anyone_may_exchange_files_is_refused(place: Path) -> None:
     """Without the sticky bit our folder could be renamed away; with it, as in /tmp, it cannot."""
     place.chmod(0o777)
-    _refused(lambda: make_private_folder(place / "new"), "anyone may exchange files")
+    _refused(lambda: make_private_folder(place / "new"), "anyone may replace files")
 
     place.chmod(0o1777)
     make_private_folder(place / "new")
@@ -88,7 +88,7 @@ def test_a_place_where_anyone_may_exchange_files_is_refused(place: Path) -> None
 
 def test_a_place_that_is_not_there_is_refused(place: Path) -> None:
     """No folders are made above the one that was named."""
-    _refused(lambda: make_private_folder(place / "a" / "b"), "is no folder")
+    _refused(lambda: make_private_folder(place / "a" / "b"), "is not a folder")
 
 
 def test_the_runtime_directory_of_the_session_comes_first(

@@ -198,7 +198,9 @@ async def test_a_member_that_is_not_let_in_does_not_begin_a_cluster(
 
     net.handlers[B.address] = {PushPull: answer}
 
-    with pytest.raises(UnavailableError, match=f"members run, but none let this one in .*{sign}"):
+    with pytest.raises(
+        UnavailableError, match=f"members are running, but none admitted this one .*{sign}"
+    ):
         await net.start(A, peers=(B.address,))
 
 

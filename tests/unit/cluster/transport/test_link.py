@@ -117,7 +117,7 @@ async def test_silent_acceptor_is_given_up(endpoints: Endpoints, raw: RawServer)
     """A stopped process accepts connections (its kernel does) and never greets."""
     caller = await endpoints.member({"handshake_timeout": 0.05})
 
-    with pytest.raises(UnavailableError, match="no connection"):
+    with pytest.raises(UnavailableError, match="handshake timed out"):
         await caller.rpc.call(raw.address, GET, timeout=60)
 
     await eventually(lambda: raw.peers[0].lost)
@@ -201,7 +201,7 @@ async def test_stopped_peer_is_found_by_its_silence(endpoints: Endpoints, raw: R
     assert not call.done()
     caller.clock.pushed += 3.1
 
-    with pytest.raises(ConnectionLostError, match="silent"):
+    with pytest.raises(ConnectionLostError, match="not responding"):
         await call
     assert caller.count("links_silent") == 1
 
