@@ -164,7 +164,7 @@ class PacketTarget(Target):
 
     def _known(self) -> list[object]:
         assert self._service is not None
-        return list(self._service._swim.book.members.all())
+        return list(self._service._swim.view.members.all())
 
     def _drops(self, before: dict[str, float]) -> list[str]:
         after = self._metrics.snapshot()

@@ -539,7 +539,7 @@ MUTATIONS: Final = (
     Mutation(
         "lose a refutation",
         "cluster/membership/gossip.py",
-        "        self.tell(self.members.set_local(incarnation=news.incarnation + 1), local.id, now)\n",
+        "        self.broadcast(self.members.set_local(incarnation=news.incarnation + 1), local.id, now)\n",
         "        return\n",
         "tests/integration/test_split.py",
     ),
@@ -553,7 +553,7 @@ MUTATIONS: Final = (
     Mutation(
         "tell nobody of stalls",
         "cluster/membership/swim.py",
-        "            self.book.members.set_local(lag=lag)\n",
+        "            self.view.members.set_local(lag=lag)\n",
         "            pass\n",
         LAG,
     ),
@@ -567,7 +567,7 @@ MUTATIONS: Final = (
     Mutation(
         "take different views for equal ones",
         "cluster/membership/service.py",
-        "equal=self._swim.book.agrees(message.digest)",
+        "equal=self._swim.view.agrees(message.digest)",
         "equal=True",
         "tests/integration/test_split.py",
     ),

@@ -34,13 +34,13 @@ class Broadcasts:
         order = sorted(self._queue, key=lambda member: self._queue[member][1])
         taken: list[MemberUpdate] = []
         for member in order:
-            update, told, size = self._queue[member]
+            update, sent, size = self._queue[member]
             if size > budget_bytes:
                 continue
             budget_bytes -= size
             taken.append(update)
-            if told + 1 >= limit:
+            if sent + 1 >= limit:
                 del self._queue[member]
             else:
-                self._queue[member] = (update, told + 1, size)
+                self._queue[member] = (update, sent + 1, size)
         return taken

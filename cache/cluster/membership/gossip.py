@@ -35,7 +35,7 @@ from cache.cluster.wire.packets import MemberUpdate, PacketCodec, Part
 SMALL_CLUSTER: Final = 8
 """Cluster size up to which each gossip round goes to all members."""
 
-FAREWELL_DIRECT_MAX: Final = 16
+LEAVE_DIRECT_MAX: Final = 16
 """Cluster size up to which a leave message goes directly to all members."""
 
 CONFIRMATIONS: Final = 3
@@ -48,7 +48,7 @@ FORGET_FACTOR: Final = 20
 """A dead or departed member is kept for this many times `gossip_to_dead_time`, to reconnect to it."""
 
 
-class Book:
+class MemberView:
     """One member's view of the cluster: the member list, suspicions and updates to send."""
 
     def __init__(
@@ -79,7 +79,7 @@ class Book:
         """Return the bytes a packet has for parts."""
         return self.gossip.packet_bytes_max - self._codec.overhead_bytes - len(self.local.id)
 
-    def take_news(self, used_bytes: int = 0) -> list[Part]:
+    def take_updates(self, used_bytes: int = 0) -> list[Part]:
         """Return the updates to put into the next packet."""
         count = self.members.count_live()
         limit = retransmit_limit(self.gossip.retransmit_multiplier, count)
@@ -90,7 +90,7 @@ class Book:
     def send(self, to: Member, *parts: Part) -> None:
         """Send parts to a member, and fill the packet with queued updates."""
         used = sum(self._codec.size(part) for part in parts)
-        self.outputs.append(SendPacket(to.address, [*parts, *self.take_news(used)]))
+        self.outputs.append(SendPacket(to.address, [*parts, *self.take_updates(used)]))
 
     def gossip_round(self, now: float) -> None:
         """Send queued updates to a few live members, and to one that died recently."""
@@ -106,9 +106,9 @@ class Book:
         for target in targets:
             if not len(self.broadcasts):
                 return
-            self.outputs.append(SendPacket(target.address, self.take_news()))
+            self.outputs.append(SendPacket(target.address, self.take_updates()))
 
-    def tell(self, member: Member, accuser: MemberId, now: float) -> None:
+    def broadcast(self, member: Member, accuser: MemberId, now: float) -> None:
         """Queue an update about a member and start a gossip round at once."""
         if self._adopting:
             return
@@ -121,7 +121,7 @@ class Book:
 
     # -- receiving ---------------------------------------------------------------------------
 
-    def hear(self, update: MemberUpdate, now: float) -> None:
+    def receive(self, update: MemberUpdate, now: float) -> None:
         """Validate and apply one membership update."""
         if self._is_old(update.record):
             return
@@ -178,7 +178,7 @@ class Book:
         known = self.members.get(news.id)
         if known is None:
             if news.live:
-                self._welcome(news, accuser, now)
+                self._add(news, accuser, now)
             return
         if news.incarnation - known.incarnation > INCARNATION_JUMP_MAX:
             self.outputs.append(Noted("member.implausible", news.id))
@@ -186,14 +186,14 @@ class Book:
         if news.id == self.local.id:
             self._refute(news, now)
         elif supersedes(news, known):
-            self._believe(news, known, accuser, now)
+            self._apply(news, known, accuser, now)
         elif news.state is MemberState.SUSPECT and known.state is MemberState.SUSPECT:
             suspicion = self.suspicions.get(news.id)
             same = news.incarnation == known.incarnation
             if suspicion is not None and same and self.confirm(suspicion, accuser, now):
-                self.tell(known, accuser, now)
+                self.broadcast(known, accuser, now)
 
-    def _welcome(self, news: Member, accuser: MemberId, now: float) -> None:
+    def _add(self, news: Member, accuser: MemberId, now: float) -> None:
         older = self.members.at(news.address)
         if older is not None and (news.seniority, news.id) < (older.seniority, older.id):
             return  # A late update about an earlier instance at this address.
@@ -201,24 +201,24 @@ class Book:
             self.outputs.append(Noted("member.no_room", news.id))
             return
         if older is not None:  # Only one process can listen there, so the older instance is dead.
-            self.bury(older, self.local.id, now)
+            self.declare_dead(older, self.local.id, now)
         if self.members.namesake(news) is not None:  # Allowed, but probably a mistake.
             self.outputs.append(Noted("member.name_conflict", news.id))
         self.outputs += [Noted("member.joined", news.id), MembersChanged()]
-        self.tell(replace(news, state=MemberState.ALIVE), accuser, now)
+        self.broadcast(replace(news, state=MemberState.ALIVE), accuser, now)
         if news.state is MemberState.SUSPECT:
             self.suspect(news, accuser, now)
 
-    def _believe(self, news: Member, known: Member, accuser: MemberId, now: float) -> None:
+    def _apply(self, news: Member, known: Member, accuser: MemberId, now: float) -> None:
         match news.state:
             case MemberState.ALIVE:
                 self._revive(news, known, now)
             case MemberState.SUSPECT:
                 self.suspect(news, accuser, now)
             case MemberState.DEAD:
-                self.bury(replace(known, incarnation=news.incarnation), accuser, now)
+                self.declare_dead(replace(known, incarnation=news.incarnation), accuser, now)
             case MemberState.LEFT:
-                self._see_off(replace(known, incarnation=news.incarnation), accuser, now)
+                self._mark_left(replace(known, incarnation=news.incarnation), accuser, now)
 
     def _revive(self, news: Member, known: Member, now: float) -> None:
         self.suspicions.pop(news.id, None)
@@ -229,7 +229,7 @@ class Book:
             self._distrusted_until[news.id] = now + REFUSAL_DISTRUST
         if not known.live or _visible(known) != _visible(news):
             self.outputs.append(MembersChanged())
-        self.tell(news, news.id, now)
+        self.broadcast(news, news.id, now)
 
     def _refute(self, news: Member, now: float) -> None:
         """Refute a wrong update about this member by raising the incarnation."""
@@ -246,12 +246,12 @@ class Book:
         if news.state is not MemberState.ALIVE:
             self.awareness.add(1)
             self.outputs.append(Noted("member.refuting", local.id))
-        self.tell(self.members.set_local(incarnation=news.incarnation + 1), local.id, now)
+        self.broadcast(self.members.set_local(incarnation=news.incarnation + 1), local.id, now)
 
     def announce(self, now: float, **changes: object) -> None:
         """Change this member's record and gossip it."""
         changes.setdefault("incarnation", self.local.incarnation + 1)
-        self.tell(self.members.set_local(**changes), self.local.id, now)
+        self.broadcast(self.members.set_local(**changes), self.local.id, now)
 
     # -- suspicion and death -----------------------------------------------------------------
 
@@ -281,7 +281,7 @@ class Book:
             if self.rng.random() * (count - 2) < 2 * needed:
                 self.members.probe_next(member.id)
         self.outputs.append(Noted("member.suspect", member.id))
-        self.tell(suspected, accuser, now)
+        self.broadcast(suspected, accuser, now)
 
     def confirm(self, suspicion: Suspicion, accuser: MemberId, now: float) -> bool:
         """Add an accuser to a suspicion. Return whether it counted.
@@ -296,35 +296,35 @@ class Book:
         hearing = awareness.scale(self.gossip.probe_timeout) if awareness.score else 0.0
         return suspicion.confirm(accuser, now, hearing=hearing)
 
-    def bury(self, member: Member, accuser: MemberId, now: float) -> None:
+    def declare_dead(self, member: Member, accuser: MemberId, now: float) -> None:
         """Declare a member dead."""
         dead = replace(member, state=MemberState.DEAD)
         self.suspicions.pop(member.id, None)
         self.members.put(dead, now)
         self.outputs += [Noted("member.dead", member.id), MembersChanged()]
-        self.tell(dead, accuser, now)
+        self.broadcast(dead, accuser, now)
         # If the member is alive and receives this, it refutes.
         update = MemberUpdate(record=dead.to_record(), accuser=accuser)
         self.outputs.append(SendPacket(dead.address, [update]))
 
-    def bury_refused(self, member: Member, now: float) -> None:
+    def declare_dead_on_refusal(self, member: Member, now: float) -> None:
         """Declare a member dead because nobody listens at its address any more."""
         self._refusal_deaths[member.id] = None
         self.outputs.append(Noted("member.refused", member.id))
-        self.bury(member, self.local.id, now)
+        self.declare_dead(member, self.local.id, now)
 
-    def believes_refusals(self, member: MemberId, now: float) -> bool:
+    def trusts_refusals(self, member: MemberId, now: float) -> bool:
         """Whether refused streams are evidence against this member."""
         return now >= self._distrusted_until.get(member, -1.0)
 
-    def _see_off(self, member: Member, accuser: MemberId, now: float) -> None:
+    def _mark_left(self, member: Member, accuser: MemberId, now: float) -> None:
         gone = replace(member, state=MemberState.LEFT)
         was_live = member.live
         self.suspicions.pop(member.id, None)
         self.members.put(gone, now)
         if was_live:
             self.outputs += [Noted("member.left", member.id), MembersChanged()]
-        self.tell(gone, accuser, now)
+        self.broadcast(gone, accuser, now)
 
     def expire_suspicions(self, now: float) -> None:
         """Declare the members dead whose suspicion has timed out."""
@@ -333,7 +333,7 @@ class Book:
             member = self.members.get(member_id)
             del self.suspicions[member_id]
             if member is not None and member.state is MemberState.SUSPECT:
-                self.bury(member, self.local.id, now)
+                self.declare_dead(member, self.local.id, now)
 
     def reap(self, now: float, after: float) -> None:
         """Discard all state about members that died or left more than `after` seconds ago."""
@@ -346,7 +346,7 @@ class Book:
         """Return the earliest deadline of a suspicion, or None."""
         return min((s.deadline for s in self.suspicions.values()), default=None)
 
-    def say_farewell(self, now: float) -> None:
+    def leave(self, now: float) -> None:
         """Mark this member as left and send leave messages."""
         self.left = True
         local = self.members.set_local(
@@ -354,7 +354,7 @@ class Book:
         )
         update = MemberUpdate(record=local.to_record(), accuser=local.id)
         others = self.members.others()
-        direct = others if len(others) < FAREWELL_DIRECT_MAX else self.members.sample(8)
+        direct = others if len(others) < LEAVE_DIRECT_MAX else self.members.sample(8)
         self.outputs.extend(SendPacket(member.address, [update]) for member in direct)
 
 

@@ -284,7 +284,7 @@ class MemberList:
             eligible = [member for member in eligible if member.id not in excluded]
         return self._rng.sample(eligible, min(count, len(eligible)))
 
-    def hear_lag(self, member: MemberId, seconds: float) -> None:
+    def set_lag(self, member: MemberId, seconds: float) -> None:
         """Record the lag that another member reported about itself."""
         known = self._members.get(member)
         if known is not None and known.lag != seconds and member != self.local.id:

@@ -64,10 +64,10 @@ EXCHANGE_TIMEOUT: Final = 3.0
 """Seconds for one push-pull, including the comparison of digests before it."""
 
 JOIN_RETRY_INTERVAL: Final = 0.2
-FAREWELL_ROUNDS: Final = 3
+LEAVE_ROUNDS: Final = 3
 """Number of times that the leave message is sent, because packets may be lost."""
 
-FAREWELL_INTERVAL: Final = 0.02
+LEAVE_INTERVAL: Final = 0.02
 EXCHANGES_MAX: Final = 16
 """Push-pulls under way at once."""
 
@@ -134,35 +134,35 @@ class MembershipService:
         rpc.register(CompareMembers, self._on_compare)
 
     def _register_gauges(self) -> None:
-        gauge, book = self._metrics.gauge, self._swim.book
+        gauge, view = self._metrics.gauge, self._swim.view
         gauge("member.count", lambda: len(self.members()))
         for state in MemberState:
-            gauge(f"member.count.{state.name.lower()}", partial(book.members.count, state))
-        gauge("member.awareness", lambda: book.awareness.score)
-        gauge("member.lag", lambda: book.local.lag)
+            gauge(f"member.count.{state.name.lower()}", partial(view.members.count, state))
+        gauge("member.awareness", lambda: view.awareness.score)
+        gauge("member.lag", lambda: view.local.lag)
         gauge("member.events_dropped", lambda: self._driver.dropped_count)
 
     # -- interface for other services --------------------------------------------------------
 
     def members(self) -> list[Member]:
         """Return the live members, oldest first, this one included."""
-        return self._swim.book.members.live()
+        return self._swim.view.members.live()
 
     def local(self) -> Member:
         """Return the record of this member."""
-        return self._swim.book.local
+        return self._swim.view.local
 
     def member(self, member: MemberId) -> Member | None:
         """Return the member with this id, even if it is dead, or None."""
-        return self._swim.book.members.get(member)
+        return self._swim.view.members.get(member)
 
     def dead_addresses(self, listed: Collection[MemberId]) -> list[Address]:
         """Return the addresses of dead members; see `MemberList.dead_addresses`."""
-        return self._swim.book.members.dead_addresses(listed)
+        return self._swim.view.members.dead_addresses(listed)
 
     def addresses(self) -> dict[Address, None]:
         """Return the addresses of all known members, including dead ones."""
-        return dict.fromkeys(member.address for member in self._swim.book.members.all())
+        return dict.fromkeys(member.address for member in self._swim.view.members.all())
 
     def subscribe(self, callback: Callable[[], None]) -> None:
         """Call `callback` after each change of the live members or their leaving flags."""
@@ -174,9 +174,9 @@ class MembershipService:
         if isinstance(packet, Drop):
             self._metrics.counter(f"packets.dropped.{packet.value}").add()
         elif self._joined:
-            self._driver.post(PacketReceived(source, self._believable(source, packet)))
+            self._driver.post(PacketReceived(source, self._drop_untrusted_updates(source, packet)))
 
-    def _believable(self, source: Address, packet: Packet) -> Packet:
+    def _drop_untrusted_updates(self, source: Address, packet: Packet) -> Packet:
         """Return the packet without its updates if the sender is unknown, and start a push-pull instead.
 
         Replay protection begins only with a sender's first packet. A replayed packet of a long-dead instance
@@ -206,7 +206,7 @@ class MembershipService:
 
     def resume_store(self, store: str) -> None:
         """Record that this member has the Raft logs of an earlier instance. Call it before `join`."""
-        self._swim.book.members.set_local(resumed_store=store)
+        self._swim.view.members.set_local(resumed_store=store)
 
     async def join(self, patience: float | None = None) -> bool:
         """Join the cluster through the known peers, or form a new one. Return True if it formed one.
@@ -231,18 +231,18 @@ class MembershipService:
         records = [record for answer in answers for record in answer.records]
         now = self._clock.monotonic()
         self._joined = True
-        book = self._swim.book
+        view = self._swim.view
         highest = max((record.seniority for record in records), default=0)
         seniority = min(1 + highest, SENIORITY_MAX)
-        book.members.set_local(seniority=seniority)
+        view.members.set_local(seniority=seniority)
         self._swim.start(now)
         for answer in answers[:1]:
-            book.adopt(answer.records, now)
-        book.merge(records, now)  # Gossip the records in which the responses differ.
-        book.announce(now)
+            view.adopt(answer.records, now)
+        view.merge(records, now)  # Gossip the records in which the responses differ.
+        view.announce(now)
         self._driver.flush()
         if records:
-            peers = [member.address for member in book.members.others()]
+            peers = [member.address for member in view.members.others()]
             for address in peers[:2]:
                 self._start_exchange(address)
         if not self._finder.is_constant:
@@ -373,10 +373,10 @@ class MembershipService:
 
     async def leave(self) -> None:
         """Send leave messages and stop taking part in membership."""
-        for _ in range(FAREWELL_ROUNDS):
+        for _ in range(LEAVE_ROUNDS):
             self._swim.leave(self._clock.monotonic())
             self._driver.flush()
-            await asyncio.sleep(FAREWELL_INTERVAL)
+            await asyncio.sleep(LEAVE_INTERVAL)
         self._joined = False
         self._driver.close()
 
@@ -430,7 +430,7 @@ class MembershipService:
     async def _exchange(self, address: Address) -> None:
         until = self._clock.monotonic() + EXCHANGE_TIMEOUT
         try:
-            question = CompareMembers(digest=self._swim.book.members.digest())
+            question = CompareMembers(digest=self._swim.view.members.digest())
             compared = await self._rpc.call(
                 address, question, timeout=EXCHANGE_TIMEOUT, anybody=True
             )
@@ -448,7 +448,7 @@ class MembershipService:
             self._exchanging.pop(address, None)
 
     def _records(self) -> list[MemberRecord]:
-        return [member.to_record() for member in self._swim.book.members.all()]
+        return [member.to_record() for member in self._swim.view.members.all()]
 
     # -- handlers ----------------------------------------------------------------------------
 
@@ -460,14 +460,14 @@ class MembershipService:
     def _on_compare(self, message: CompareMembers, peer: Peer) -> Reply:
         if not self._joined:
             raise UnavailableError("this member has not joined yet")
-        return MembersCompared(equal=self._swim.book.agrees(message.digest))
+        return MembersCompared(equal=self._swim.view.agrees(message.digest))
 
     def _on_push_pull(self, message: PushPull, peer: Peer) -> Reply:
         if not self._joined and message.join:
             return Looking(member=self.local().id)
         if not self._joined:
             raise UnavailableError("this member has not joined yet")
-        if message.join and self._swim.book.left:
+        if message.join and self._swim.view.left:
             raise UnavailableError("this member has left")
         if not message.join:
             self._driver.post(Exchanged(message.records))

@@ -17,7 +17,7 @@ from typing import Final
 
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import GENERATION_SEPARATOR, Address, MemberId
-from cache.cluster.membership.gossip import FORGET_FACTOR, Book
+from cache.cluster.membership.gossip import FORGET_FACTOR, MemberView
 from cache.cluster.membership.lag import Lag, from_tenths, patience
 from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.outputs import (
@@ -103,7 +103,7 @@ class Swim:
     def __init__(
         self, local: Member, config: ClusterConfig, codec: PacketCodec, rng: Random
     ) -> None:
-        self.book = Book(local, config, codec, rng)
+        self.view = MemberView(local, config, codec, rng)
         self.peers: Sequence[Address] = config.peers
         """Addresses that are contacted periodically while they are not members."""
         self._gossip = config.gossip
@@ -128,36 +128,36 @@ class Swim:
 
     def handle(self, event: Event, now: float) -> None:
         """Apply one event. Events after leaving are ignored."""
-        if self.book.left:
+        if self.view.left:
             return
         match event:
             case PacketReceived(source, packet):
                 sender = MemberId(packet.sender)
-                self.book.members.hear_lag(sender, from_tenths(packet.lag_tenths))
+                self.view.members.set_lag(sender, from_tenths(packet.lag_tenths))
                 self._on_packet(source, sender, packet.parts, now)
             case StreamAnswered(token, alive, gone):
                 self._on_stream(token, alive=alive, gone=gone, now=now)
             case Exchanged(records):
-                self.book.merge(records, now)
+                self.view.merge(records, now)
             case Refused(address):
                 self._on_refused(address, now)
             case LoopStalled(seconds):
-                self.book.awareness.add(1)
+                self.view.awareness.add(1)
                 self._lag.note(seconds, now)
 
     def tick(self, now: float) -> None:
         """Run the timers that are due."""
-        if self.book.left:
+        if self.view.left:
             return
-        if (lag := self._lag.worst(now)) != self.book.local.lag:
-            self.book.members.set_local(lag=lag)
+        if (lag := self._lag.worst(now)) != self.view.local.lag:
+            self.view.members.set_local(lag=lag)
         self._tick_probe(now)
         self._tick_relays(now)
-        self.book.expire_suspicions(now)
+        self.view.expire_suspicions(now)
         timers = self._timers
         if now >= timers.gossip_at:
             timers.gossip_at = self._next_gossip(now)
-            self.book.gossip_round(now)
+            self.view.gossip_round(now)
         if now >= timers.second_exchange_at:
             timers.second_exchange_at = math.inf
             self._exchange()
@@ -179,11 +179,11 @@ class Swim:
 
     def next_deadline(self) -> float | None:
         """Return the instant of the next timer."""
-        if self.book.left:
+        if self.view.left:
             return None
         timers = self._timers
         instants = [timers.exchange_at, timers.second_exchange_at, timers.rejoin_at]
-        if len(self.book.broadcasts):
+        if len(self.view.broadcasts):
             instants.append(timers.gossip_at)
         if self._probe is None or self._probe.acked:
             instants.append(timers.probe_at)
@@ -192,26 +192,26 @@ class Swim:
             if not self._probe.asked_relays:
                 instants.append(self._probe.late_at)
         instants += [r.ends_at if r.nacked else r.nack_at for r in self._relays.values()]
-        if (suspicion := self.book.next_suspicion()) is not None:
+        if (suspicion := self.view.next_suspicion()) is not None:
             instants.append(suspicion)
         soonest = min(instants)
         return None if soonest == math.inf else soonest
 
     def take_outputs(self) -> list[Output]:
         """Return and clear the pending outputs."""
-        outputs, self.book.outputs = self.book.outputs, []
+        outputs, self.view.outputs = self.view.outputs, []
         return outputs
 
     # -- leaving -----------------------------------------------------------------------------
 
     def announce_leaving(self, now: float) -> None:
         """Announce that this member is leaving and takes no new replicas."""
-        self.book.announce(now, leaving=True)
-        self.book.outputs.append(MembersChanged())
+        self.view.announce(now, leaving=True)
+        self.view.outputs.append(MembersChanged())
 
     def leave(self, now: float) -> None:
         """Send leave messages and stop all timers."""
-        self.book.say_farewell(now)
+        self.view.leave(now)
         self._timers = _Timers()
         self._probe = None
 
@@ -223,11 +223,11 @@ class Swim:
         for part in parts:
             match part:
                 case MemberUpdate(record):
-                    if record.id == self.book.local.id and record.state != MemberState.ALIVE:
+                    if record.id == self.view.local.id and record.state != MemberState.ALIVE:
                         is_doubted = True
-                    newcomers += self.book.members.get(MemberId(record.id)) is None
+                    newcomers += self.view.members.get(MemberId(record.id)) is None
                     if newcomers <= NEWCOMERS_MAX:
-                        self.book.hear(part, now)
+                        self.view.receive(part, now)
                 case Ping():
                     if part is pings[0]:
                         self._on_pings(pings, source, sender)
@@ -238,56 +238,58 @@ class Swim:
                 case Nack():
                     if self._probe is not None and self._probe.sequence == part.sequence:
                         self._probe.nacks_missing -= 1
-        self._settle_doubts(sender, source, is_doubted=is_doubted)
+        self._correct_sender(sender, source, is_doubted=is_doubted)
 
-    def _settle_doubts(self, sender: MemberId, source: Address, *, is_doubted: bool) -> None:
+    def _correct_sender(self, sender: MemberId, source: Address, *, is_doubted: bool) -> None:
         """Notify a sender that it is suspect or dead here, and refute its accusation of this member.
 
         Gossip may not deliver either, because each side considers the other dead or soon will. An accusation
         that was already refuted shows that the sender missed the refutation.
         """
-        member = self.book.members.get(sender)
+        member = self.view.members.get(sender)
         if member is None or member.address != source:
             return
         if member.state is not MemberState.ALIVE:
-            update = MemberUpdate(record=member.to_record(), accuser=self.book.local.id)
-            self.book.outputs.append(SendPacket(source, [update]))
+            update = MemberUpdate(record=member.to_record(), accuser=self.view.local.id)
+            self.view.outputs.append(SendPacket(source, [update]))
         if is_doubted:
-            local = self.book.local
-            self.book.outputs.append(
+            local = self.view.local
+            self.view.outputs.append(
                 SendPacket(source, [MemberUpdate(local.to_record(), local.id)])
             )
 
     def _on_pings(self, pings: list[Ping], source: Address, sender: MemberId) -> None:
         """Acknowledge all pings of a packet in a single packet."""
-        own = (self.book.local.id, _life_of(self.book.local.id))
+        own = (self.view.local.id, _instance_of(self.view.local.id))
         if acks := [Ack(sequence=ping.sequence) for ping in pings if ping.target in own]:
-            known = self.book.members.get(sender)
+            known = self.view.members.get(sender)
             # Only members get updates, so that a response to an unknown sender amplifies nothing.
-            news = self.book.take_news(16) if known is not None and known.address == source else []
-            self.book.outputs.append(SendPacket(source, [*acks, *news]))
+            news = (
+                self.view.take_updates(16) if known is not None and known.address == source else []
+            )
+            self.view.outputs.append(SendPacket(source, [*acks, *news]))
 
     def _on_ping_request(self, request: PingRequest, source: Address, now: float) -> None:
-        target = self.book.members.get(MemberId(request.target))
-        if target is None or target.id == self.book.local.id or len(self._relays) >= RELAYS_MAX:
+        target = self.view.members.get(MemberId(request.target))
+        if target is None or target.id == self.view.local.id or len(self._relays) >= RELAYS_MAX:
             return
         self._sequence = (self._sequence + 1) % 2**SEQUENCE_BITS
         timeout = self._gossip.probe_timeout
         self._relays[self._sequence] = Relay(
             source, target.id, request.sequence, now + NACK_SHARE * timeout, now + 4 * timeout
         )
-        self.book.send(target, Ping(sequence=self._sequence, target=_life_of(target.id)))
+        self.view.send(target, Ping(sequence=self._sequence, target=_instance_of(target.id)))
 
     def _on_ack(self, ack: Ack, sender: MemberId) -> None:
         relay = self._relays.get(ack.sequence)
         if relay is not None and relay.target == sender:
             del self._relays[ack.sequence]
-            self.book.outputs.append(SendPacket(relay.source, [Ack(sequence=relay.sequence)]))
+            self.view.outputs.append(SendPacket(relay.source, [Ack(sequence=relay.sequence)]))
         probe = self._probe
         if probe is not None and probe.sequence == ack.sequence and not probe.acked:
             if sender == probe.target.id or sender in probe.answerers:
                 probe.acked = True
-                self.book.awareness.add(-1)
+                self.view.awareness.add(-1)
 
     def _tick_relays(self, now: float) -> None:
         for sequence, relay in list(self._relays.items()):
@@ -296,7 +298,7 @@ class Swim:
             elif now >= relay.nack_at and not relay.nacked:
                 relay.nacked = True
                 nack = Nack(sequence=relay.sequence)
-                self.book.outputs.append(SendPacket(relay.source, [nack]))
+                self.view.outputs.append(SendPacket(relay.source, [nack]))
 
     # -- probing -----------------------------------------------------------------------------
 
@@ -316,16 +318,16 @@ class Swim:
         probe = self._probe
         if probe is None or probe.acked:
             return None
-        target = self.book.members.get(probe.target.id)
+        target = self.view.members.get(probe.target.id)
         if target is None or not target.live:
             self._probe = None
         return self._probe
 
     def _start_probe(self, now: float) -> None:
-        awareness, gossip = self.book.awareness, self._gossip
+        awareness, gossip = self.view.awareness, self._gossip
         interval = awareness.scale(gossip.probe_interval)
         self._timers.probe_at = now + interval
-        target = self.book.members.next_probe()
+        target = self.view.members.next_probe()
         if target is None:
             self._probe = None
             return
@@ -334,39 +336,39 @@ class Swim:
         longer = patience(target.lag, gossip.probe_interval)
         late_at = now + awareness.scale(gossip.probe_timeout) + longer
         self._probe = Probe(self._sequence, target, late_at, now + interval + longer)
-        parts: list[Part] = [Ping(sequence=self._sequence, target=_life_of(target.id))]
+        parts: list[Part] = [Ping(sequence=self._sequence, target=_instance_of(target.id))]
         if target.state is MemberState.SUSPECT:  # Let it refute at once (Lifeguard's buddy).
-            parts.insert(0, MemberUpdate(record=target.to_record(), accuser=self.book.local.id))
-        self.book.send(target, *parts)
+            parts.insert(0, MemberUpdate(record=target.to_record(), accuser=self.view.local.id))
+        self.view.send(target, *parts)
 
     def _ask_relays(self, probe: Probe) -> None:
         probe.asked_relays = True
-        relays = self.book.members.sample(self._gossip.indirect_probes, probe.target.id)
+        relays = self.view.members.sample(self._gossip.indirect_probes, probe.target.id)
         probe.nacks_missing = len(relays)
         probe.answerers = dict.fromkeys(relay.id for relay in relays)
         for relay in relays:
             request = PingRequest(probe.sequence, probe.target.id, probe.target.address)
-            self.book.send(relay, request)
+            self.view.send(relay, request)
         self._ask_by_stream(probe.target, probe.sequence, probe.ends_at - probe.late_at)
 
     def _ask_by_stream(self, member: Member, token: int, timeout: float) -> None:
         self._streams[token] = _Verification(member.id, member.address)
-        self.book.outputs.append(
+        self.view.outputs.append(
             StreamProbe(token, member.id, member.address, max(timeout, self._gossip.probe_timeout))
         )
 
     def _fail_probe(self, probe: Probe, now: float) -> None:
         self._probe = None
         # Missing nacks suggest that the fault is local (Lifeguard).
-        relays = self.book.members.count_live() > 2
-        self.book.awareness.add(max(0, probe.nacks_missing) if relays else 1)
-        member = self.book.members.get(probe.target.id)
+        relays = self.view.members.count_live() > 2
+        self.view.awareness.add(max(0, probe.nacks_missing) if relays else 1)
+        member = self.view.members.get(probe.target.id)
         if member is not None and member.state is MemberState.ALIVE:
-            self.book.suspect(member, self.book.local.id, now)
+            self.view.suspect(member, self.view.local.id, now)
         elif member is not None and member.state is MemberState.SUSPECT:
-            suspicion = self.book.suspicions.get(member.id)
-            if suspicion is not None and self.book.confirm(suspicion, self.book.local.id, now):
-                self.book.tell(member, self.book.local.id, now)
+            suspicion = self.view.suspicions.get(member.id)
+            if suspicion is not None and self.view.confirm(suspicion, self.view.local.id, now):
+                self.view.broadcast(member, self.view.local.id, now)
 
     def _on_stream(self, token: int, *, alive: bool, gone: bool, now: float) -> None:
         verification = self._streams.pop(token, None)
@@ -376,17 +378,17 @@ class Swim:
             probe = self._probe
             if probe is not None and probe.sequence == token and not probe.acked:
                 probe.acked = True
-                self.book.outputs.append(Noted("member.stream_only", verification.member))
+                self.view.outputs.append(Noted("member.stream_only", verification.member))
             return
-        member = self.book.members.get(verification.member)
+        member = self.view.members.get(verification.member)
         if gone and member is not None and member.live:
-            if self.book.believes_refusals(member.id, now):
-                self.book.bury_refused(member, now)
+            if self.view.trusts_refusals(member.id, now):
+                self.view.declare_dead_on_refusal(member, now)
 
     def _on_refused(self, address: Address, now: float) -> None:
         """Probe a member whose stream was refused. A second refusal declares it dead."""
-        member = self.book.members.at(address)
-        if member is None or not self.book.believes_refusals(member.id, now):
+        member = self.view.members.at(address)
+        if member is None or not self.view.trusts_refusals(member.id, now):
             return
         if any(v.member == member.id for v in self._streams.values()):
             return
@@ -396,7 +398,7 @@ class Swim:
     # -- full exchanges ----------------------------------------------------------------------
 
     def _exchange_interval(self) -> float:
-        count = self.book.members.count_live()
+        count = self.view.members.count_live()
         stretch = 1 if count <= 32 else math.ceil(math.log2(count) - 5) + 1
         return self._gossip.push_pull_interval * stretch * self._rng.uniform(0.9, 1.1)
 
@@ -404,21 +406,21 @@ class Swim:
         return self._gossip.rejoin_interval * self._rng.uniform(0.8, 1.2)
 
     def _exchange(self) -> None:
-        for member in self.book.members.sample(1):
-            self.book.outputs.append(StartExchange(member.address))
+        for member in self.view.members.sample(1):
+            self.view.outputs.append(StartExchange(member.address))
 
     def _rejoin(self, now: float) -> None:
         """Contact the peers that are not members, and one dead member. This heals network splits."""
-        members = self.book.members
-        self.book.reap(now, FORGET_FACTOR * self._gossip.gossip_to_dead_time)
+        members = self.view.members
+        self.view.reap(now, FORGET_FACTOR * self._gossip.gossip_to_dead_time)
         reached = dict.fromkeys(member.address for member in members.live())
         wanted = [peer for peer in self.peers if peer not in reached]
         dead = [m.address for m in members.all() if m.state is MemberState.DEAD]
         if dead := [address for address in dead if address not in reached]:
             wanted.append(self._rng.choice(dead))
-        self.book.outputs.extend(StartExchange(address) for address in dict.fromkeys(wanted))
+        self.view.outputs.extend(StartExchange(address) for address in dict.fromkeys(wanted))
 
 
-def _life_of(member: MemberId) -> str:
+def _instance_of(member: MemberId) -> str:
     """Return the instance suffix of a member id, which is enough to identify the target of a ping."""
     return member.rpartition(GENERATION_SEPARATOR)[2]

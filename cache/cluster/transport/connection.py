@@ -83,7 +83,7 @@ class ConnectionContext:
         self._warned_at: float | None = None
         self._refusals: dict[tuple[str, str], None] = {}
 
-    def complain_of_refusal(self, host: str, peer: str, by: str, reason: str) -> None:
+    def warn_of_refusal(self, host: str, peer: str, by: str, reason: str) -> None:
         """Log a rejected handshake. Warn only once per host and reason, because peers keep retrying."""
         if (host, reason) in self._refusals:
             logger.debug("rpc.refused peer=%s by=%s reason=%s", peer, by, reason)
@@ -92,13 +92,13 @@ class ConnectionContext:
             del self._refusals[next(iter(self._refusals))]
         if not self._is_quiet():
             self._refusals[host, reason] = None
-        self.complain("rpc.refused peer=%s by=%s reason=%s", peer, by, reason)
+        self.warn("rpc.refused peer=%s by=%s reason=%s", peer, by, reason)
 
     def _is_quiet(self) -> bool:
         warned_at = self._warned_at
         return warned_at is not None and self.clock.monotonic() - warned_at < WARNING_INTERVAL
 
-    def complain(self, event: str, *arguments: object) -> None:
+    def warn(self, event: str, *arguments: object) -> None:
         """Log at most one warning per `WARNING_INTERVAL`, so that a peer cannot flood the log."""
         quiet = self._is_quiet()
         if not quiet:
@@ -380,7 +380,7 @@ class Connection(asyncio.Protocol):
         by = "peer" if handshake.refused_by_peer else "us"
         name = self._socket_name()  # (host, port); a caller's port differs each time.
         host = str(name[0]) if isinstance(name, tuple) else repr(name)
-        self.context.complain_of_refusal(host, self.peer_name(), by, quote(handshake.reason))
+        self.context.warn_of_refusal(host, self.peer_name(), by, quote(handshake.reason))
         unsent = OverloadedError if handshake.is_full else JoinRefusedError
         self.end(Ending(handshake.reason, unsent=unsent), flushing=True)
 
@@ -404,7 +404,7 @@ class Connection(asyncio.Protocol):
 
     def _break_off(self, error: RemoteProtocolError) -> None:
         self.context.malformed.add()
-        self.context.complain("rpc.malformed peer=%s error=%s", self.peer_name(), quote(str(error)))
+        self.context.warn("rpc.malformed peer=%s error=%s", self.peer_name(), quote(str(error)))
         self.end(Ending(f"the peer broke the protocol: {error}"))
 
     def peer_name(self) -> str:

@@ -204,7 +204,7 @@ class InboundConnection(Connection):
     def drop(self, reason: str) -> None:
         """Disconnect a client that does not read."""
         self.context.clients_dropped.add()
-        self.context.complain("rpc.client_dropped peer=%s: %s", self.peer_name(), reason)
+        self.context.warn("rpc.client_dropped peer=%s: %s", self.peer_name(), reason)
         self.end(Ending(reason))
 
     def resume_writing(self) -> None:

@@ -133,7 +133,7 @@ class RpcEndpoint:
             return connection
         if len(self._newcomers) >= within_descriptors(self._config.limits.connections_max):
             self._context.connections_rejected.add()
-            self._context.complain("rpc.connection_rejected newcomers=%d", len(self._newcomers))
+            self._context.warn("rpc.connection_rejected newcomers=%d", len(self._newcomers))
             next(iter(self._newcomers)).end(Ending("too many streams without a handshake"))
         self._inbound[connection] = self._newcomers[connection] = None
         return connection
@@ -225,7 +225,7 @@ class RpcEndpoint:
             link.notify(notice, now)
         except CacheError as error:
             self._context.notices_dropped.add()
-            self._context.complain("rpc.notice_dropped to=%s error=%s", to, error)
+            self._context.warn("rpc.notice_dropped to=%s error=%s", to, error)
             return False
         self._arm_sweep(now, now + SWEEP_INTERVAL)
         return True

@@ -104,8 +104,8 @@ class LocalGuide:
 class RemoteGuide:
     """A `Guide` for links in the test's process. Each request opens a connection to the `RouteServer`."""
 
-    def __init__(self, counter: Address, index: int) -> None:
-        self._counter = counter
+    def __init__(self, server: Address, index: int) -> None:
+        self._server = server
         self._index = index
 
     async def listening(self, address: Address) -> Address:
@@ -119,7 +119,7 @@ class RemoteGuide:
     async def _ask(self, **question: object) -> dict[str, Any]:  # Any: JSON
         line = json.dumps({"index": self._index, **question}).encode() + b"\n"
         async with asyncio.timeout(ANSWER_TIMEOUT):
-            reader, writer = await asyncio.open_connection(*parse_address(self._counter))
+            reader, writer = await asyncio.open_connection(*parse_address(self._server))
             try:
                 writer.write(line)
                 answer: dict[str, Any] = json.loads(await reader.readline())  # Any: JSON
@@ -130,7 +130,7 @@ class RemoteGuide:
         return answer
 
 
-class Counter:
+class RouteServer:
     """Serves routes to members in other processes: one JSON line in each direction."""
 
     def __init__(self, links: Links, switch: Address) -> None:
@@ -143,7 +143,7 @@ class Counter:
     async def open(self) -> Address:
         """Listen on loopback and return the address."""
         loop = asyncio.get_running_loop()
-        self._server = await loop.create_server(lambda: _Question(self), "127.0.0.1", 0)
+        self._server = await loop.create_server(lambda: _RouteRequest(self), "127.0.0.1", 0)
         host, port = self._server.sockets[0].getsockname()
         return Address(f"{host}:{port}")
 
@@ -182,24 +182,24 @@ class Counter:
         await asyncio.sleep(0)  # The sockets close in the next loop iteration.
 
 
-class _Question(asyncio.Protocol):
+class _RouteRequest(asyncio.Protocol):
     """Reads one request from a member's connection."""
 
-    def __init__(self, counter: Counter) -> None:
-        self._counter = counter
+    def __init__(self, server: RouteServer) -> None:
+        self._server = server
         self._line = b""
         self._transport: Any = None  # Any: event loops have their own classes
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport
-        self._counter.opened(self._transport)
+        self._server.opened(self._transport)
 
     def data_received(self, data: bytes) -> None:
         self._line += data
         if len(self._line) > LINE_BYTES_MAX:
             self._transport.abort()
         elif self._line.endswith(b"\n"):
-            self._counter.asked(self._line, self._transport)
+            self._server.asked(self._line, self._transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._counter.closed(self._transport)
+        self._server.closed(self._transport)

@@ -15,7 +15,13 @@ from cache.cluster.config import TlsConfig
 from cache.cluster.environment import Environment
 from cache.cluster.ids import Address
 from cache.cluster.system import system_environment
-from cache.testing.proxy.dialler import Counter, DetouringTransport, Guide, LocalGuide, RemoteGuide
+from cache.testing.proxy.dialler import (
+    DetouringTransport,
+    Guide,
+    LocalGuide,
+    RemoteGuide,
+    RouteServer,
+)
 from cache.testing.proxy.links import Links, OwnStreams, Streams
 from cache.testing.proxy.proxies import Proxies
 from cache.testing.proxy.switch import Switch
@@ -31,7 +37,7 @@ def detouring(guide: Guide, tls: TlsConfig | None) -> Environment:
 
 def environment_from(settings: dict[str, Any], tls: TlsConfig | None) -> Environment:
     """Return the environment of a member's process from the result of `Relays.settings`."""
-    return detouring(RemoteGuide(Address(settings["counter"]), settings["index"]), tls)
+    return detouring(RemoteGuide(Address(settings["server"]), settings["index"]), tls)
 
 
 class Relays:
@@ -43,15 +49,15 @@ class Relays:
         self.links = Links(streams, seed)
         self._switch = Switch(self.links)
         self._switch_address = Address("")
-        self._counter: Counter | None = None
-        self._counter_address = Address("")
+        self._server: RouteServer | None = None
+        self._server_address = Address("")
 
     async def open(self) -> None:
         """Start the packet switch and the route server. Idempotent."""
-        if self._counter is None:
+        if self._server is None:
             self._switch_address = await self._switch.open()
-            self._counter = Counter(self.links, self._switch_address)
-            self._counter_address = await self._counter.open()
+            self._server = RouteServer(self.links, self._switch_address)
+            self._server_address = await self._server.open()
 
     def environment(self, index: int, tls: TlsConfig | None) -> Environment:
         """Return the environment of a member or a client in this process."""
@@ -59,12 +65,12 @@ class Relays:
 
     def settings(self, index: int) -> dict[str, Any]:
         """Return the JSON settings with which a member in another process finds its routes."""
-        return {"counter": self._counter_address, "index": index}
+        return {"server": self._server_address, "index": index}
 
     async def close(self) -> None:
         """Stop everything; idempotent."""
-        if self._counter is not None:
-            await self._counter.close()
+        if self._server is not None:
+            await self._server.close()
         await self._switch.close()
         await self.links.close()
 

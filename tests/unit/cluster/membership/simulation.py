@@ -83,12 +83,12 @@ class Host:
     @property
     def member(self) -> Member:
         """The record of this life."""
-        return self.swim.book.local
+        return self.swim.view.local
 
     @property
     def view_count(self) -> int:
         """How many live members it knows, itself included."""
-        return self.swim.book.members.count_live()
+        return self.swim.view.members.count_live()
 
 
 @dataclass(slots=True, eq=False)
@@ -124,7 +124,7 @@ class World:
         hosts = [self._host(number) for number in range(size)]
         for host in hosts:
             for other in hosts:
-                host.swim.book.members.put(other.member, self.now)
+                host.swim.view.members.put(other.member, self.now)
         for host in hosts:
             self._start(host)
 
@@ -139,13 +139,13 @@ class World:
         self._at(self.now + self._stream_delay(), partial(self._joined, host, answer))
 
     def _joined(self, host: Host, answer: PushPull) -> None:
-        book = host.swim.book
-        book.members.set_local(seniority=1 + max(r.seniority for r in answer.records))
+        view = host.swim.view
+        view.members.set_local(seniority=1 + max(r.seniority for r in answer.records))
         self._start(host, arm=False)
-        book.adopt(answer.records, self.now)
-        book.announce(self.now)
-        for peer in book.members.others()[:2]:
-            book.outputs.append(StartExchange(peer.address))
+        view.adopt(answer.records, self.now)
+        view.announce(self.now)
+        for peer in view.members.others()[:2]:
+            view.outputs.append(StartExchange(peer.address))
         self._run(host, ())
 
     def leave(self, host: Host) -> None:
@@ -201,7 +201,7 @@ class World:
         """Whether there are `size` members, and all of them know all and suspect nobody."""
         hosts = self.hosts.values()
         return len(hosts) == size and all(
-            host.view_count == size and not host.swim.book.suspicions for host in hosts
+            host.view_count == size and not host.swim.view.suspicions for host in hosts
         )
 
     def buried_by_all(self, members: Iterable[MemberId]) -> bool:
@@ -258,13 +258,13 @@ class World:
 
     def _handle(self, host: Host, event: Event) -> None:
         if isinstance(event, PacketReceived):
-            event = self._believable(host, event)
+            event = self._drop_untrusted_updates(host, event)
         host.swim.handle(event, self.now)
 
-    def _believable(self, host: Host, event: PacketReceived) -> PacketReceived:
+    def _drop_untrusted_updates(self, host: Host, event: PacketReceived) -> PacketReceived:
         """Do as `MembershipService` does with a secret: strangers' updates are asked for by stream."""
         sender = event.packet.sender
-        if host.swim.book.members.get(MemberId(sender)) is not None:
+        if host.swim.view.members.get(MemberId(sender)) is not None:
             return event
         self._exchange(host, event.source)
         parts: list[Part] = [
@@ -343,7 +343,7 @@ class World:
     def _exchange(self, host: Host, to: Address) -> None:
         if to not in host.exchanging and len(host.exchanging) < EXCHANGES_MAX:
             host.exchanging[to] = None
-            digest = host.swim.book.members.digest()
+            digest = host.swim.view.members.digest()
             self._ask(Question(host, to, CompareMembers(digest)), EXCHANGE_TIMEOUT)
 
     def _ask(self, question: Question, timeout: float) -> None:
@@ -370,7 +370,7 @@ class World:
                 alive = other.member.id == member
                 answer = StreamAnswered(token, alive, gone=not alive)
             case CompareMembers(digest):
-                answer = MembersCompared(other.swim.book.agrees(digest))
+                answer = MembersCompared(other.swim.view.agrees(digest))
             case PushPull(_, records):
                 answer = push_pull_of(other)
                 self._run(other, (Exchanged(records),))
@@ -427,4 +427,4 @@ def address_of(number: int) -> Address:
 
 
 def push_pull_of(host: Host) -> PushPull:
-    return PushPull(False, [member.to_record() for member in host.swim.book.members.all()])
+    return PushPull(False, [member.to_record() for member in host.swim.view.members.all()])

@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 
 from cache.cluster.config import ClusterConfig, GossipConfig
 from cache.cluster.ids import Address, MemberId
-from cache.cluster.membership.gossip import Book
+from cache.cluster.membership.gossip import MemberView
 from cache.cluster.membership.lag import to_tenths
 from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.outputs import (
@@ -61,19 +61,19 @@ def an_update(member: Member, accuser: Member | None = None) -> MemberUpdate:
     return MemberUpdate(record=member.to_record(), accuser=(accuser or member).id)
 
 
-def a_book(*others: Member, gossip: GossipConfig | None = None) -> Book:
-    """Return the book of member `a`, which knows `others`."""
-    book = Book(a_member("a"), a_config(gossip), CODEC, Random(7))
+def a_view(*others: Member, gossip: GossipConfig | None = None) -> MemberView:
+    """Return the view of member `a`, which knows `others`."""
+    view = MemberView(a_member("a"), a_config(gossip), CODEC, Random(7))
     for other in others:
-        book.members.put(other, 0.0)
-    return book
+        view.members.put(other, 0.0)
+    return view
 
 
 def a_swim(*others: Member, local: str = "a", gossip: GossipConfig | None = None) -> Swim:
     """Return a started machine at instant 0 that knows `others`."""
     swim = Swim(a_member(local), a_config(gossip), CODEC, Random(7))
     for other in others:
-        swim.book.members.put(other, 0.0)
+        swim.view.members.put(other, 0.0)
     swim.start(0.0)
     return swim
 
@@ -101,9 +101,9 @@ def notes(outputs: list[Output]) -> list[tuple[str, MemberId]]:
     return [(note.event, note.member) for note in only(outputs, Noted)]
 
 
-def state_of(book: Book, member: Member) -> MemberState | None:
-    """Return what a book believes of a life."""
-    known = book.members.get(member.id)
+def state_of(view: MemberView, member: Member) -> MemberState | None:
+    """Return what a view believes of a life."""
+    known = view.members.get(member.id)
     return None if known is None else known.state
 
 
@@ -122,7 +122,7 @@ class Mesh:
         for number, member in enumerate(members):
             swim = Swim(member, a_config(), CODEC, Random(seed * 100 + number))
             for other in members:
-                swim.book.members.put(other, 0.0)
+                swim.view.members.put(other, 0.0)
             self.add(names[number], swim)
 
     def add(self, name: str, swim: Swim) -> None:
@@ -132,7 +132,7 @@ class Mesh:
 
     def crash(self, name: str) -> Member:
         """Stop a machine without a word."""
-        return self.swims.pop(name).book.local
+        return self.swims.pop(name).view.local
 
     def isolate(self, name: str) -> None:
         """Lose every packet from and to a machine."""
@@ -140,7 +140,7 @@ class Mesh:
 
     def states(self, member: Member) -> dict[str, MemberState | None]:
         """Return what each running machine believes of a life."""
-        return {name: state_of(swim.book, member) for name, swim in self.swims.items()}
+        return {name: state_of(swim.view, member) for name, swim in self.swims.items()}
 
     def noted(self, event: str) -> list[tuple[float, str, MemberId]]:
         """Return who noted an event, when and about whom."""
@@ -179,7 +179,7 @@ class Mesh:
                 return self._send(name, to.partition(":")[0], parts)
             case StreamProbe(token, member, address, _):
                 other = self.swims.get(address.partition(":")[0])
-                alive = self.streams and other is not None and other.book.local.id == member
+                alive = self.streams and other is not None and other.view.local.id == member
                 answer = StreamAnswered(token, alive, gone=False)
                 self.swims[name].handle(answer, self.now)
                 return [name]
@@ -191,14 +191,14 @@ class Mesh:
     def _send(self, name: str, to: str, parts: list[Part]) -> list[str]:
         if to not in self.swims or (name, to) in self.cut:
             return []
-        sender = self.swims[name].book.local
+        sender = self.swims[name].view.local
         self.swims[to].handle(a_packet(sender, *parts), self.now)
         return [to]
 
     def _exchange(self, name: str, to: str) -> list[str]:
         if to not in self.swims or (name, to) in self.cut:
             return []
-        views = {n: [m.to_record() for m in self.swims[n].book.members.all()] for n in (name, to)}
+        views = {n: [m.to_record() for m in self.swims[n].view.members.all()] for n in (name, to)}
         self.swims[to].handle(Exchanged(views[name]), self.now)
         self.swims[name].handle(Exchanged(views[to]), self.now)
         return [name, to]

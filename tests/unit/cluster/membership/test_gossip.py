@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from cache.cluster.config import GossipConfig
 from cache.cluster.ids import Address
-from cache.cluster.membership.gossip import FAREWELL_DIRECT_MAX, REFUSAL_DISTRUST, Book
+from cache.cluster.membership.gossip import LEAVE_DIRECT_MAX, REFUSAL_DISTRUST, MemberView
 from cache.cluster.membership.members import INCARNATION_MAX, Member, MemberState
 from cache.cluster.membership.outputs import MembersChanged, SendPacket
 from cache.cluster.wire.packets import MemberUpdate, Packet, Ping
@@ -21,8 +21,8 @@ from tests.unit.cluster.membership.support import (
     DEAD,
     LEFT,
     SUSPECT,
-    a_book,
     a_member,
+    a_view,
     an_update,
     notes,
     only,
@@ -37,9 +37,9 @@ def suspected(incarnation: int = 0) -> Member:
     return a_member("b", incarnation, SUSPECT)
 
 
-def forget_outputs(book: Book) -> None:
-    book.outputs = []
-    book.broadcasts.take(budget_bytes=1_000_000, limit=1)
+def forget_outputs(view: MemberView) -> None:
+    view.outputs = []
+    view.broadcasts.take(budget_bytes=1_000_000, limit=1)
 
 
 # -- news of others ------------------------------------------------------------------------------
@@ -47,133 +47,133 @@ def forget_outputs(book: Book) -> None:
 
 def test_unknown_member_is_welcomed() -> None:
     """Alive of an unknown member adds it, says so, and passes it on (memberlist C21)."""
-    book = a_book(C)
+    view = a_view(C)
 
-    book.hear(an_update(B), 1.0)
+    view.receive(an_update(B), 1.0)
 
-    assert ALIVE == state_of(book, B)
-    assert [("member.joined", B.id)] == notes(book.outputs)
-    assert 1 == len(only(book.outputs, MembersChanged))
-    assert (C.address, an_update(B)) in sent(book.outputs, MemberUpdate)
+    assert ALIVE == state_of(view, B)
+    assert [("member.joined", B.id)] == notes(view.outputs)
+    assert 1 == len(only(view.outputs, MembersChanged))
+    assert (C.address, an_update(B)) in sent(view.outputs, MemberUpdate)
 
 
 @pytest.mark.parametrize("state", [DEAD, LEFT])
 def test_unknown_member_that_is_gone_is_not_added(state: MemberState) -> None:
     """A death or leave of a member never heard of is ignored (memberlist TestDeadNode_NoNode)."""
-    book = a_book()
+    view = a_view()
 
-    book.hear(an_update(a_member("b", 0, state)), 1.0)
+    view.receive(an_update(a_member("b", 0, state)), 1.0)
 
-    assert state_of(book, B) is None
-    assert [] == book.outputs
+    assert state_of(view, B) is None
+    assert [] == view.outputs
 
 
 def test_unknown_suspect_is_added_and_suspected() -> None:
     """A suspect counts as a member until it is buried (SWIM §4.2)."""
-    book = a_book(C)
+    view = a_view(C)
 
-    book.hear(an_update(suspected(), C), 1.0)
+    view.receive(an_update(suspected(), C), 1.0)
 
-    assert SUSPECT == state_of(book, B)
-    assert [("member.joined", B.id), ("member.suspect", B.id)] == notes(book.outputs)
+    assert SUSPECT == state_of(view, B)
+    assert [("member.joined", B.id), ("member.suspect", B.id)] == notes(view.outputs)
 
 
 def test_implausible_update_is_noted_and_ignored() -> None:
     """A record that makes no sense changes nothing (memberlist Wrong_VSN: ignored, no crash)."""
-    book = a_book(B)
+    view = a_view(B)
     record = msgspec.structs.replace(B.to_record(), incarnation=INCARNATION_MAX + 1, state=DEAD)
 
-    book.hear(MemberUpdate(record=record, accuser=C.id), 1.0)
+    view.receive(MemberUpdate(record=record, accuser=C.id), 1.0)
 
-    assert ALIVE == state_of(book, B)
-    assert [("member.implausible", B.id)] == notes(book.outputs)
+    assert ALIVE == state_of(view, B)
+    assert [("member.implausible", B.id)] == notes(view.outputs)
 
 
 def test_member_beyond_the_limit_is_noted_and_ignored() -> None:
     """The number of members remembered is bounded."""
-    book = a_book(B)
-    book.members._members_max = 2
+    view = a_view(B)
+    view.members._members_max = 2
 
-    book.hear(an_update(C), 1.0)
+    view.receive(an_update(C), 1.0)
 
-    assert state_of(book, C) is None
-    assert [("member.no_room", C.id)] == notes(book.outputs)
+    assert state_of(view, C) is None
+    assert [("member.no_room", C.id)] == notes(view.outputs)
 
 
 @pytest.mark.parametrize("state", [ALIVE, SUSPECT, DEAD])
 def test_older_incarnation_never_overrides(state: MemberState) -> None:
     """An update of an incarnation already refuted is ignored (SWIM §4.2)."""
-    book = a_book(a_member("b", 5))
+    view = a_view(a_member("b", 5))
 
-    book.hear(an_update(a_member("b", 4, state), C), 1.0)
+    view.receive(an_update(a_member("b", 4, state), C), 1.0)
 
-    assert a_member("b", 5) == book.members.get(B.id)
-    assert [] == book.outputs
+    assert a_member("b", 5) == view.members.get(B.id)
+    assert [] == view.outputs
 
 
 def test_replayed_alive_does_not_raise_the_dead() -> None:
     """Only a higher incarnation comes back from death (memberlist TestDeadNode_AliveReplay)."""
-    book = a_book(a_member("b", 5, DEAD))
+    view = a_view(a_member("b", 5, DEAD))
 
-    book.hear(an_update(a_member("b", 5)), 1.0)
+    view.receive(an_update(a_member("b", 5)), 1.0)
 
-    assert DEAD == state_of(book, B)
+    assert DEAD == state_of(view, B)
 
 
 @pytest.mark.parametrize("state", [SUSPECT, DEAD])
 def test_higher_incarnation_brings_a_member_back(state: MemberState) -> None:
     """A refutation, which only the member itself can make, ends suspicion and death (SWIM §4.2)."""
-    book = a_book(B)
-    book.hear(an_update(a_member("b", 0, state), C), 1.0)
-    forget_outputs(book)
+    view = a_view(B)
+    view.receive(an_update(a_member("b", 0, state), C), 1.0)
+    forget_outputs(view)
 
-    book.hear(an_update(a_member("b", 1)), 2.0)
+    view.receive(an_update(a_member("b", 1)), 2.0)
 
-    assert ALIVE == state_of(book, B)
-    assert ("member.refuted", B.id) in notes(book.outputs)
-    assert book.next_suspicion() is None
+    assert ALIVE == state_of(view, B)
+    assert ("member.refuted", B.id) in notes(view.outputs)
+    assert view.next_suspicion() is None
 
 
 def test_mere_update_is_no_change_of_the_members() -> None:
     """A higher incarnation with the same record is passed on silently (memberlist C22)."""
-    book = a_book(B)
+    view = a_view(B)
 
-    book.hear(an_update(a_member("b", 1)), 1.0)
+    view.receive(an_update(a_member("b", 1)), 1.0)
 
-    assert [] == only(book.outputs, MembersChanged)
-    assert [(B.address, an_update(a_member("b", 1)))] == sent(book.outputs, MemberUpdate)
+    assert [] == only(view.outputs, MembersChanged)
+    assert [(B.address, an_update(a_member("b", 1)))] == sent(view.outputs, MemberUpdate)
 
 
 def test_changed_record_of_a_member_is_a_change() -> None:
     """Changed metadata causes exactly one event (memberlist TestAliveNode_ChangeMeta)."""
-    book = a_book(B)
+    view = a_view(B)
 
-    book.hear(an_update(replace(B, incarnation=1, leaving=True)), 1.0)
+    view.receive(an_update(replace(B, incarnation=1, leaving=True)), 1.0)
 
-    assert 1 == len(only(book.outputs, MembersChanged))
+    assert 1 == len(only(view.outputs, MembersChanged))
 
 
 def test_new_generation_at_an_address_buries_the_old_life() -> None:
     """Only one process can listen at an address: a restarted member replaces its old life."""
-    book = a_book(B, C)
+    view = a_view(B, C)
     reborn = a_member("b", generation=2)
 
-    book.hear(an_update(reborn), 1.0)
+    view.receive(an_update(reborn), 1.0)
 
-    assert (DEAD, ALIVE) == (state_of(book, B), state_of(book, reborn))
-    assert [("member.dead", B.id), ("member.joined", reborn.id)] == notes(book.outputs)
+    assert (DEAD, ALIVE) == (state_of(view, B), state_of(view, reborn))
+    assert [("member.dead", B.id), ("member.joined", reborn.id)] == notes(view.outputs)
 
 
 def test_updates_about_the_old_life_do_not_touch_the_new_one() -> None:
     """Suspicion and death name a life, not an address (foca discards_known_old_identities_data)."""
-    book = a_book(B, C)
+    view = a_view(B, C)
     reborn = a_member("b", generation=2)
-    book.hear(an_update(reborn), 1.0)
+    view.receive(an_update(reborn), 1.0)
 
     for state in (SUSPECT, DEAD, LEFT):
-        book.hear(an_update(a_member("b", 9, state), C), 2.0)
+        view.receive(an_update(a_member("b", 9, state), C), 2.0)
 
-    assert ALIVE == state_of(book, reborn)
+    assert ALIVE == state_of(view, reborn)
 
 
 # -- suspicion -----------------------------------------------------------------------------------
@@ -181,15 +181,15 @@ def test_updates_about_the_old_life_do_not_touch_the_new_one() -> None:
 
 def test_suspicion_that_runs_out_is_death() -> None:
     """Suspected for the whole timeout, a member is declared dead (SWIM §4.2)."""
-    book = a_book(B)
-    book.hear(an_update(suspected(), A), 1.0)
+    view = a_view(B)
+    view.receive(an_update(suspected(), A), 1.0)
 
-    book.expire_suspicions(3.9)
-    before = state_of(book, B)
-    book.expire_suspicions(4.0)
+    view.expire_suspicions(3.9)
+    before = state_of(view, B)
+    view.expire_suspicions(4.0)
 
-    assert (SUSPECT, DEAD) == (before, state_of(book, B))
-    assert ("member.dead", B.id) in notes(book.outputs)
+    assert (SUSPECT, DEAD) == (before, state_of(view, B))
+    assert ("member.dead", B.id) in notes(view.outputs)
 
 
 @pytest.mark.parametrize(("others", "deadline"), [(3, 4.0), (4, 19.0)])
@@ -197,34 +197,34 @@ def test_suspicion_waits_for_confirmations_only_where_there_are_enough(
     others: int, deadline: float
 ) -> None:
     """K = 0 when fewer than K others could confirm (memberlist TestMemberList_SuspectNode)."""
-    book = a_book(*(a_member(name) for name in "bcde"[:others]))
+    view = a_view(*(a_member(name) for name in "bcde"[:others]))
 
-    book.hear(an_update(suspected(), C), 1.0)
+    view.receive(an_update(suspected(), C), 1.0)
 
-    assert deadline == book.next_suspicion()
+    assert deadline == view.next_suspicion()
 
 
 def test_distinct_accusers_shorten_the_suspicion() -> None:
     """Each independent accuser brings the deadline closer, down to the minimum (Lifeguard §3.2)."""
-    book = a_book(B, C, D, E)
+    view = a_view(B, C, D, E)
 
     deadlines = []
     for accuser in (A, C, D, E):
-        book.hear(an_update(suspected(), accuser), 1.0)
-        deadlines.append(book.next_suspicion())
+        view.receive(an_update(suspected(), accuser), 1.0)
+        deadlines.append(view.next_suspicion())
 
     assert pytest.approx([19.0, 11.5, 7.113, 4.0], abs=0.001) == deadlines
 
 
 def test_confirmation_is_passed_on_with_its_accuser() -> None:
     """A confirmation is news for the others, too, so they can count it (Lifeguard §3.2)."""
-    book = a_book(B, C, D, E)
-    book.hear(an_update(suspected(), C), 1.0)
-    forget_outputs(book)
+    view = a_view(B, C, D, E)
+    view.receive(an_update(suspected(), C), 1.0)
+    forget_outputs(view)
 
-    book.hear(an_update(suspected(), D), 1.0)
+    view.receive(an_update(suspected(), D), 1.0)
 
-    assert an_update(suspected(), D) in [update for _, update in sent(book.outputs, MemberUpdate)]
+    assert an_update(suspected(), D) in [update for _, update in sent(view.outputs, MemberUpdate)]
 
 
 def test_some_who_hear_of_a_suspicion_probe_the_suspect_next() -> None:
@@ -233,12 +233,12 @@ def test_some_who_hear_of_a_suspicion_probe_the_suspect_next() -> None:
     accuser, suspect = others[:2]
     hurried = 0
     for seed in range(300):
-        book = a_book(*others)
-        book.rng.seed(seed)
+        view = a_view(*others)
+        view.rng.seed(seed)
 
-        book.hear(an_update(replace(suspect, state=SUSPECT), accuser), 0.0)
+        view.receive(an_update(replace(suspect, state=SUSPECT), accuser), 0.0)
 
-        probed = book.members.next_probe()
+        probed = view.members.next_probe()
         hurried += probed is not None and probed.id == suspect.id
     by_chance = 300 / len(others)
 
@@ -247,35 +247,35 @@ def test_some_who_hear_of_a_suspicion_probe_the_suspect_next() -> None:
 
 def test_same_accuser_neither_shortens_nor_is_passed_on() -> None:
     """A repeated accusation is not evidence (Lifeguard §3.2; memberlist TestSuspectNode_Double)."""
-    book = a_book(B, C, D, E)
-    book.hear(an_update(suspected(), C), 1.0)
-    forget_outputs(book)
+    view = a_view(B, C, D, E)
+    view.receive(an_update(suspected(), C), 1.0)
+    forget_outputs(view)
 
-    book.hear(an_update(suspected(), C), 1.5)
+    view.receive(an_update(suspected(), C), 1.5)
 
-    assert 19.0 == book.next_suspicion()
-    assert [] == book.outputs
+    assert 19.0 == view.next_suspicion()
+    assert [] == view.outputs
 
 
 def test_outdated_accusation_does_not_confirm() -> None:
     """A suspicion of an incarnation already refuted is no evidence (SWIM §4.2)."""
-    book = a_book(a_member("b", 1), C, D, E)
-    book.hear(an_update(suspected(1), C), 1.0)
+    view = a_view(a_member("b", 1), C, D, E)
+    view.receive(an_update(suspected(1), C), 1.0)
 
-    book.hear(an_update(suspected(0), D), 1.0)
+    view.receive(an_update(suspected(0), D), 1.0)
 
-    assert 19.0 == book.next_suspicion()
+    assert 19.0 == view.next_suspicion()
 
 
 def test_suspicion_of_a_later_incarnation_starts_a_fresh_timer() -> None:
     """The old timer must not bury a member that refuted since (kinship; SWIM §4.2)."""
-    book = a_book(B, C, D, E)
+    view = a_view(B, C, D, E)
     for accuser in (C, D, E):
-        book.hear(an_update(suspected(0), accuser), 1.0)
+        view.receive(an_update(suspected(0), accuser), 1.0)
 
-    book.hear(an_update(suspected(1), C), 3.0)
+    view.receive(an_update(suspected(1), C), 3.0)
 
-    assert 21.0 == book.next_suspicion()
+    assert 21.0 == view.next_suspicion()
 
 
 # -- news of this member -------------------------------------------------------------------------
@@ -284,67 +284,67 @@ def test_suspicion_of_a_later_incarnation_starts_a_fresh_timer() -> None:
 @pytest.mark.parametrize("state", [SUSPECT, DEAD, LEFT])
 def test_refuted_accusation_raises_incarnation(state: MemberState) -> None:
     """Incarnation = accusation + 1, told at once; health is doubted (SWIM §4.2, Lifeguard §3.1)."""
-    book = a_book(B)
+    view = a_view(B)
 
-    book.hear(an_update(a_member("a", 4, state), B), 1.0)
+    view.receive(an_update(a_member("a", 4, state), B), 1.0)
 
-    assert a_member("a", 5) == book.local
-    assert 1 == book.awareness.score
-    assert [(B.address, an_update(a_member("a", 5)))] == sent(book.outputs, MemberUpdate)
+    assert a_member("a", 5) == view.local
+    assert 1 == view.awareness.score
+    assert [(B.address, an_update(a_member("a", 5)))] == sent(view.outputs, MemberUpdate)
 
 
 def test_outdated_accusation_is_not_refuted_again() -> None:
     """A stale suspicion does not raise the incarnation (foca incarnation_does_not_increase)."""
-    book = a_book(B)
-    book.hear(an_update(a_member("a", 4, SUSPECT), B), 1.0)
-    forget_outputs(book)
+    view = a_view(B)
+    view.receive(an_update(a_member("a", 4, SUSPECT), B), 1.0)
+    forget_outputs(view)
 
-    book.hear(an_update(a_member("a", 4, SUSPECT), C), 2.0)
+    view.receive(an_update(a_member("a", 4, SUSPECT), C), 2.0)
 
-    assert (5, 1) == (book.local.incarnation, book.awareness.score)
-    assert [] == book.outputs
+    assert (5, 1) == (view.local.incarnation, view.awareness.score)
+    assert [] == view.outputs
 
 
 def test_own_update_that_comes_back_is_ignored() -> None:
     """An echo of what this member said itself is no accusation."""
-    book = a_book(B)
+    view = a_view(B)
 
-    book.hear(an_update(A, B), 1.0)
+    view.receive(an_update(A, B), 1.0)
 
-    assert [] == book.outputs
+    assert [] == view.outputs
 
 
 def test_later_claim_to_be_alive_is_overtaken_without_doubt() -> None:
     """Own record wins over a foreign one of itself (memberlist TestAliveNode_Refute)."""
-    book = a_book(B)
+    view = a_view(B)
 
-    book.hear(an_update(replace(A, incarnation=7, weight=9), B), 1.0)
+    view.receive(an_update(replace(A, incarnation=7, weight=9), B), 1.0)
 
-    assert (8, 1) == (book.local.incarnation, book.local.weight)
-    assert 0 == book.awareness.score
+    assert (8, 1) == (view.local.incarnation, view.local.weight)
+    assert 0 == view.awareness.score
 
 
 def test_member_that_left_does_not_refute() -> None:
     """Leaving is final: no refutation follows the farewell."""
-    book = a_book(B)
-    book.say_farewell(1.0)
-    forget_outputs(book)
+    view = a_view(B)
+    view.leave(1.0)
+    forget_outputs(view)
 
-    book.hear(an_update(a_member("a", 9, DEAD), B), 2.0)
+    view.receive(an_update(a_member("a", 9, DEAD), B), 2.0)
 
-    assert (LEFT, 1) == (book.local.state, book.local.incarnation)
-    assert [] == book.outputs
+    assert (LEFT, 1) == (view.local.state, view.local.incarnation)
+    assert [] == view.outputs
 
 
 def test_announced_change_raises_the_incarnation() -> None:
     """Others take in a changed record only with a later incarnation (memberlist UpdateNode)."""
-    book = a_book(B)
+    view = a_view(B)
 
-    book.announce(1.0, leaving=True)
+    view.announce(1.0, leaving=True)
 
     announced = replace(A, incarnation=1, leaving=True)
-    assert announced == book.local
-    assert [(B.address, an_update(announced))] == sent(book.outputs, MemberUpdate)
+    assert announced == view.local
+    assert [(B.address, an_update(announced))] == sent(view.outputs, MemberUpdate)
 
 
 # -- leaving and dying ---------------------------------------------------------------------------
@@ -352,48 +352,48 @@ def test_announced_change_raises_the_incarnation() -> None:
 
 def test_leave_of_a_member_is_not_its_death() -> None:
     """A graceful leave is told apart from a crash (memberlist TestDeadNodeLeft)."""
-    book = a_book(B, C)
+    view = a_view(B, C)
 
-    book.hear(an_update(a_member("b", 1, LEFT)), 1.0)
+    view.receive(an_update(a_member("b", 1, LEFT)), 1.0)
 
-    assert LEFT == state_of(book, B)
-    assert [("member.left", B.id)] == notes(book.outputs)
+    assert LEFT == state_of(view, B)
+    assert [("member.left", B.id)] == notes(view.outputs)
 
 
 def test_left_member_is_not_suspected() -> None:
     """An accusation that comes after the leave is void: leaving is final."""
-    book = a_book(B, C)
-    book.hear(an_update(a_member("b", 1, LEFT)), 1.0)
-    forget_outputs(book)
+    view = a_view(B, C)
+    view.receive(an_update(a_member("b", 1, LEFT)), 1.0)
+    forget_outputs(view)
 
     for state in (SUSPECT, DEAD, ALIVE):
-        book.hear(an_update(a_member("b", 9, state), C), 2.0)
+        view.receive(an_update(a_member("b", 9, state), C), 2.0)
 
-    assert LEFT == state_of(book, B)
-    assert (None, []) == (book.next_suspicion(), book.outputs)
+    assert LEFT == state_of(view, B)
+    assert (None, []) == (view.next_suspicion(), view.outputs)
 
 
 def test_leave_ends_a_suspicion() -> None:
     """Who says goodbye is not buried when an older suspicion runs out."""
-    book = a_book(B, C)
-    book.hear(an_update(suspected(), C), 1.0)
+    view = a_view(B, C)
+    view.receive(an_update(suspected(), C), 1.0)
 
-    book.hear(an_update(a_member("b", 1, LEFT)), 2.0)
-    book.expire_suspicions(100.0)
+    view.receive(an_update(a_member("b", 1, LEFT)), 2.0)
+    view.expire_suspicions(100.0)
 
-    assert LEFT == state_of(book, B)
+    assert LEFT == state_of(view, B)
 
 
 @pytest.mark.parametrize(
-    ("others", "told"), [(1, 1), (FAREWELL_DIRECT_MAX - 1, FAREWELL_DIRECT_MAX - 1), (40, 8)]
+    ("others", "told"), [(1, 1), (LEAVE_DIRECT_MAX - 1, LEAVE_DIRECT_MAX - 1), (40, 8)]
 )
 def test_farewell_is_told_directly(others: int, told: int) -> None:
     """Everybody of a small cluster hears the leave first hand, else a few distinct ones."""
-    book = a_book(*(a_member(f"m{i}") for i in range(others)))
+    view = a_view(*(a_member(f"m{i}") for i in range(others)))
 
-    book.say_farewell(1.0)
+    view.leave(1.0)
 
-    farewells = sent(book.outputs, MemberUpdate)
+    farewells = sent(view.outputs, MemberUpdate)
     assert [an_update(a_member("a", 1, LEFT))] * told == [update for _, update in farewells]
     assert told == len({to for to, _ in farewells})
 
@@ -401,46 +401,46 @@ def test_farewell_is_told_directly(others: int, told: int) -> None:
 def test_each_buried_member_is_told_itself() -> None:
     """It may live and hear this: then it refutes (foca message_from_down_member_is_replied)."""
     doomed = [a_member(f"m{i}") for i in range(8)]
-    book = a_book(*doomed)
+    view = a_view(*doomed)
 
     for member in doomed:
-        book.bury(member, A.id, 1.0)
+        view.declare_dead(member, A.id, 1.0)
 
-    told = sent(book.outputs, MemberUpdate)
+    told = sent(view.outputs, MemberUpdate)
     assert all((m.address, an_update(replace(m, state=DEAD), A)) in told for m in doomed)
 
 
 def test_recently_dead_member_is_gossiped_to() -> None:
     """Gossip reaches the dead for a while, so the wrongly buried refute (memberlist C44)."""
-    book = a_book(C)
-    book.members.put(a_member("b", 0, DEAD), 1.0)
-    book.broadcasts.put(D.id, an_update(D))
+    view = a_view(C)
+    view.members.put(a_member("b", 0, DEAD), 1.0)
+    view.broadcasts.put(D.id, an_update(D))
 
-    book.gossip_round(31.0)
+    view.gossip_round(31.0)
 
-    assert {B.address, C.address} == {packet.to for packet in only(book.outputs, SendPacket)}
+    assert {B.address, C.address} == {packet.to for packet in only(view.outputs, SendPacket)}
 
 
 def test_long_dead_member_is_not_gossiped_to() -> None:
     """After gossip_to_dead_time nothing goes there any more (memberlist TestGossipToDead)."""
-    book = a_book(C)
-    book.members.put(a_member("b", 0, DEAD), 1.0)
-    book.broadcasts.put(D.id, an_update(D))
+    view = a_view(C)
+    view.members.put(a_member("b", 0, DEAD), 1.0)
+    view.broadcasts.put(D.id, an_update(D))
 
-    book.gossip_round(31.1)
+    view.gossip_round(31.1)
 
-    assert {C.address} == {packet.to for packet in only(book.outputs, SendPacket)}
+    assert {C.address} == {packet.to for packet in only(view.outputs, SendPacket)}
 
 
 def test_refutation_of_a_refused_death_discredits_refusals_for_a_while() -> None:
     """Who lives although its streams are refused has a firewall, not an empty port."""
-    book = a_book(B)
-    book.bury_refused(B, 1.0)
+    view = a_view(B)
+    view.declare_dead_on_refusal(B, 1.0)
 
-    book.hear(an_update(a_member("b", 1)), 2.0)
+    view.receive(an_update(a_member("b", 1)), 2.0)
 
     instants = (2.0, 1.9 + REFUSAL_DISTRUST, 2.0 + REFUSAL_DISTRUST)
-    assert [False, False, True] == [book.believes_refusals(B.id, now) for now in instants]
+    assert [False, False, True] == [view.trusts_refusals(B.id, now) for now in instants]
 
 
 # -- full state ----------------------------------------------------------------------------------
@@ -448,23 +448,23 @@ def test_refutation_of_a_refused_death_discredits_refusals_for_a_while() -> None
 
 def test_remote_death_counts_as_suspicion_only() -> None:
     """A death learnt by push-pull must be confirmed (memberlist mergeState, TestMergeState)."""
-    book = a_book(B, C)
+    view = a_view(B, C)
 
-    book.merge([a_member("b", 0, DEAD).to_record()], 1.0)
+    view.merge([a_member("b", 0, DEAD).to_record()], 1.0)
 
-    assert (SUSPECT, 4.0) == (state_of(book, B), book.next_suspicion())
+    assert (SUSPECT, 4.0) == (state_of(view, B), view.next_suspicion())
 
 
 def test_merge_takes_in_what_is_later() -> None:
     """Alive by incarnation, unknown ones join, implausible ones are skipped (memberlist C31)."""
-    book = a_book(a_member("b", 3), a_member("c", 3))
+    view = a_view(a_member("b", 3), a_member("c", 3))
     bad = msgspec.structs.replace(D.to_record(), seniority=0)
 
-    book.merge([a_member("b", 2).to_record(), bad, a_member("c", 4).to_record()], 1.0)
-    book.merge([E.to_record()], 1.0)
+    view.merge([a_member("b", 2).to_record(), bad, a_member("c", 4).to_record()], 1.0)
+    view.merge([E.to_record()], 1.0)
 
-    assert [0, 3, 4, 0] == [member.incarnation for member in book.members.all()]
-    assert (None, ALIVE) == (state_of(book, D), state_of(book, E))
+    assert [0, 3, 4, 0] == [member.incarnation for member in view.members.all()]
+    assert (None, ALIVE) == (state_of(view, D), state_of(view, E))
 
 
 STATES = st.sampled_from(MemberState)
@@ -480,42 +480,42 @@ def test_what_is_skipped_as_old_would_have_changed_nothing(
     about: Member, known: tuple[int, MemberState], told: tuple[int, MemberState]
 ) -> None:
     """Most of what is heard is old, and is not even taken apart; the twin takes it apart."""
-    book = a_book(C, D, E)
+    view = a_view(C, D, E)
     if about is A:
-        book.members.set_local(incarnation=known[0])
+        view.members.set_local(incarnation=known[0])
     else:
-        book.members.put(replace(about, incarnation=known[0], state=known[1]), 0.0)
+        view.members.put(replace(about, incarnation=known[0], state=known[1]), 0.0)
     news = replace(about, incarnation=told[0], state=told[1])
-    before = book.members.all()
+    before = view.members.all()
 
-    if book._is_old(news.to_record()):
-        book.learn(news, C.id, 1.0)
+    if view._is_old(news.to_record()):
+        view.learn(news, C.id, 1.0)
 
-        assert [] == book.outputs
-        assert before == book.members.all()
+        assert [] == view.outputs
+        assert before == view.members.all()
 
 
 def test_exchanges_bring_one_accuser_whoever_they_are_with() -> None:
     """Who hears of a suspicion by push-pull saw nothing; it does not accuse in its own name."""
-    book = a_book(B, C, D, E)
+    view = a_view(B, C, D, E)
 
     for _ in range(3):
-        book.merge([suspected().to_record()], 1.0)
+        view.merge([suspected().to_record()], 1.0)
 
     assert {B.id} == {
-        r.accuser for _, r in sent(book.outputs, MemberUpdate) if r.record.state == SUSPECT
+        r.accuser for _, r in sent(view.outputs, MemberUpdate) if r.record.state == SUSPECT
     }
-    assert not book.suspicions[B.id].confirm(B.id, 2.0)
-    assert book.suspicions[B.id].confirm(C.id, 2.0)
+    assert not view.suspicions[B.id].confirm(B.id, 2.0)
+    assert view.suspicions[B.id].confirm(C.id, 2.0)
 
 
 def test_own_death_in_a_merge_is_refuted() -> None:
     """The full state of another member is an update like any other."""
-    book = a_book(B)
+    view = a_view(B)
 
-    book.merge([a_member("a", 0, DEAD).to_record()], 1.0)
+    view.merge([a_member("a", 0, DEAD).to_record()], 1.0)
 
-    assert a_member("a", 1) == book.local
+    assert a_member("a", 1) == view.local
 
 
 # -- telling -------------------------------------------------------------------------------------
@@ -524,68 +524,68 @@ def test_own_death_in_a_merge_is_refuted() -> None:
 def test_small_cluster_is_told_at_once() -> None:
     """In a cluster of up to 8, news goes to everybody without waiting for the gossip timer."""
     others = [a_member(f"m{i}") for i in range(6)]
-    book = a_book(*others)
+    view = a_view(*others)
 
-    book.hear(an_update(B), 1.0)
+    view.receive(an_update(B), 1.0)
 
     everybody = {B.address, *(member.address for member in others)}
-    assert everybody == {to for to, _ in sent(book.outputs, MemberUpdate)}
+    assert everybody == {to for to, _ in sent(view.outputs, MemberUpdate)}
 
 
 def test_large_cluster_is_told_through_a_few() -> None:
     """A gossip round goes to `gossip_fanout` distinct members (memberlist GossipNodes)."""
-    book = a_book(*(a_member(f"m{i:02}") for i in range(20)))
+    view = a_view(*(a_member(f"m{i:02}") for i in range(20)))
 
-    book.hear(an_update(B), 1.0)
+    view.receive(an_update(B), 1.0)
 
-    assert 3 == len({packet.to for packet in only(book.outputs, SendPacket)})
+    assert 3 == len({packet.to for packet in only(view.outputs, SendPacket)})
 
 
 def test_packets_stay_below_the_limit_with_every_part() -> None:
     """Updates fill a packet up to its limit, the envelope included (memberlist UDPBufferSize)."""
     gossip = GossipConfig(packet_bytes_max=512)
-    book = a_book(B, gossip=gossip)
+    view = a_view(B, gossip=gossip)
     for i in range(50):
         member = a_member(f"n{i}" + "x" * (i % 20))
-        book.broadcasts.put(member.id, an_update(member))
+        view.broadcasts.put(member.id, an_update(member))
 
     for _ in range(60):
-        book.send(B, Ping(sequence=2**31, target=B.id))
+        view.send(B, Ping(sequence=2**31, target=B.id))
 
     sizes = [
         len(CODEC.seal(Packet(sender=A.id, parts=packet.parts)))
-        for packet in only(book.outputs, SendPacket)
+        for packet in only(view.outputs, SendPacket)
     ]
     assert 400 < max(sizes) <= 512
 
 
 def test_round_without_news_sends_nothing() -> None:
     """Gossip costs nothing while nothing happens."""
-    book = a_book(B, C)
+    view = a_view(B, C)
 
-    book.gossip_round(1.0)
+    view.gossip_round(1.0)
 
-    assert [] == book.outputs
+    assert [] == view.outputs
 
 
 def test_news_about_an_unreachable_address_is_told_to_the_others() -> None:
     """Who is told does not depend on whom the news is about."""
-    book = a_book(C, D)
+    view = a_view(C, D)
     moved = replace(B, address=Address("elsewhere:9"))
 
-    book.hear(an_update(moved), 1.0)
+    view.receive(an_update(moved), 1.0)
 
-    assert {C.address, D.address} <= {to for to, _ in sent(book.outputs, MemberUpdate)}
+    assert {C.address, D.address} <= {to for to, _ in sent(view.outputs, MemberUpdate)}
 
 
 def test_what_a_newcomer_is_told_it_tells_nobody() -> None:
     """All but the newcomer know it already; it tells of itself only."""
-    book = a_book()
+    view = a_view()
 
-    book.adopt([B.to_record(), C.to_record()], 1.0)
-    before = list(book.outputs)
-    book.announce(1.0)
+    view.adopt([B.to_record(), C.to_record()], 1.0)
+    before = list(view.outputs)
+    view.announce(1.0)
 
     assert [] == only(before, SendPacket)
-    assert {A.id} == {update.record.id for _, update in sent(book.outputs, MemberUpdate)}
-    assert [ALIVE, ALIVE] == [state_of(book, B), state_of(book, C)]
+    assert {A.id} == {update.record.id for _, update in sent(view.outputs, MemberUpdate)}
+    assert [ALIVE, ALIVE] == [state_of(view, B), state_of(view, C)]

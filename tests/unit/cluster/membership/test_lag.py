@@ -64,7 +64,7 @@ def test_a_stall_stands_in_the_own_record_and_is_no_change_of_the_members() -> N
     swim.handle(LoopStalled(2.0), 0.1)
     swim.tick(0.1)
 
-    assert (2.0, 0) == (swim.book.local.lag, len(swim.book.broadcasts))
+    assert (2.0, 0) == (swim.view.local.lag, len(swim.view.broadcasts))
     assert [] == only(swim.take_outputs(), MembersChanged)
 
 
@@ -80,7 +80,7 @@ def test_what_a_member_says_of_its_lag_outlasts_updates_about_it() -> None:
         news = replace(B, state=state, incarnation=incarnation)
         swim.handle(a_packet(C, an_update(news, C)), 0.2)
 
-    known = swim.book.members.get(B.id)
+    known = swim.view.members.get(B.id)
     assert known is not None
     assert (1, 2.0) == (known.incarnation, known.lag)
 
@@ -92,7 +92,7 @@ def test_the_lag_is_the_last_one_told() -> None:
     for lag in (2.0, 0.0):
         swim.handle(a_packet(replace(B, lag=lag), Ack(1)), 0.1)
 
-    assert [0.0] == [member.lag for member in swim.book.members.others()]
+    assert [0.0] == [member.lag for member in swim.view.members.others()]
 
 
 def test_nobody_speaks_for_this_member_or_for_strangers() -> None:
@@ -102,7 +102,7 @@ def test_nobody_speaks_for_this_member_or_for_strangers() -> None:
     for name in "az":
         swim.handle(a_packet(replace(a_member(name), lag=9.0), Ack(1)), 0.1)
 
-    assert [0.0, 0.0] == [member.lag for member in swim.book.members.all()]
+    assert [0.0, 0.0] == [member.lag for member in swim.view.members.all()]
 
 
 # -- waiting -------------------------------------------------------------------------------------
@@ -117,7 +117,7 @@ def test_a_slow_member_has_that_much_longer_to_answer() -> None:
     for at in (1.5, 3.49, 3.5, 3.99, 4.0):
         swim.tick(at)
         asked = len(only(swim.take_outputs(), StreamProbe))
-        seen.append((at, asked, state_of(swim.book, B) is SUSPECT))
+        seen.append((at, asked, state_of(swim.view, B) is SUSPECT))
 
     assert [(1.5, 0, False), (3.49, 0, False), (3.5, 1, False)] == seen[:3]
     assert [(3.99, 0, False), (4.0, 0, True)] == seen[3:]
@@ -160,7 +160,7 @@ def test_whatever_a_member_claims_it_has_five_intervals_longer_at_most(interval:
 def test_a_claim_does_not_hide_a_crash() -> None:
     """B says that it stalls for 12.7 s, and dies: it is suspected 1 + 5 s after its ping."""
     swim = a_swim(replace(B, lag=12.7), C, D)
-    swim.book.members.probe_next(B.id)
+    swim.view.members.probe_next(B.id)
     swim.tick(1.0)
 
     for at in (6.5, 7.0):

@@ -142,7 +142,7 @@ async def test_views_that_differ_are_exchanged_in_full(net: Net) -> None:
 async def test_a_difference_about_one_member_is_enough(net: Net, news: Member) -> None:
     """What is believed of the living is compared: state and incarnation of each."""
     a, _ = await net.start(A, C)
-    members = a._swim.book.members
+    members = a._swim.view.members
     before = members.digest()
 
     members.put(news, 1.0)
@@ -153,7 +153,7 @@ async def test_a_difference_about_one_member_is_enough(net: Net, news: Member) -
 async def test_those_who_are_gone_are_not_compared(net: Net) -> None:
     """Each member forgets them at an instant of its own, so views would differ for minutes."""
     a, _ = await net.start(A, C)
-    members = a._swim.book.members
+    members = a._swim.view.members
     before = members.digest()
 
     members.put(replace(D, state=DEAD), 1.0)
@@ -165,12 +165,12 @@ async def test_those_who_are_gone_are_not_compared(net: Net) -> None:
 async def test_about_a_suspect_equal_views_are_exchanged_too(net: Net) -> None:
     """That others suspect it, too, brings its death closer."""
     a, _ = await net.start(A, C)
-    book = a._swim.book
-    before = book.agrees(book.members.digest())
+    view = a._swim.view
+    before = view.agrees(view.members.digest())
 
-    book.suspect(C, A.id, 1.0)
+    view.suspect(C, A.id, 1.0)
 
-    assert (True, False) == (before, book.agrees(book.members.digest()))
+    assert (True, False) == (before, view.agrees(view.members.digest()))
 
 
 async def test_an_exchange_that_fails_is_over(net: Net) -> None:
@@ -218,7 +218,7 @@ async def test_members_are_counted_by_state(net: Net) -> None:
     """C44: a gauge for each state, beside the one of all that are live."""
     a, metrics = await net.start(A, B, C)
     for member, state in ((C, SUSPECT), (D, DEAD), (E, LEFT)):
-        a._swim.book.members.put(replace(member, state=state), 1.0)
+        a._swim.view.members.put(replace(member, state=state), 1.0)
 
     readings = metrics.snapshot()
 

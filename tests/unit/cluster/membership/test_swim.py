@@ -110,7 +110,7 @@ def test_acknowledged_probe_bothers_nobody_else() -> None:
     outputs = ask_relays(swim)
 
     assert ([], []) == (sent(outputs, PingRequest), only(outputs, StreamProbe))
-    assert [ALIVE, ALIVE] == [member.state for member in swim.book.members.others()]
+    assert [ALIVE, ALIVE] == [member.state for member in swim.view.members.others()]
 
 
 def test_numbers_of_probes_recur_and_are_still_answered() -> None:
@@ -134,7 +134,7 @@ def test_late_probe_asks_relays_and_the_stream() -> None:
 
     relays = sent(outputs, PingRequest)
     assert 3 == len({relay for relay, _ in relays} - {to, A.address})
-    target = next(member.id for member in swim.book.members.others() if member.address == to)
+    target = next(member.id for member in swim.view.members.others() if member.address == to)
     assert {PingRequest(ping.sequence, target, to)} == {request for _, request in relays}
     assert [StreamProbe(ping.sequence, target, to, 0.5)] == only(outputs, StreamProbe)
 
@@ -183,7 +183,7 @@ def test_answer_by_stream_saves_the_target() -> None:
     swim.handle(StreamAnswered(ping.sequence, alive=True, gone=False), 1.8)
     swim.tick(2.0)
 
-    assert ALIVE == state_of(swim.book, B)
+    assert ALIVE == state_of(swim.view, B)
     assert [("member.stream_only", B.id)] == notes(swim.take_outputs())
 
 
@@ -195,7 +195,7 @@ def test_acknowledgement_of_another_probe_is_ignored() -> None:
     swim.handle(a_packet(B, Ack(sequence=ping.sequence - 1)), 1.1)
     swim.tick(2.0)
 
-    assert SUSPECT == state_of(swim.book, B)
+    assert SUSPECT == state_of(swim.view, B)
 
 
 def test_member_that_answers_nobody_is_suspected_at_the_end_of_the_interval() -> None:
@@ -205,10 +205,10 @@ def test_member_that_answers_nobody_is_suspected_at_the_end_of_the_interval() ->
     ask_relays(swim)
 
     swim.tick(1.99)
-    before = state_of(swim.book, B)
+    before = state_of(swim.view, B)
     swim.tick(2.0)
 
-    assert (ALIVE, SUSPECT) == (before, state_of(swim.book, B))
+    assert (ALIVE, SUSPECT) == (before, state_of(swim.view, B))
     assert [("member.suspect", B.id)] == notes(swim.take_outputs())
 
 
@@ -232,7 +232,7 @@ def test_suspected_member_still_dies_when_nobody_confirms() -> None:
 
     swim.tick(5.0)
 
-    assert DEAD == state_of(swim.book, B)
+    assert DEAD == state_of(swim.view, B)
     assert ("member.dead", B.id) in notes(swim.take_outputs())
 
 
@@ -240,24 +240,24 @@ def test_failed_probe_of_a_suspect_confirms_it() -> None:
     """An own failed probe is independent evidence for what others suspect (Lifeguard §3.2)."""
     swim = a_swim(B, C, D, E)
     swim.handle(a_packet(C, an_update(a_member("b", 0, SUSPECT), C)), 0.1)
-    swim.book.members._probe_order = [B.id]
+    swim.view.members._probe_order = [B.id]
     begin_probe(swim)
 
     swim.tick(2.0)
 
-    assert pytest.approx(0.1 + 10.5) == swim.book.next_suspicion()
+    assert pytest.approx(0.1 + 10.5) == swim.view.next_suspicion()
 
 
 def test_member_that_left_during_its_probe_is_not_suspected() -> None:
     """A leave ends the probe's meaning (foca: membership changes mid-probe)."""
     swim = a_swim(B, C)
-    swim.book.members._probe_order = [B.id]
+    swim.view.members._probe_order = [B.id]
     begin_probe(swim)
 
     swim.handle(a_packet(C, an_update(a_member("b", 1, LEFT))), 1.2)
     swim.tick(2.0)
 
-    assert LEFT == state_of(swim.book, B)
+    assert LEFT == state_of(swim.view, B)
 
 
 def test_alone_nobody_is_probed() -> None:
@@ -280,7 +280,7 @@ def test_refused_stream_probe_buries_at_once() -> None:
 
     swim.handle(StreamAnswered(ping.sequence, alive=False, gone=True), 1.6)
 
-    assert DEAD == state_of(swim.book, B)
+    assert DEAD == state_of(swim.view, B)
 
 
 def test_unanswered_stream_probe_alone_buries_nobody() -> None:
@@ -291,7 +291,7 @@ def test_unanswered_stream_probe_alone_buries_nobody() -> None:
 
     swim.handle(StreamAnswered(ping.sequence, alive=False, gone=False), 1.6)
 
-    assert ALIVE == state_of(swim.book, B)
+    assert ALIVE == state_of(swim.view, B)
 
 
 def test_answer_to_a_stream_probe_never_made_is_ignored() -> None:
@@ -311,13 +311,13 @@ def test_refused_stream_is_verified_once_more_before_it_is_believed() -> None:
     swim.handle(Refused(B.address), 0.1)
 
     [probe] = only(swim.take_outputs(), StreamProbe)
-    assert (B.id, B.address, ALIVE) == (probe.member, probe.address, state_of(swim.book, B))
+    assert (B.id, B.address, ALIVE) == (probe.member, probe.address, state_of(swim.view, B))
 
 
 def test_refusals_of_a_member_that_refuted_one_are_no_evidence() -> None:
     """Its streams are blocked, not its port empty: packets decide for a while."""
     swim = a_swim(B)
-    swim.book.bury_refused(B, 0.1)
+    swim.view.declare_dead_on_refusal(B, 0.1)
     swim.handle(a_packet(B, an_update(a_member("b", 1))), 0.2)
     swim.take_outputs()
 
@@ -354,7 +354,7 @@ def test_ping_for_another_life_is_not_answered(target: str) -> None:
 def test_acknowledgement_carries_news() -> None:
     """Updates ride on acks (SWIM §4.1; memberlist TestSendMsg_Piggyback)."""
     swim = a_swim(B)
-    swim.book.broadcasts.put(C.id, an_update(C))
+    swim.view.broadcasts.put(C.id, an_update(C))
 
     swim.handle(a_packet(B, Ping(sequence=9, target=A.id)), 0.1)
 
@@ -425,7 +425,7 @@ def test_relay_ignores_a_target_it_does_not_know() -> None:
 def test_each_missing_nack_lowers_the_trust_in_oneself(nacks: int, score: int) -> None:
     """Silent relays hint that the fault is here (Lifeguard §3.1; memberlist MissedNack)."""
     swim = a_swim(B, C, D)
-    swim.book.members._probe_order = [B.id]
+    swim.view.members._probe_order = [B.id]
     _, ping = begin_probe(swim)
     ask_relays(swim)
 
@@ -433,7 +433,7 @@ def test_each_missing_nack_lowers_the_trust_in_oneself(nacks: int, score: int) -
         swim.handle(a_packet(relay, Nack(sequence=ping.sequence)), 1.9)
     swim.tick(2.0)
 
-    assert (score, SUSPECT) == (swim.book.awareness.score, state_of(swim.book, B))
+    assert (score, SUSPECT) == (swim.view.awareness.score, state_of(swim.view, B))
 
 
 def test_failed_probe_without_relays_lowers_the_trust_in_oneself() -> None:
@@ -443,25 +443,25 @@ def test_failed_probe_without_relays_lowers_the_trust_in_oneself() -> None:
 
     swim.tick(2.0)
 
-    assert 1 == swim.book.awareness.score
+    assert 1 == swim.view.awareness.score
 
 
 def test_answered_probe_restores_the_trust_in_oneself() -> None:
     """Each success takes one point off, and a repeated ack none (memberlist Awareness_Improved)."""
     swim = a_swim(B)
-    swim.book.awareness.add(3)
+    swim.view.awareness.add(3)
     _, ping = begin_probe(swim)
 
     swim.handle(a_packet(B, Ack(sequence=ping.sequence), Ack(sequence=ping.sequence)), 1.1)
 
-    assert 2 == swim.book.awareness.score
+    assert 2 == swim.view.awareness.score
 
 
 @pytest.mark.parametrize("score", [0, 1, 7])
 def test_doubtful_member_probes_more_slowly_and_waits_longer(score: int) -> None:
     """Interval and timeout times score + 1 (Lifeguard §3.1; memberlist Awareness_Degraded)."""
     swim = a_swim(B, C)
-    swim.book.awareness.add(score)
+    swim.view.awareness.add(score)
 
     begin_probe(swim)
 
@@ -477,7 +477,7 @@ def test_stalled_loop_lowers_the_trust_in_oneself() -> None:
 
     swim.handle(LoopStalled(3.0), 1.0)
 
-    assert 1 == swim.book.awareness.score
+    assert 1 == swim.view.awareness.score
 
 
 # -- timers --------------------------------------------------------------------------------------
@@ -503,7 +503,7 @@ def test_gossip_timer_runs_only_while_there_is_news() -> None:
     swim.tick(2.0)
     idle = swim.next_deadline()
 
-    swim.book.broadcasts.put(B.id, an_update(B))
+    swim.view.broadcasts.put(B.id, an_update(B))
     busy = swim.next_deadline()
 
     assert idle is not None
@@ -544,12 +544,12 @@ def test_peers_that_are_no_members_are_tried_again_and_again() -> None:
     """Configured peers are reached for ever: this is what heals a split."""
     config = ClusterConfig.lan(peers=("b:1", "z:1"))
     swim = Swim(A, config, CODEC, Random(7))
-    swim.book.members.put(B, 0.0)
+    swim.view.members.put(B, 0.0)
     swim.start(0.0)
 
     tried = []
     for second in range(3, 22):
-        swim.book.members.put(B, 0.0)
+        swim.view.members.put(B, 0.0)
         swim._rejoin(float(second))
         tried.append(only(swim.take_outputs(), StartExchange))
 
@@ -571,7 +571,7 @@ def test_full_state_of_another_member_is_merged() -> None:
 
     swim.handle(Exchanged([C.to_record(), A.to_record()]), 1.0)
 
-    assert [A, B, C] == swim.book.members.live()
+    assert [A, B, C] == swim.view.members.live()
 
 
 # -- leaving -------------------------------------------------------------------------------------
@@ -586,7 +586,7 @@ def test_intent_to_leave_is_announced_by_a_live_member() -> None:
     outputs = swim.take_outputs()
     announced = replace(A, incarnation=1, leaving=True)
     assert [(B.address, an_update(announced))] == sent(outputs, MemberUpdate)
-    assert (ALIVE, [MembersChanged()]) == (swim.book.local.state, only(outputs, MembersChanged))
+    assert (ALIVE, [MembersChanged()]) == (swim.view.local.state, only(outputs, MembersChanged))
 
 
 def test_farewell_stops_probing() -> None:
@@ -616,7 +616,7 @@ def test_healthy_members_never_suspect_each_other(count: int) -> None:
     mesh.run(120.0)
 
     assert [] == mesh.noted("member.suspect")
-    assert [0] * count == [swim.book.awareness.score for swim in mesh.swims.values()]
+    assert [0] * count == [swim.view.awareness.score for swim in mesh.swims.values()]
 
 
 def test_every_member_probes_every_other_within_two_rounds() -> None:
@@ -696,13 +696,13 @@ def test_lost_packets_are_bridged_by_streams() -> None:
 def test_suspected_member_that_lives_refutes_in_time() -> None:
     """A false suspicion is heard, refuted with a higher incarnation, and dropped (SWIM §4.2)."""
     mesh = Mesh(*"abc")
-    suspected = mesh.swims["b"].book.local
+    suspected = mesh.swims["b"].view.local
 
-    mesh.swims["a"].book.suspect(suspected, A.id, mesh.now)
+    mesh.swims["a"].view.suspect(suspected, A.id, mesh.now)
     mesh.run(0.1)
 
     assert everybody(mesh, ALIVE) == mesh.states(suspected)
-    assert 1 == mesh.swims["b"].book.local.incarnation
+    assert 1 == mesh.swims["b"].view.local.incarnation
 
 
 def test_member_cut_off_for_a_while_comes_back_with_the_same_life() -> None:
@@ -710,14 +710,14 @@ def test_member_cut_off_for_a_while_comes_back_with_the_same_life() -> None:
     mesh = Mesh(*"abcd", streams=False)
     mesh.isolate("d")
     mesh.run(40.0)
-    split = mesh.states(mesh.swims["d"].book.local)
+    split = mesh.states(mesh.swims["d"].view.local)
 
     mesh.cut.clear()
     mesh.run(40.0)
 
     assert {"a": DEAD, "b": DEAD, "c": DEAD, "d": ALIVE} == split
     for swim in mesh.swims.values():
-        assert everybody(mesh, ALIVE) == mesh.states(swim.book.local)
+        assert everybody(mesh, ALIVE) == mesh.states(swim.view.local)
 
 
 def test_leave_is_known_to_all_at_once_and_never_suspected() -> None:
@@ -741,9 +741,9 @@ def test_restarted_member_replaces_its_old_life_everywhere() -> None:
 
     reborn: Member = a_member("b", generation=2, seniority=9)
     swim = Swim(reborn, a_config(), CODEC, Random(3))
-    swim.book.members.put(a_member("a"), 0.0)
+    swim.view.members.put(a_member("a"), 0.0)
     mesh.add("b", swim)
-    swim.book.announce(mesh.now)
+    swim.view.announce(mesh.now)
     mesh.run(5.0)
 
     assert everybody(mesh, ALIVE) == mesh.states(reborn)

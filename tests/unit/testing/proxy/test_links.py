@@ -10,7 +10,7 @@ import pytest
 
 from cache.cluster.ids import Address
 from cache.testing.proxy import Proxies
-from cache.testing.proxy.dialler import Counter, RemoteGuide
+from cache.testing.proxy.dialler import RemoteGuide, RouteServer
 from cache.testing.proxy.links import Links, OwnStreams, Route, toxics_for
 from cache.testing.proxy.switch import Switch, unwrap, wrap
 
@@ -236,8 +236,8 @@ async def test_packets_pass_the_switch_under_the_faults_of_their_direction(
 
 
 async def test_a_member_elsewhere_asks_the_same_questions(links: Links, proxies: Proxies) -> None:
-    counter = Counter(links, STRANGER)
-    guide = RemoteGuide(await counter.open(), 3)
+    server = RouteServer(links, STRANGER)
+    guide = RemoteGuide(await server.open(), 3)
     here = Address("127.0.0.1:14")
 
     assert STRANGER == await guide.listening(here)
@@ -245,6 +245,6 @@ async def test_a_member_elsewhere_asks_the_same_questions(links: Links, proxies:
     assert Route("via", Address(proxies.get("3-0").listen)) == await guide.route(A, is_first=True)
     links.set_cuts([(3, 0)])
     assert Route("wait") == await guide.route(A, is_first=True)
-    await counter.close()
+    await server.close()
     with pytest.raises(ConnectionRefusedError):
         await guide.route(A, is_first=True)
