@@ -94,7 +94,6 @@ class _Verification:
 
     member: MemberId
     address: Address
-    by_refusal: bool = field(default=False)
 
 
 class Swim:
