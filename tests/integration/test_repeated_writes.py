@@ -107,7 +107,7 @@ async def test_a_request_that_was_over_is_refused(cluster: TestCluster) -> None:
     later = Set("users", partition_of(cluster), encode_key(KEY), encode_value(1), NEVER, 9, 9)
     await send(cluster, later)
 
-    with pytest.raises(IndeterminateError, match="is over"):
+    with pytest.raises(IndeterminateError, match="stopped waiting"):
         await send(cluster, set_of(cluster, 2, number=8))
     reply = await send(cluster, set_many_of(cluster, 2))
 

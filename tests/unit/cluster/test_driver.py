@@ -97,7 +97,7 @@ async def test_all_calls_of_a_run_share_one_instant() -> None:
 
 
 async def test_outputs_are_carried_out_in_order() -> None:
-    """The shell carries out what the machine returns, in list order (machine.py)."""
+    """The shell carries out what the machine returns, in list order."""
     rig = Rig()
 
     rig.driver.post("one")

@@ -127,8 +127,8 @@ def rows(replicas: list[int], joining: list[int], epoch: int = 1) -> dict[str, o
     ("changes", "complaint"),
     [
         pytest.param({"rows": []}, "has 0 rows", id="row count"),
-        pytest.param(rows([2], []), "no member", id="index too high"),
-        pytest.param(rows([-1], []), "no member", id="index negative"),
+        pytest.param(rows([2], []), "not a member", id="index too high"),
+        pytest.param(rows([-1], []), "not a member", id="index negative"),
         pytest.param(rows([0, 0], []), "twice in a row", id="two copies on one member"),
         pytest.param(rows([0], [0]), "twice in a row", id="complete and joining"),
         pytest.param(rows([0], [], -1), "epoch -1", id="epoch negative"),
