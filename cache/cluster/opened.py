@@ -13,12 +13,10 @@ import logging
 import math
 import os
 import socket
-import threading
 import zlib
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any, Final, Generic, Protocol, Self, TypeVar
 
 from cache.cluster.config import ClusterConfig
@@ -155,10 +153,7 @@ class OpenedCache(ForwardingCache[V], Generic[V, L]):
             _Life[L]
         ] = []  # in a child: kept, lest the end of their tasks be reported
         self._is_child = False
-        self._has_forked = False  # so that a relative may have taken the port
-        self._lock = threading.Lock()  # guards `_hits_here`
-        self._hits_here = 0
-        watch(self, OpenedCache._in_child, in_parent=OpenedCache._in_parent)
+        watch(self, OpenedCache._in_child)
 
     def __repr__(self) -> str:
         state = "closed" if self._closed else "not open" if self._open_map is None else "open"
@@ -255,12 +250,8 @@ class OpenedCache(ForwardingCache[V], Generic[V, L]):
         for name in BOUND:
             self.__dict__.pop(name, None)
 
-    def _in_parent(self) -> None:
-        self._has_forked = True
-
     def _in_child(self) -> None:
-        self._is_child = self._has_forked = True
-        self._lock = threading.Lock()
+        self._is_child = True
         if self._life is not None:
             self._parents.append(self._life)
             self._end(self._life)
@@ -297,12 +288,7 @@ class OpenedCache(ForwardingCache[V], Generic[V, L]):
         See `MapAccess.read_here` for why that is safe.
         """
         opened = self._open_map
-        found = None if opened is None else opened._access.read_here(key)
-        if opened is None or found is None:
-            return missing
-        with self._lock:
-            self._hits_here += 1
-        return opened._value_of(key, found)
+        return missing if opened is None else opened.read_here(key, missing)
 
     # -- operations before the map is open -----------------------------------------------------------
 
@@ -344,8 +330,7 @@ class OpenedCache(ForwardingCache[V], Generic[V, L]):
         """Return what this member did with the map since it opened, and what it holds as owner."""
         if self._open_map is None:
             return NOTHING
-        counted = self._open_map.stats()
-        return replace(counted, hits=counted.hits + self._hits_here)
+        return self._open_map.stats()
 
 
 class ClusterCache(OpenedCache[V, Node]):
