@@ -1,7 +1,7 @@
-"""Fixtures for tests of applications: `frozen_clock`, `local_cache`, `cache_cluster`.
+"""Fixtures for application tests: `frozen_clock`, `local_cache`, `cache_cluster`.
 
-Pytest loads this module in every project of an environment, also in one that has a module `cache` of its own.
-So it stands outside the package, and imports nothing of it before a test asks for a fixture.
+Pytest loads this plugin in every project of an environment, even in one that has its own module `cache`.
+The plugin therefore lies outside the package, and imports it only when a test requests a fixture.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture
 def frozen_clock() -> FrozenClock:
-    """A clock that stands still until `frozen_clock.advance(seconds)`."""
+    """A clock that moves only with `frozen_clock.advance(seconds)`."""
     _check_not_hidden()
     from cache.clock import FrozenClock  # noqa: PLC0415  See the module's docstring.
 
@@ -47,7 +47,7 @@ def frozen_clock() -> FrozenClock:
 
 @pytest.fixture
 def local_cache(frozen_clock: FrozenClock) -> LocalCache[Any]:
-    """An empty `LocalCache` whose time goes by `frozen_clock`."""
+    """An empty `LocalCache` that uses `frozen_clock`."""
     # Any: the test decides what it stores.
     _check_not_hidden()
     from cache.local import LocalCache  # noqa: PLC0415  See the module's docstring.
@@ -59,10 +59,10 @@ def local_cache(frozen_clock: FrozenClock) -> LocalCache[Any]:
 def cache_cluster() -> ClusterMaker:
     """Starts clusters of real nodes in this process.
 
-    Use it as `async with cache_cluster(3, replica_count=2) as cluster:`; keyword arguments are fields of
-    `ClusterConfig`, and `faults=True` lets `cut`, `isolate`, `link` and their like work. `cluster.member(0)`
-    has a `.node`; the rest is `cache.testing.TestCluster`: add, kill, drain and restart members, see who
-    holds what.
+    Use it as `async with cache_cluster(3, replica_count=2) as cluster:`. Keyword arguments are fields of
+    `ClusterConfig`. `faults=True` enables network faults such as `cut`, `isolate` and `link`.
+    `cluster.member(0).node` is the first node. See `cache.testing.TestCluster` for how to add, kill, drain,
+    restart and inspect members.
     """
     _check_not_hidden()
     from cache.cluster import ClusterConfig  # noqa: PLC0415  See the module's docstring.

@@ -1,6 +1,6 @@
 """An embedded, clustered cache and data grid: `cache.open("cluster://127.0.0.1:7400/users")`.
 
-What is more than a name is imported when it is first used, so that `import cache` takes no time.
+Most names are imported on first use, so that `import cache` is fast.
 """
 
 from typing import TYPE_CHECKING
@@ -110,7 +110,7 @@ def __getattr__(name: str) -> object:
     }
     if name not in homes:
         raise AttributeError(f"module 'cache' has no attribute {name!r}")
-    from importlib import import_module  # noqa: PLC0415  # as late as the rest
+    from importlib import import_module  # noqa: PLC0415  # Keeps `import cache` fast.
 
     module, own_name = homes[name]
     found: object = getattr(import_module(module), own_name)

@@ -1,9 +1,8 @@
-"""Choosing between a module as Python runs it and the same module compiled.
+"""Chooses between the pure Python and the compiled version of a module.
 
-What `SOURCES` names can be compiled (`cache.compiling`). A compiled module's name holds the digest of the
-source it was made from, and the one that belongs to the source that is here is asked for. So a source
-that changed since is not shadowed: its digest is another, nothing of that name is there, and Python runs it.
-The same holds for another version of Python, whose modules have another suffix.
+`cache.compiling` compiles the modules in `SOURCES`. A compiled module's name contains the digest of its
+source, so an outdated build never shadows a changed source. Builds for other Python versions are ignored too,
+because their file suffix differs.
 """
 
 from __future__ import annotations
@@ -20,31 +19,31 @@ SOURCES: Final = ("cache.cluster.replication.owned_reads",)
 """Modules that can be compiled."""
 
 PURE_VARIABLE: Final = "CACHEGRID_PURE"
-"""Environment variable: "1" has Python run everything."""
+"""Environment variable that disables compiled modules when set to "1"."""
 
 FOLDER: Final = "_compiled"
-"""Where compiled modules are, in this package."""
+"""The folder of compiled modules in this package."""
 
 DIGEST_CHARACTERS: Final = 16
 
 TOO_NEW: Final = (3, 12)
-"""From this Python on nothing compiled is used: awaited reads would be slower than Python's own, and their
+"""First Python version that uses no compiled modules. Awaited reads would be slower there, and compiled
 coroutines raise a `DeprecationWarning` when they are cancelled (docs/internals/decisions/0013)."""
 
 
 class Choice(NamedTuple):
-    """One of the two, and why."""
+    """The chosen version of a module."""
 
     module: ModuleType
     is_compiled: bool
     reason: str
-    """Why it is not compiled, for people; "" if it is."""
+    """Explains why the module is not compiled; empty if it is."""
 
 
 def choose(name: str, python: tuple[int, int] = sys.version_info[:2]) -> Choice:
-    """Return the module of that name, compiled if that is there, wanted and of use, else as it is."""
-    # Besides the command line the one place that reads the environment: modules are chosen while they are
-    # imported, before there is a configuration that could say so.
+    """Import the compiled module `name` if it is available, enabled and faster, or else the pure one."""
+    # This setting is an environment variable because modules are chosen at import time, before any
+    # configuration exists.
     if os.environ.get(PURE_VARIABLE, "") not in ("", "0"):
         return Choice(importlib.import_module(name), False, f"{PURE_VARIABLE} is set")
     if python >= TOO_NEW:
@@ -58,12 +57,12 @@ def choose(name: str, python: tuple[int, int] = sys.version_info[:2]) -> Choice:
     except ModuleNotFoundError:
         reason = "not compiled, or from another source or for another Python"
     except ImportError as error:
-        reason = f"what was compiled does not load: {error}"
+        reason = f"the compiled module does not load: {error}"
     return Choice(importlib.import_module(name), False, reason)
 
 
 def too_new(python: tuple[int, int]) -> str:
-    """Return why nothing compiled is used on a Python."""
+    """Return the reason why this Python version uses no compiled modules."""
     return f"on Python {python[0]}.{python[1]} awaited reads would be slower compiled; use one below 3.12"
 
 

@@ -1,8 +1,7 @@
-"""The event loop that blocking code lends itself: one for the process, in a thread, made on first use.
+"""The background event loop for blocking code: one per process, in a thread, started on first use.
 
-`SyncCache` crosses to it for whatever needs a loop. The thread is a daemon and ends with the interpreter;
-what was adopted is closed first. A forked child has none of its parent's threads, and gets a loop of its
-own.
+`SyncCache` runs operations there that need a loop. The thread is a daemon. When the interpreter exits, it
+closes the adopted caches and stops. A forked child starts its own loop.
 """
 
 from __future__ import annotations
@@ -27,18 +26,19 @@ logger = logging.getLogger(__name__)
 R = TypeVar("R")
 
 EXIT_TIMEOUT: Final = 25.0
-"""Seconds that caches may take to close when the interpreter ends: members hand their entries over, or write
-them to dumps. Below the 30 s after which gunicorn and Kubernetes kill a process."""
+"""Seconds that caches may take to close at exit, while members migrate their entries or write dumps. It is
+below the 30 s after which gunicorn and Kubernetes kill a process.
+"""
 
 STOP_MARGIN: Final = 1.0
-"""Seconds for the loop itself to end after that."""
+"""Seconds that the loop may take to stop after `EXIT_TIMEOUT`."""
 
 
 class Closable(Protocol):
-    """What can be adopted."""
+    """A cache that the background loop can close at exit."""
 
     async def close(self) -> None:
-        """End; idempotent."""
+        """Close the cache. Idempotent."""
         ...
 
 
@@ -58,12 +58,12 @@ class LoopThread:
         self._adopted: WeakSet[Closable] = WeakSet()
 
     def _forked(self) -> None:
-        # The parent's loop is kept: at its end it would complain that nobody closed it.
+        # Keep a reference to the parent's loop, because its finalizer would warn that it was not closed.
         self._inherited = self._loop
         self._renew()
 
     def loop(self) -> asyncio.AbstractEventLoop:
-        """Return the loop, running."""
+        """Return the loop, starting it if necessary."""
         with self._lock:
             if self._loop is None or self._loop.is_closed():
                 ready = threading.Event()
@@ -96,11 +96,11 @@ class LoopThread:
         self._adopted.clear()
 
     def adopt(self, cache: Closable) -> None:
-        """Close a cache that lives on this loop before the interpreter ends, if it is still there."""
+        """Register a cache on this loop to be closed at exit. The reference is weak."""
         self._adopted.add(cache)
 
     def stop(self) -> None:
-        """Close what was adopted and end the thread; a later call of `loop` starts another."""
+        """Close the adopted caches and stop the thread. A later call of `loop` starts a new one."""
         thread, loop, stopping = self._thread, self._loop, self._stopping
         if thread is None or loop is None or stopping is None:
             return
@@ -120,15 +120,15 @@ async def _close(cache: Closable) -> None:
 
 @functools.cache
 def loop_thread() -> LoopThread:
-    """Return the process's one."""
+    """Return the `LoopThread` of this process."""
     return LoopThread()
 
 
 def check_may_wait(target: asyncio.AbstractEventLoop) -> None:
-    """Refuse to wait for `target` on a thread whose own event loop would stand still meanwhile.
+    """Check that this thread may block until the loop `target` has run a call.
 
     Raises:
-        WrongLoopError: an event loop runs here, or `target` does not run at all.
+        WrongLoopError: an event loop runs in this thread, or `target` is not running.
     """
     running = asyncio._get_running_loop()
     if running is target:
@@ -138,18 +138,18 @@ def check_may_wait(target: asyncio.AbstractEventLoop) -> None:
         )
     if running is not None:
         raise WrongLoopError(
-            "a blocking call would hold up the event loop that runs in this thread; await the async "
+            "a blocking call would block the event loop that runs in this thread; await the async "
             "cache here (`cache.open`), or make the call with `asyncio.to_thread`"
         )
     if not target.is_running():
-        raise WrongLoopError("the event loop that the cache lives on does not run")
+        raise WrongLoopError("the cache's event loop is not running")
 
 
 def wait_for(future: concurrent.futures.Future[R]) -> R:
-    """Return the result of what runs on a loop; whatever ends the wait early ends that, too.
+    """Wait for a coroutine on another thread's loop and return its result. An interruption cancels it.
 
     Raises:
-        ClosedError: the loop ended.
+        ClosedError: the loop stopped.
     """
     try:
         return future.result()
@@ -166,10 +166,10 @@ def submit(
     *args: object,
     **kwargs: object,
 ) -> concurrent.futures.Future[R]:
-    """Begin a coroutine on a loop that runs in another thread.  Any: what coroutines send and yield.
+    """Start a coroutine on a loop that runs in another thread.
 
     Raises:
-        ClosedError: the loop ended.
+        ClosedError: the loop stopped.
     """
     coroutine = method(*args, **kwargs)
     try:

@@ -1,8 +1,8 @@
-"""Time as the library sees it: two readings, injected everywhere.
+"""The clocks that the library receives by injection.
 
-`monotonic()` orders events and measures durations inside one process, those included for which the machine
-was suspended: a laptop that resumes finds ended what has ended. `wall()` is used only for version stamps
-(hybrid logical clocks) and durable timers, and may jump.
+`monotonic()` orders events and measures durations within one process. It includes time during which the
+machine was suspended, so entries also expire while a laptop sleeps. `wall()` may jump, and is used only for
+version timestamps (hybrid logical clocks) and durable timers.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Protocol
 
 
 class Clock(Protocol):
-    """Seconds of the injected clock."""
+    """A source of monotonic and wall time, in seconds."""
 
     def monotonic(self) -> float:
         """Return seconds that never go back; the origin is arbitrary."""
@@ -40,9 +40,9 @@ class SystemClock:
 
 
 class FrozenClock:
-    """A clock that stands still until it is moved, for tests of what depends on time.
+    """A clock for tests that moves only with `advance`.
 
-    `LocalCache(clock=FrozenClock())` sees a move at once.
+    A `LocalCache` that uses it sees the new time immediately.
     """
 
     def __init__(self, wall: float = 1_700_000_000.0) -> None:
@@ -51,18 +51,18 @@ class FrozenClock:
         self._listeners: list[Callable[[], None]] = []
 
     def monotonic(self) -> float:
-        """Return the seconds that the clock was moved on by."""
+        """Return the total seconds advanced."""
         return self._elapsed
 
     def wall(self) -> float:
-        """Return the wall clock's start and the seconds that it was moved on by."""
+        """Return the initial wall time plus the total seconds advanced."""
         return self._wall + self._elapsed
 
     def advance(self, seconds: float) -> None:
-        """Move on.
+        """Move the clock forward by `seconds`.
 
         Raises:
-            ValueError: `seconds` is negative; time does not go back.
+            ValueError: `seconds` is negative.
         """
         if seconds < 0:
             raise ValueError(f"seconds={seconds}: a monotonic clock does not go back")
@@ -71,5 +71,5 @@ class FrozenClock:
             listener()
 
     def on_advance(self, listener: Callable[[], None]) -> None:
-        """Call `listener` after every move."""
+        """Call `listener` after every `advance`."""
         self._listeners.append(listener)

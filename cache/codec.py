@@ -1,8 +1,8 @@
-"""Keys and values to bytes and back. No pickle: decoding never runs code.
+"""Encodes and decodes keys and values. Decoding never runs code, because it does not use pickle.
 
-A key is one tag byte (`s` text, `b` bytes, `i` whole number) and its canonical form. A value is one
-tag byte: 0 and the bytes themselves, untouched, or 1 and MessagePack. A value with tags is 2, the length of
-the tags in two bytes, the tags as MessagePack, and then the value as above.
+A key is one type byte (`s` text, `b` bytes, `i` integer) followed by its canonical form. A value is 0
+followed by raw bytes, or 1 followed by MessagePack. A value with tags is 2, the length of the tags in two
+bytes, the tags as MessagePack, and then the encoded value.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ RAW_TAG: Final = 0
 PACKED: Final = b"\x01"
 TAGGED: Final = b"\x02"
 SIGNED: Final = b"\x03"
-"""Only a serializer that knows the keys reads these, see `serializers.py`."""
+"""Marks a signed pickle, which only `SignedPickle` decodes."""
 TAGS_LENGTH_BYTES: Final = 2
 DEPTH_MAX: Final = 100
-"""Levels of lists and maps inside one value."""
+"""Maximum nesting of lists and maps that is searched to explain an encoding error."""
 
 
 def encode_key(key: str | bytes | int) -> bytes:
@@ -54,27 +54,27 @@ def encode_key(key: str | bytes | int) -> bytes:
 
 
 def encode_keys(keys: Iterable[str | bytes | int]) -> list[bytes]:
-    """Return the canonical bytes of many keys, texts without a call for each.
+    """Return the canonical bytes of many keys. Text keys are encoded in bulk.
 
     Raises:
-        CodecError: as `encode_key`.
+        CodecError: see `encode_key`.
     """
     given = list(keys)
     if set(map(type, given)) == {str}:
         try:
             encoded = ("s" + "\0s".join(cast("list[str]", given))).encode().split(b"\0")
         except UnicodeEncodeError:
-            encoded = []  # Below it is said which one that is.
-        if len(encoded) == len(given):  # Else there is a NUL in one of them.
+            encoded = []  # `encode_key` below reports the invalid key.
+        if len(encoded) == len(given):  # Otherwise a key contains NUL.
             return encoded
     return [encode_key(key) for key in given]
 
 
 def decode_items(encoded: Iterable[tuple[K, bytes | None]]) -> dict[K, object]:
-    """Return the values of many keys, without those that have none; plain bytes without a call for each.
+    """Decode the values of many keys, omitting keys without a value. Raw bytes take a fast path.
 
     Raises:
-        CodecError: as `decode_value`.
+        CodecError: see `decode_value`.
     """
     return {
         key: one[1:] if one and one[0] == RAW_TAG else decode_value(one)
@@ -84,10 +84,10 @@ def decode_items(encoded: Iterable[tuple[K, bytes | None]]) -> dict[K, object]:
 
 
 def decode_key(encoded: bytes) -> str | bytes | int:
-    """Return the key of its canonical bytes; the inverse of `encode_key`.
+    """Decode a key; the inverse of `encode_key`.
 
     Raises:
-        CodecError: the bytes are no encoded key.
+        CodecError: the bytes are not an encoded key.
     """
     tag, body = encoded[:1], encoded[1:]
     try:
@@ -130,10 +130,10 @@ def encode_value(value: object) -> bytes:
 
 
 def decode_value(encoded: bytes) -> object:
-    """Return the value of its bytes; the inverse of `encode_value` (tuples come back as lists).
+    """Decode a value; the inverse of `encode_value`, except that tuples become lists.
 
     Raises:
-        CodecError: the bytes are no encoded value.
+        CodecError: the bytes are not an encoded value.
     """
     if encoded and encoded[0] == RAW_TAG:
         return encoded[1:]
@@ -161,7 +161,7 @@ def untagged(encoded: bytes) -> bytes:
     """Return an encoded value without its tags.
 
     Raises:
-        CodecError: the bytes are no encoded value.
+        CodecError: the bytes are not an encoded value.
     """
     return _split(encoded)[1] if encoded[:1] == TAGGED else encoded
 
@@ -170,7 +170,7 @@ def tags_of(encoded: bytes) -> list[str]:
     """Return the tags of a value.
 
     Raises:
-        CodecError: the bytes are no encoded value.
+        CodecError: the bytes are not an encoded value.
     """
     if encoded[:1] != TAGGED:
         return []
@@ -179,12 +179,12 @@ def tags_of(encoded: bytes) -> list[str]:
     except (ValueError, msgpack.exceptions.UnpackException) as error:
         raise CodecError(f"damaged tags: {error}") from error
     if not isinstance(tags, list) or not all(isinstance(tag, str) for tag in tags):
-        raise CodecError("damaged tags: no list of texts")
+        raise CodecError("damaged tags: not a list of strings")
     return tags
 
 
 def has_tag(encoded: bytes, tags: AbstractSet[str]) -> bool:
-    """Return whether a value bears one of `tags`; a damaged one bears none."""
+    """Return whether an encoded value has one of `tags`; False if it is damaged."""
     if encoded[:1] != TAGGED:
         return False
     try:
@@ -194,7 +194,7 @@ def has_tag(encoded: bytes, tags: AbstractSet[str]) -> bool:
 
 
 def with_tags_of(held: bytes, encoded: bytes) -> bytes:
-    """Return an encoded value without tags, with those of the value `held`."""
+    """Return the untagged value `encoded` with the tags of the value `held`."""
     if held[:1] != TAGGED:
         return encoded
     tags, _ = _split(held)
@@ -202,18 +202,18 @@ def with_tags_of(held: bytes, encoded: bytes) -> bytes:
 
 
 def _split(encoded: bytes) -> tuple[bytes, bytes]:
-    """Return tags and value of the bytes of a value with tags."""
+    """Split a tagged value into its encoded tags and its encoded value."""
     start = 1 + TAGS_LENGTH_BYTES
     end = start + int.from_bytes(encoded[1:start], "big")
     if end >= len(encoded) or encoded[end : end + 1] == TAGGED:
-        raise CodecError("damaged value: its tags do not end")
+        raise CodecError("damaged value: its tags are malformed")
     return encoded[start:end], encoded[end:]
 
 
 def _unpack(packed: bytes) -> object:
     try:
         return msgpack.unpackb(packed, raw=False, strict_map_key=False)
-    except TypeError:  # A map whose keys are tuples: they come as lists, which are no keys.
+    except TypeError:  # Tuple keys of a map decode as lists, which are not hashable.
         return msgpack.unpackb(
             packed, raw=False, strict_map_key=False, object_pairs_hook=_with_tuple_keys
         )
@@ -259,7 +259,7 @@ def _explain(value: object, path: str, depth: int) -> str | None:
         inner = ((f"{path}.{key}", item) for key, item in value.items())
     else:
         return (
-            f"{path}: {type(value).__name__} is no MessagePack type; store plain data, for example "
+            f"{path}: {type(value).__name__} is not a MessagePack type; store plain data, for example "
             'isoformat() or model_dump(mode="json"). A cache opened with serializer=SignedPickle(key) '
             "takes other objects, too"
         )

@@ -1,9 +1,10 @@
-"""Compiling what `cache.accelerator` names: `python -m cache.compiling`, in a checkout `./task accelerate`.
+"""Compiles the modules in `accelerator.SOURCES`: `python -m cache.compiling`, or `./task accelerate`.
 
-Makes `_compiled/` in this package, with one extension module for each source, for the Python that runs this;
-those of other sources are taken away. `--remove` takes all away. Needs mypy, setuptools, a C compiler and
-Python's headers. What is compiled is the very source, but for a decorator that lets classes that are not
-compiled extend those that are; mypy is shown no other file, so that nothing else is compiled in.
+It writes one extension module per source to `_compiled/` in this package, for the running Python, and removes
+outdated ones. `--remove` removes all of them. It needs mypy, setuptools, a C compiler and Python's headers.
+
+The source is compiled unchanged, except for a decorator that allows interpreted subclasses. mypy sees no
+other file, so nothing else is compiled in.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from cache.accelerator import FOLDER, SOURCES, TOO_NEW, compiled_name, source_of
 from cache.errors import ConfigError
 
 REQUIREMENTS: Final = ("mypy[mypyc]>=2.4", "setuptools>=65")
-"""What has to be installed."""
+"""Packages needed for compiling."""
 
 SUFFIX: Final[str] = sysconfig.get_config_var("EXT_SUFFIX")
 
@@ -31,20 +32,20 @@ EXTENSIBLE: Final = (
     "@mypyc_attr(allow_interpreted_subclasses=True)\n"
     "class "
 )
-"""Takes the place of the two empty lines before a class: the numbers of lines stay what they are."""
+"""Replaces the two blank lines before a class, so that line numbers do not change."""
 
 HERE: Final = Path(__file__).with_name(FOLDER)
 
 
 def compile_sources(folder: Path = HERE) -> list[Path]:
-    """Compile what can be into a folder, and take away what was compiled there before; return the files.
+    """Compile all sources into `folder`, remove older builds there, and return the new files.
 
-    Each is put in its place whole, so that a process that starts meanwhile finds it or does not.
+    Each file is replaced atomically, so a starting process never loads a partial one.
 
     Raises:
         ConfigError: mypy, setuptools, a C compiler or Python's headers are missing, or this Python is too new
-            to gain from it.
-        SystemExit: mypy found an error, which it has written.
+            to benefit.
+        SystemExit: mypy found an error and printed it.
     """
     if sys.version_info[:2] >= TOO_NEW:
         raise ConfigError(f"cannot compile: {too_new(sys.version_info[:2])}")
@@ -63,7 +64,7 @@ def compile_sources(folder: Path = HERE) -> list[Path]:
 
 
 def remove(folder: Path = HERE, but: Sequence[str] = ()) -> None:
-    """Take away what was compiled for this Python, except the files of those names."""
+    """Remove the modules compiled for this Python, except the files named in `but`."""
     for path in folder.glob(f"*{SUFFIX}"):
         if path.name not in but:
             path.unlink()
@@ -71,7 +72,7 @@ def remove(folder: Path = HERE, but: Sequence[str] = ()) -> None:
 
 def _compile(name: str, source: str, scratch: Path) -> Path:
     """Compile a source under a name, in an empty folder; return the extension module."""
-    try:  # Where nothing is compiled they may be missing.
+    try:  # These packages are optional.
         from mypyc.build import mypycify  # noqa: PLC0415
         from setuptools import Distribution  # noqa: PLC0415
         from setuptools.errors import BaseError, CCompilerError  # noqa: PLC0415
@@ -91,13 +92,13 @@ def _compile(name: str, source: str, scratch: Path) -> Path:
             command.run()
         except (BaseError, CCompilerError) as error:
             raise ConfigError(
-                f"cannot compile {name}: {error}; it takes a C compiler and the headers of Python"
+                f"cannot compile {name}: {error}; install a C compiler and the headers of Python"
             ) from error
     return scratch / "built" / f"{name}{SUFFIX}"
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Do what the command line says."""
+    """Run the command line."""
     parser = argparse.ArgumentParser(prog="python -m cache.compiling")
     parser.add_argument("--remove", action="store_true", help="go back to pure Python")
     if parser.parse_args(arguments).remove:

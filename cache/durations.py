@@ -1,4 +1,4 @@
-"""Times to live as people write them."""
+"""Parses times to live, such as 90 or "1h30m"."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Default(enum.Enum):
 
 
 DEFAULT: Final = Default.DEFAULT
-"""Stands for the default of the map or decorator."""
+"""Selects the default time to live of the cache or decorator."""
 
 
 def parse_ttl(ttl: float | timedelta | str | None) -> float | None:
@@ -57,7 +57,7 @@ def _to_float(number: float) -> float:
     try:
         return float(number)
     except OverflowError:
-        return math.inf  # Refused below, as every number that is not finite.
+        return math.inf  # `parse_ttl` rejects it.
 
 
 def _parse_text(text: str) -> float:

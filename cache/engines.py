@@ -1,8 +1,8 @@
-"""How blocking calls reach a cache: in the calling thread under a lock, or on the loop where the cache lives.
+"""Engines run the blocking calls of `SyncCache` on an async cache.
 
-`LocalEngine` is for caches of this process: their methods never wait, so that a thread that holds the lock
-can carry them out by itself. `LoopEngine` is for all others. Both run the factories of `get_or_set` in the
-calling thread: there it finds its thread-local connections, may call the cache again, and holds nobody up.
+`LocalEngine` serves in-process caches. Their methods never wait, so the calling thread runs them under a
+lock. `LoopEngine` serves all other caches, on their event loop. Both run the factories of `get_or_set` in the
+calling thread, where a factory finds its thread-local connections, may call the cache and blocks no loop.
 """
 
 from __future__ import annotations
@@ -33,24 +33,24 @@ R = TypeVar("R")
 MISSING: Final = object()
 
 SyncFactory = Callable[[], Any]
-"""Makes the value of an absent key, or `Loaded`; any type, as values are."""
+"""Returns the value of an absent key, or `Loaded`."""
 
 Method = Callable[..., Coroutine[Any, Any, R]]
-"""A method of an async cache. Any: what coroutines send and yield."""
+"""A method of an async cache."""
 
 Reader = Callable[..., Any]
-"""Called with key and default. Any: values are."""
+"""A blocking `get(key, default)`."""
 
 
 class Engine(Protocol):
-    """Carries out the calls of every `SyncCache` on one cache."""
+    """Runs the calls of a `SyncCache` and of its namespaces."""
 
     def run(self, method: Method[R], *args: object, **kwargs: object) -> R:
-        """Return what the method returns."""
+        """Call an async method and return its result."""
         ...
 
     def reader(self, cache: Cache[Any]) -> Reader:  # Any: values of every type
-        """Return the function that is `get` of a view of the cache."""
+        """Return a blocking `get` for `cache`, which is the engine's cache or a view of it."""
         ...
 
     def load(
@@ -63,15 +63,15 @@ class Engine(Protocol):
         tags: tuple[str, ...],
         min_ttl: float,
     ) -> Any:
-        """Carry out `get_or_set`.  Any: values of every type."""
+        """Run `get_or_set` on `cache`."""
         ...
 
-    def stats(self, cache: Cache[Any]) -> CacheStats:  # Any: as above
+    def stats(self, cache: Cache[Any]) -> CacheStats:
         """Return the statistics of the cache."""
         ...
 
-    def forget(self, keys: AsyncIterator[Key]) -> None:
-        """End a scan early."""
+    def close_scan(self, keys: AsyncIterator[Key]) -> None:
+        """Close an unfinished scan."""
         ...
 
     def close(self) -> None:
@@ -80,7 +80,7 @@ class Engine(Protocol):
 
 
 def root_of(cache: Cache[Any], key: Key) -> tuple[Cache[Any], Key]:  # Any: values of every type
-    """Return the cache that a view is of, and the key's name there."""
+    """Return the cache behind any namespaces, and the key that it uses for `key`."""
     while isinstance(cache, NamespacedCache):
         cache, key = cache.locate(key)
     return cache, check_plain_key(key)
@@ -90,18 +90,18 @@ def engine_for(
     cache: Cache[Any],  # Any: values of every type
     loop: asyncio.AbstractEventLoop | None,
 ) -> Engine:
-    """Return what serves a cache, or a view of one, that lives on `loop`; None is the background's."""
+    """Return an engine for a cache or view that runs on `loop`. None selects the background loop."""
     root, _ = root_of(cache, "")
     if isinstance(root, (LocalCache, NullCache)):
         return LocalEngine(root)
     return LoopEngine(root, loop)
 
 
-def make(factory: SyncFactory) -> Loaded[Any]:  # Any: values of every type
-    """Run a factory and return what it made with how to keep it.
+def run_factory(factory: SyncFactory) -> Loaded[Any]:  # Any: values of every type
+    """Run a factory and return its result as `Loaded`.
 
     Raises:
-        CacheError: it is an async one.
+        CacheError: the factory is async.
     """
     made = check_factory(factory)()
     if inspect.isawaitable(made):
@@ -115,7 +115,7 @@ def make(factory: SyncFactory) -> Loaded[Any]:  # Any: values of every type
 
 
 class ThreadFlight(Flight[Any]):
-    """A load by one thread that others wait for.  Any: values of every type."""
+    """A load that one thread runs and other threads wait for."""
 
     __slots__ = ("done", "error", "thread", "value")
 
@@ -124,9 +124,9 @@ class ThreadFlight(Flight[Any]):
         self.waiter_count = 1
         self.thread = threading.get_ident()
         self.done = threading.Event()
-        self.value: Any = MISSING  # Any: as above
+        self.value: Any = MISSING
         self.error: Exception | None = None
-        """Neither: the thread was interrupted, and another one has to load."""
+        """With neither a value nor an error, the thread was interrupted and another one has to load."""
 
 
 @once
@@ -135,17 +135,16 @@ def _locks() -> WeakKeyDictionary[Cache[Any], threading.RLock]:  # Any: values o
 
 
 class LocalEngine:
-    """Calls a cache of this process under a lock, in whichever thread the call comes from.
+    """Calls an in-process cache under a lock, in the calling thread.
 
-    The cache must not be used by anybody else. Its methods are coroutines that never wait, so that one `send`
-    runs them to their end. They must not see the event loop of the calling thread, if there is one: the
-    cache would set timers there, which take no lock.
+    No other code may use the cache. Its methods are coroutines that never wait, so one `send` completes them.
+    The engine hides the thread's event loop from them, because timers on that loop would not take the lock.
 
-    The lock can be taken again by its holder: removing a value may run code that calls the cache, and so
-    may a signal. It is taken for a fork, so that a child finds nothing half changed.
+    The lock is reentrant, because a value's finalizer or a signal handler may call the cache. It is held
+    during a fork, so that the child inherits a consistent state.
     """
 
-    def __init__(self, root: LocalCache[Any] | NullCache[Any]) -> None:  # Any: as in `Engine`
+    def __init__(self, root: LocalCache[Any] | NullCache[Any]) -> None:
         self.root = root
         self.lock = _locks().setdefault(root, threading.RLock())
         self._flights = root.flights
@@ -163,11 +162,11 @@ class LocalEngine:
         self.lock.release()
 
     def _in_child(self) -> None:
-        self._flights.loading.clear()  # Those threads are not here.
+        self._flights.loading.clear()  # The loading threads do not exist in the child.
         self.lock.release()
 
     def run(self, method: Method[R], *args: object, **kwargs: object) -> R:
-        """Return what the method returns."""
+        """Call an async method and return its result."""
         with self.lock:
             loop = asyncio._get_running_loop()
             if loop is None:
@@ -179,7 +178,7 @@ class LocalEngine:
                 asyncio._set_running_loop(loop)
 
     def reader(self, cache: Cache[Any]) -> Reader:
-        """Return `get`; hits of text keys cost the lock, two lookups and a look at the clock."""
+        """Return a blocking `get`. A hit of a text key costs the lock, two lookups and a clock reading."""
 
         def get(key: Key, default: object = None) -> Any:
             return self.run(cache.get, key, default)
@@ -199,7 +198,7 @@ class LocalEngine:
         tags: tuple[str, ...],
         min_ttl: float,
     ) -> Any:
-        """Return the value of `key`; of the threads that find it absent one makes it."""
+        """Return the value of `key`. If it is absent, one of the calling threads loads it."""
         _, outer = root_of(cache, key)
         while True:
             with self.lock:
@@ -222,9 +221,9 @@ class LocalEngine:
             if flight.value is not MISSING:
                 return self._out(flight.value)
         try:
-            loaded = make(factory)
+            loaded = run_factory(factory)
             with self.lock:
-                self._part(outer, own)
+                self._detach(outer, own)
                 self._keep(cache, key, loaded, own, ttl=ttl, tags=tags)
             own.value = loaded.value
         except Exception as error:
@@ -232,7 +231,7 @@ class LocalEngine:
             raise
         finally:
             with self.lock:
-                self._part(outer, own)
+                self._detach(outer, own)
             own.done.set()
         return self._out(loaded.value)
 
@@ -246,16 +245,16 @@ class LocalEngine:
         ttl: Ttl,
         tags: tuple[str, ...],
     ) -> None:
-        bears = check_tags((*tags, *loaded.tags))
-        if loaded.store and not self._flights.is_closed and flight.may_keep(bears):
+        checked_tags = check_tags((*tags, *loaded.tags))
+        if loaded.store and not self._flights.is_closed and flight.may_keep(checked_tags):
             own = ttl if isinstance(loaded.ttl, Default) else loaded.ttl
-            self.run(cache.set, key, loaded.value, ttl=own, tags=bears)
+            self.run(cache.set, key, loaded.value, ttl=own, tags=checked_tags)
 
-    def _part(self, key: Key, flight: Flight[Any]) -> None:
+    def _detach(self, key: Key, flight: Flight[Any]) -> None:
         if self._flights.loading.get(key) is flight:
             del self._flights.loading[key]
 
-    def _out(self, value: Any) -> Any:  # Any: as in `Engine`
+    def _out(self, value: Any) -> Any:
         copies = isinstance(self.root, LocalCache) and self.root.copies_values
         return deepcopy(value) if copies else value
 
@@ -264,11 +263,11 @@ class LocalEngine:
         with self.lock:
             return cache.stats()
 
-    def forget(self, keys: AsyncIterator[Key]) -> None:
-        """Nothing to do: such a scan holds nothing."""
+    def close_scan(self, keys: AsyncIterator[Key]) -> None:
+        """Do nothing, because a local scan holds no resources."""
 
     def close(self) -> None:
-        """Close the cache; those who wait for a load of another thread's get `ClosedError`."""
+        """Close the cache. Threads that wait for another thread's load get `ClosedError`."""
         with self.lock:
             waiting = [f for f in self._flights.loading.values() if isinstance(f, ThreadFlight)]
             self._flights.loading.clear()
@@ -290,64 +289,64 @@ def _finish(coroutine: Coroutine[Any, Any, R]) -> R:  # Any: nothing is sent or 
 # -- on the loop -----------------------------------------------------------------------------------
 
 
-class Desk:
-    """Where a thread that waits for a loop is asked to run its factory.
+class FactoryRelay:
+    """Runs a factory in a waiting thread on behalf of the event loop.
 
-    The loop asks (`ask`, a factory for the async cache); the thread serves until the result is there.
+    The async cache gets `request` as its factory. The thread stays in `serve` until `get_or_set` finishes.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, factory: SyncFactory) -> None:
         self._loop = loop
         self._factory = factory
-        self._asked: queue.SimpleQueue[asyncio.Future[Loaded[Any]] | None] = queue.SimpleQueue()
-        self._waiting: asyncio.Future[Loaded[Any]] | None = None  # only touched on the loop
-        self._left = False  # likewise
+        self._requests: queue.SimpleQueue[asyncio.Future[Loaded[Any]] | None] = queue.SimpleQueue()
+        self._waiting: asyncio.Future[Loaded[Any]] | None = None  # Used only on the loop.
+        self._left = False  # Used only on the loop.
 
-    async def ask(self) -> Loaded[Any]:
-        """Return what the factory makes in the thread that waits; runs on the loop."""
+    async def request(self) -> Loaded[Any]:
+        """Have the waiting thread run the factory, and return the result. Runs on the loop."""
         if self._left:
-            raise CacheError("the thread that was to load was interrupted; nothing stored")
+            raise CacheError("the loading thread was interrupted; nothing stored")
         self._waiting = self._loop.create_future()
-        self._asked.put(self._waiting)
+        self._requests.put(self._waiting)
         return await self._waiting
 
     def finished(self, _: object) -> None:
-        """Say that the result is there; called in any thread."""
-        self._asked.put(None)
+        """Make `serve` return. Any thread may call this."""
+        self._requests.put(None)
 
     def serve(self) -> None:
-        """Run the factory when asked to; return when the result is there."""
-        while (asked := self._asked.get()) is not None:
+        """Run the factory on each request, until `finished` is called."""
+        while (request := self._requests.get()) is not None:
             loaded: Loaded[Any] | None = None
             error: Exception | None = None
             try:
-                loaded = make(self._factory)
+                loaded = run_factory(self._factory)
             except Exception as raised:  # noqa: BLE001  # it reaches the caller through the cache
                 error = raised
-            self._loop.call_soon_threadsafe(_settle, asked, loaded, error)
+            self._loop.call_soon_threadsafe(_settle, request, loaded, error)
 
     def leave(self) -> None:
-        """Say that nobody serves any more; runs on the loop."""
+        """Fail current and later requests, because the thread was interrupted. Runs on the loop."""
         self._left = True
         if self._waiting is not None:
-            error = CacheError("the thread that was to load was interrupted; nothing stored")
+            error = CacheError("the loading thread was interrupted; nothing stored")
             _settle(self._waiting, None, error)
 
 
 def _settle(
-    asked: asyncio.Future[Loaded[Any]], loaded: Loaded[Any] | None, error: Exception | None
+    request: asyncio.Future[Loaded[Any]], loaded: Loaded[Any] | None, error: Exception | None
 ) -> None:
-    if asked.done():
+    if request.done():
         return
     if error is not None:
-        asked.set_exception(error)
+        request.set_exception(error)
     else:
         assert loaded is not None, "a factory makes something or raises"
-        asked.set_result(loaded)
+        request.set_result(loaded)
 
 
 class LoopEngine:
-    """Calls a cache on the event loop where it lives."""
+    """Calls a cache on its event loop, from other threads."""
 
     def __init__(self, root: Cache[Any], loop: asyncio.AbstractEventLoop | None) -> None:
         self.root = root
@@ -362,11 +361,11 @@ class LoopEngine:
             call_at_sigterm(loop_thread().stop)
 
     def _in_child(self) -> None:
-        self._given_loop = None  # It is the parent's.
+        self._given_loop = None  # That loop belongs to the parent.
         self._loading = threading.local()
 
     def _loop(self) -> asyncio.AbstractEventLoop:
-        """Return where the cache lives now."""
+        """Return the cache's current event loop, starting the background loop if it has none."""
         for loop in (getattr(self.root, "loop", None), self._given_loop):
             if loop is not None and not loop.is_closed():
                 found: asyncio.AbstractEventLoop = loop
@@ -377,13 +376,13 @@ class LoopEngine:
         return thread.loop()
 
     def run(self, method: Method[R], *args: object, **kwargs: object) -> R:
-        """Return what the method returns."""
+        """Call an async method and return its result."""
         loop = self._loop()
         check_may_wait(loop)
         return wait_for(submit(loop, method, *args, **kwargs))
 
     def reader(self, cache: Cache[Any]) -> Reader:
-        """Return `get`; what this process holds, as owner or near, is read in the calling thread."""
+        """Return a blocking `get`. It reads owned keys and near cache entries in the calling thread."""
         read_here = getattr(self.root, "read_here", None)
         is_view = cache is not self.root
 
@@ -417,16 +416,16 @@ class LoopEngine:
             raise CacheError(f"get_or_set of {key!r} inside its own factory would wait for itself")
         loop = self._loop()
         check_may_wait(loop)
-        desk = Desk(loop, factory)
+        relay = FactoryRelay(loop, factory)
         options = {"ttl": ttl, "tags": tags, "min_ttl": min_ttl}
         loading[outer] = None
-        future = submit(loop, cache.get_or_set, key, desk.ask, **options)
+        future = submit(loop, cache.get_or_set, key, relay.request, **options)
         try:
-            future.add_done_callback(desk.finished)
-            desk.serve()
+            future.add_done_callback(relay.finished)
+            relay.serve()
         except BaseException:
             future.cancel()
-            loop.call_soon_threadsafe(desk.leave)
+            loop.call_soon_threadsafe(relay.leave)
             raise
         finally:
             del loading[outer]
@@ -440,8 +439,8 @@ class LoopEngine:
 
         return self.run(stats)
 
-    def forget(self, keys: AsyncIterator[Key]) -> None:
-        """End a scan early, without waiting for it."""
+    def close_scan(self, keys: AsyncIterator[Key]) -> None:
+        """Close an unfinished scan in the background."""
         if inspect.isasyncgen(keys):
             submit(self._loop(), _end, keys)
 

@@ -17,35 +17,35 @@ else:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CacheStats:
-    """Counts since the cache was made, and what it holds now."""
+    """Operation counts since the cache was created, and its current size."""
 
     hits: int
     """Keys found by get, get_many and get_or_set."""
     misses: int
-    """Keys not found by them."""
+    """Keys not found by get, get_many and get_or_set."""
     sets: int
-    """Values stored, by whatever operation."""
+    """Values stored by any operation."""
     deletes: int
     """Keys removed by delete, delete_many, pop and clear."""
     evictions: int
-    """Keys removed to make room; a value too large to be stored at all counts too."""
+    """Keys evicted, including values that were too large to store."""
     expired: int
     """Keys removed because their time to live or idle time had passed."""
     entries: int
-    """Keys held, ended ones that were not swept yet included."""
+    """Keys held, including expired ones that have not been removed yet."""
     bytes: int
     """Bytes held, as the cache weighs them."""
 
 
 class CacheEntry(NamedTuple, Generic[V]):
-    """A value and how long it lives on; a tuple, because decorated calls make one each."""
+    """A value with its remaining time to live. It is a tuple for speed: decorated calls create one each."""
 
     value: V
     ttl: float
-    """Seconds left; `math.inf` without end."""
+    """Seconds until the value expires; `math.inf` if it never does."""
     version: str | None = None
-    """Of a map: which write stored it, for `set(…, if_version=…)`."""
+    """Identifies the write that stored the value, for `set(…, if_version=…)`. Cluster maps only."""
     age: float | None = None
-    """Of a map: seconds since it was written, by the clocks of two members."""
+    """Seconds since the write, measured between the clocks of two members. Cluster maps only."""
     size: int | None = None
-    """Of a map: bytes of the encoded value, tags included."""
+    """Bytes of the encoded value, including its tags. Cluster maps only."""

@@ -1,8 +1,8 @@
-"""The one exception tree, shaped by the caller's question: was it applied?
+"""The exceptions of this library, organised by whether the operation was applied.
 
-`RejectedError` and its children mean *not applied, safe to retry*. `IndeterminateError` and its children
-mean *may have been applied*; repeating the same operation id is safe, repeating the call may apply it
-twice. Everything else is the caller's own mistake or a node that is closed.
+`RejectedError` and its subclasses mean *not applied, safe to retry*. `IndeterminateError` and its subclasses
+mean *may have been applied*: resending the same operation id is safe, but repeating the call may apply it
+twice. Most other errors report a mistake of the caller or a closed node.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ class ClosedError(CacheError):
 
 
 class WrongLoopError(CacheError, RuntimeError):
-    """Something was used from another event loop, or thread, than the one it lives on."""
+    """An object was used from an event loop or thread other than its own."""
 
 
 class ForkedProcessError(ClosedError):
-    """What was used belongs to the parent of this forked process; here it is closed."""
+    """The object belongs to the parent of this forked process and is closed in the child."""
 
 
 class CodecError(CacheError, ValueError):
@@ -41,7 +41,7 @@ class RemoteProtocolError(CacheError):
 
 
 class JoinRefusedError(CacheError):
-    """A seed refused this node (other cluster name, secret, partition count or protocol version)."""
+    """A seed rejected this node: the cluster name, secret, partition count or protocol version differs."""
 
 
 class RejectedError(CacheError):
@@ -49,11 +49,11 @@ class RejectedError(CacheError):
 
 
 class NotOwnerError(RejectedError):
-    """The member that was asked does not own the partition (its table is newer than the caller's)."""
+    """The receiving member does not own the partition, because the caller's table is outdated."""
 
 
 class WrongTypeError(CacheError, TypeError):
-    """The stored value has another type than the operation needs; nothing was changed."""
+    """The stored value has the wrong type for the operation. Nothing was changed."""
 
 
 class SignatureError(CacheError):
@@ -73,15 +73,15 @@ class ProcessorError(CacheError):
 
 
 class NotLeaderError(RejectedError):
-    """The member that was asked does not lead the group."""
+    """The receiving member is not the leader of the group."""
 
 
 class NoQuorumError(RejectedError):
-    """Too few members or copies are reachable for the configured quorum."""
+    """Too few members or replicas are reachable for the configured quorum."""
 
 
 class SessionLostError(RejectedError):
-    """This node's session with a group of the cluster is over; what depended on it is lost."""
+    """This node's session with a consensus group has ended. Everything that depended on it is lost."""
 
 
 class OverloadedError(RejectedError):
@@ -89,7 +89,7 @@ class OverloadedError(RejectedError):
 
 
 class StoreError(RejectedError):
-    """The store behind a map failed: a write was not applied, a read found nothing out."""
+    """The store behind a map failed. The write was not applied, or the read has no result."""
 
 
 class UnavailableError(RejectedError):
@@ -97,11 +97,11 @@ class UnavailableError(RejectedError):
 
 
 class LockTimeoutError(RejectedError, TimeoutError):
-    """The lock was not to be had within `wait` seconds; the caller does not hold it."""
+    """The lock could not be acquired within `wait` seconds. The caller does not hold it."""
 
 
 class LockLostError(CacheError):
-    """The lease ended before the lock was given back: another may have held it meanwhile."""
+    """The lease expired before the lock was released, so another caller may have held the lock."""
 
 
 class IndeterminateError(CacheError):
@@ -109,7 +109,7 @@ class IndeterminateError(CacheError):
 
 
 class BatchError(IndeterminateError):
-    """Some keys of a call about several failed; the others were applied.
+    """Some keys of a multi-key call failed; the others were applied.
 
     `failed` maps each key that failed to its error. A `RejectedError` there means that nothing was written to
     the key, an `IndeterminateError` that something was, or may have been. In a pipeline, a key may have
@@ -130,19 +130,19 @@ class ConnectionLostError(IndeterminateError, ConnectionError):
 
 
 class StorageError(CacheError):
-    """A store failed, or refuses; what was not acknowledged before may be stored or not."""
+    """A store failed or rejected an operation. Unacknowledged writes may or may not be stored."""
 
 
 class StorageFullError(StorageError):
-    """The disk (or the store's limit) is full. The store has stopped; free some room and open it again."""
+    """The disk is full, or the store reached its limit. The store has stopped: free space and reopen it."""
 
 
 class StorageFailedError(StorageError):
-    """The device or file system reported an error. The store has stopped; nothing it did since is certain."""
+    """The device or file system reported an error. The store has stopped, and later writes are uncertain."""
 
 
 class CorruptStorageError(StorageError):
-    """What was read is not what was written. `record` names it; it was not returned."""
+    """Stored data is corrupt and was not returned. `record` identifies it."""
 
     def __init__(self, text: str, record: str = "") -> None:
         super().__init__(text)

@@ -1,7 +1,7 @@
-"""Lets a member of blocking code leave in order where Python skips `atexit`.
+"""Shuts down the member of a blocking application gracefully when Python skips `atexit`.
 
 Python skips it in three cases: SIGTERM without a handler, a child of `multiprocessing`, and a worker of
-uvicorn, which raises SIGTERM again after its own shutdown. A member that ends so would lose its entries.
+uvicorn, which raises SIGTERM again after its own shutdown. A member would then lose its entries.
 """
 
 from __future__ import annotations
@@ -16,8 +16,9 @@ from functools import partial
 from typing import Final
 
 HANDLER_PATIENCE: Final = 2.0
-"""Seconds for which SIGTERM stops the main thread. It then runs on, because it may hold a lock that the
-member needs to leave."""
+"""Seconds for which the SIGTERM handler blocks the main thread. The thread then continues, because it may
+hold a lock that the member needs to leave.
+"""
 
 
 def call_at_child_exit(leave: Callable[[], None]) -> None:

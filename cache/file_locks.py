@@ -1,6 +1,6 @@
-"""Locks on files (flock), by which processes of one host see who is alive.
+"""File locks (flock), which show the processes of one host which of them are alive.
 
-The system releases a lock when its file is closed, so however its process ends. Windows has no such locks.
+The system releases a lock when its file is closed, even after a crash. Windows has no such locks.
 """
 
 from __future__ import annotations
@@ -25,5 +25,5 @@ def lock_file(file: int | BinaryIO, *, shared: bool = False) -> bool:
 
 
 def unlock_file(file: int) -> None:
-    """Release the lock now, also that of forked children, who share the open file."""
+    """Release the lock now, also for forked children that share the open file."""
     fcntl.flock(file, fcntl.LOCK_UN)

@@ -1,4 +1,4 @@
-"""Loads that several callers share: `SingleFlight`, and `Loaded`, what a load may say beside its value."""
+"""`SingleFlight` lets concurrent callers share a load. `Loaded` controls how its result is stored."""
 
 from __future__ import annotations
 
@@ -18,50 +18,49 @@ V = TypeVar("V")
 
 @dataclass(frozen=True, slots=True)
 class Loaded(Generic[V]):
-    """What a factory of `get_or_set` may return instead of a bare value: how to keep it."""
+    """A value with storage options. A factory of `get_or_set` may return it instead of a bare value."""
 
     value: V
     ttl: Ttl = DEFAULT
     """Time to live, or `DEFAULT` for the one given to `get_or_set`."""
     tags: tuple[str, ...] = ()
-    """In addition to those given to `get_or_set`."""
+    """Tags to add to those given to `get_or_set`."""
     store: bool = True
-    """False: everybody who waits gets the value, and nobody keeps it."""
+    """If False, the waiting callers get the value but the cache does not store it."""
 
 
 Factory = Callable[[], Awaitable[V | Loaded[V]] | V | Loaded[V]]
-"""Makes the value of an absent key; sync or async."""
+"""A sync or async function that returns the value of an absent key."""
 
 
 class Flight(Generic[V]):
-    """One load, how many wait for it, and what happened to its key meanwhile."""
+    """One running load, with its number of waiters and the invalidations since it started."""
 
     __slots__ = ("invalidated", "is_outdated", "tags", "task", "waiter_count")
 
     def __init__(self, tags: Iterable[str]) -> None:
         self.tags = dict.fromkeys(tags)
-        self.task: asyncio.Task[V]  # set by whoever makes it, before anything can look
+        self.task: asyncio.Task[V]  # The creator sets it before sharing the flight.
         self.waiter_count = 0
         self.is_outdated = False
-        """The key was written."""
+        """Whether the key was written during the load."""
         self.invalidated: dict[str, None] = {}
         """Tags that were invalidated since the load began."""
 
     def may_keep(self, tags: Iterable[str]) -> bool:
-        """Whether a value with these tags may be stored: nothing of it has been overtaken."""
+        """Return whether the value may be stored: its key was not written, nor one of `tags` invalidated."""
         return not self.is_outdated and not any(tag in self.invalidated for tag in tags)
 
 
 class SingleFlight(Generic[V]):
-    """Lets callers that want the same key at the same time share one load.
+    """Lets concurrent callers of the same key share one load.
 
-    A load belongs to nobody who waits for it: it runs in a task of its own, which ends with its load, with
-    the last caller that waits, or with `close`.
+    Each load runs in its own task. The task is cancelled when its last waiter leaves, or by `close`.
     """
 
     def __init__(self) -> None:
-        self.loading: dict[Key, Flight[V]] = {}  # that a caller may still join
-        self._tasks: dict[asyncio.Task[V], None] = {}  # also those of outdated loads
+        self.loading: dict[Key, Flight[V]] = {}  # Loads that a caller may still join.
+        self._tasks: dict[asyncio.Task[V], None] = {}  # Includes outdated loads.
         self.is_closed = False
 
     async def run(
@@ -71,13 +70,14 @@ class SingleFlight(Generic[V]):
         keep: Callable[[Loaded[V], Flight[V]], object],
         tags: Iterable[str] = (),
     ) -> V:
-        """Return what the load of `key` makes; `keep` gets it first, and decides whether it is stored.
+        """Start or join the load of `key` and return its value.
 
-        `tags` are those that the value will bear, as far as they are known before.
+        `keep` receives the result first and decides whether to store it. `tags` are the value's tags, as far
+        as they are known before the load.
 
         Raises:
-            ClosedError: `close` came first.
-            WrongLoopError: the key is being loaded in another loop.
+            ClosedError: `close` was called during the load.
+            WrongLoopError: the key is being loaded on another loop.
             CacheError: the load cancelled itself.
         """
         flight = self.loading.get(key)
@@ -98,20 +98,20 @@ class SingleFlight(Generic[V]):
         finally:
             flight.waiter_count -= 1
             if flight.waiter_count == 0 and not flight.task.done():
-                self._part(key, flight)  # Who comes now must not join a load that is being ended.
+                self._detach(key, flight)  # New callers must not join a cancelled load.
                 if not flight.task.get_loop().is_closed():
                     flight.task.cancel()
 
     def _is_shareable(self, flight: Flight[V]) -> bool:
-        """Whether a load can be waited for here; one whose loop was closed never ends, and is forgotten.
+        """Return whether this loop can wait for a load. Discards a load whose loop was closed.
 
         Raises:
-            WrongLoopError: it runs in another loop, in another thread.
+            WrongLoopError: the load runs on another thread's loop.
         """
-        home = flight.task.get_loop()
-        if home is asyncio.get_running_loop():
+        loop = flight.task.get_loop()
+        if loop is asyncio.get_running_loop():
             return True
-        if home.is_closed():
+        if loop.is_closed():
             self._tasks.pop(flight.task, None)
             return False
         raise WrongLoopError(
@@ -132,18 +132,18 @@ class SingleFlight(Generic[V]):
             try:
                 loaded = await load_value(factory)
                 if not self.is_closed:
-                    self._part(key, flight)  # `keep` writes the key: that outdates others only.
+                    self._detach(key, flight)  # The write in `keep` must not outdate this load.
                     keep(loaded, flight)
                 return loaded.value
             finally:
-                self._part(key, flight)
+                self._detach(key, flight)
 
         flight.task = asyncio.get_running_loop().create_task(load(), name="cache.load")
         self._tasks[flight.task] = None
         flight.task.add_done_callback(self._ended)
         return flight
 
-    def _part(self, key: Key, flight: Flight[V]) -> None:
+    def _detach(self, key: Key, flight: Flight[V]) -> None:
         if self.loading.get(key) is flight:
             del self.loading[key]
 
@@ -151,22 +151,22 @@ class SingleFlight(Generic[V]):
         del self._tasks[task]
 
     def outdate(self, key: Key) -> None:
-        """Say that a key was written: its load still serves those who wait, but is not stored."""
+        """Record a write of `key`. Its running load still serves its waiters, but is not stored."""
         if flight := self.loading.pop(key, None):
             flight.is_outdated = True
 
     def outdate_all(self, prefix: str = "") -> None:
-        """Say that every key with this prefix was written."""
+        """Record a write of every key that begins with `prefix`."""
         for key in tuple(self.loading):
             if has_prefix(key, prefix):
                 self.outdate(key)
 
     def invalidate(self, tags: Iterable[str]) -> None:
-        """Say that tags were invalidated: loads of values that bear one are not stored."""
+        """Record an invalidation of `tags`. Running loads of values with one of them are not stored."""
         gone = dict.fromkeys(tags)
         for key, flight in tuple(self.loading.items()):
             if gone.keys() & flight.tags.keys():
-                self.outdate(key)  # Who comes now must not be given what is old.
+                self.outdate(key)  # New callers must not get the old value.
             else:
                 flight.invalidated.update(gone)  # The load may still add one of them.
 
@@ -187,7 +187,7 @@ class SingleFlight(Generic[V]):
 
 
 def check_factory(factory: F) -> F:
-    """Return `factory`; one that cannot be called is a `TypeError` that says what to use instead."""
+    """Return `factory`, or raise `TypeError` if it is not callable."""
     if not callable(factory):
         raise TypeError(
             f"get_or_set needs a function that makes the value, not {type(factory).__name__}; "
@@ -197,9 +197,9 @@ def check_factory(factory: F) -> F:
 
 
 async def load_value(factory: Factory[V]) -> Loaded[V]:
-    """Run a factory, sync or async, and return what it made with how to keep it."""
+    """Run a sync or async factory and return its result as `Loaded`."""
     made = check_factory(factory)()
     value = await made if inspect.isawaitable(made) else made
     if isinstance(value, Loaded):
         return value
-    return Loaded(cast(V, value))  # by the tests above
+    return Loaded(cast(V, value))  # The other types were excluded above.

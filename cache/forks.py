@@ -1,8 +1,8 @@
-"""What must happen around `os.fork`, for whoever has something that a child cannot share with its parent.
+"""Hooks around `os.fork`, for objects with state that a child cannot share with its parent.
 
-A child has its parent's memory, but none of its threads; its sockets are the parent's. A lock that another
-thread held stays locked there for ever, and what that thread was changing stays half changed. So owners of
-locks take them before the fork, and owners of sockets are told in the child.
+A child inherits its parent's memory and sockets, but none of its threads. A lock that another thread held
+stays locked permanently, and that thread's changes stay half done. So owners of locks acquire them before the
+fork, and owners of sockets release them in the child.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ def watch(
     before: Hook[OwnerT] | None = None,
     in_parent: Hook[OwnerT] | None = None,
 ) -> None:
-    """Call the hooks at each fork from now on, while `owner` is alive; a later call replaces an earlier one.
+    """Call the hooks at each fork while `owner` is alive. A later call replaces the owner's hooks.
 
     Args:
-        owner: what the hooks are about; it is not kept alive.
-        in_child: called in the child, before `os.fork` returns there; also in the child's children.
+        owner: the argument of the hooks. It is referenced weakly.
+        in_child: called in the child before `os.fork` returns there, and in the child's children.
         before: called in the parent before the fork.
-        in_parent: called in the parent afterwards.
+        in_parent: called in the parent after the fork.
     """
     watched = _watched()
 
@@ -50,31 +50,31 @@ def watch(
 
 @functools.cache
 def _watched() -> dict[ref[Any], _Hooks]:  # Any: owners of all types
-    # One for the process, as forks are, and made on first use: a hook of the interpreter cannot be
-    # taken out again, so one for each owner would stay for ever.
+    # The process has one registry, created on first use, because the interpreter's fork hooks cannot be
+    # unregistered. One hook per owner would leak.
     watched: dict[ref[Any], _Hooks] = {}
-    told: list[tuple[Any, _Hooks]] = []  # in `before`: the same ones are told afterwards
+    forking: list[tuple[Any, _Hooks]] = []  # All three hooks run for the same owners.
 
     def before() -> None:
-        told[:] = [
+        forking[:] = [
             (owner, hooks)
             for reference, hooks in list(watched.items())  # `list` is atomic; other threads run.
             if (owner := reference()) is not None
         ]
-        for owner, hooks in told:
+        for owner, hooks in forking:
             if hooks.before is not None:
                 hooks.before(owner)
 
     def in_parent() -> None:
-        for owner, hooks in told:
+        for owner, hooks in forking:
             if hooks.in_parent is not None:
                 hooks.in_parent(owner)
-        told.clear()
+        forking.clear()
 
     def in_child() -> None:
-        for owner, hooks in told:
+        for owner, hooks in forking:
             hooks.in_child(owner)
-        told.clear()
+        forking.clear()
 
     if hasattr(os, "register_at_fork"):  # Windows has no fork.
         os.register_at_fork(before=before, after_in_parent=in_parent, after_in_child=in_child)

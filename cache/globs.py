@@ -1,11 +1,11 @@
-"""Patterns of keys, channels and topics, as Redis has them. Pure.
+"""Redis-style glob patterns for keys, channels and topics. Pure.
 
-`*` is any run, `?` any one character, `[abc]` and `[a-z]` one of these, `[^a]` one that is none of these; a
-character after a backslash stands for itself. A bracket that does not end stands for itself in patterns of
-keys; for Redis's own clients, and topics, it goes on to the end of the pattern.
+`*` matches any sequence, `?` any character, `[abc]` and `[a-z]` one of the listed characters, and `[^a]` any
+other character. A backslash escapes the next character. In key patterns, an unclosed bracket is a literal.
+For Redis clients and topics, it opens a class that extends to the end of the pattern.
 
-Matching takes time in proportion to the length of the key times that of the pattern at most: what stands
-between two stars is looked for once (an atomic group), never again from another place.
+Matching takes at most O(key length · pattern length), because the text between two stars is an atomic group,
+which prevents backtracking.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from cache.codec import decode_key
 from cache.errors import CodecError, ConfigError
 
 PATTERN_MAX: Final = 1024
-"""Characters of a pattern."""
+"""Maximum characters in a pattern."""
 
 ANY_RUN: Final = "*"
 
 
 def check_pattern(pattern: str) -> str:
-    """Return a pattern that can be used.
+    """Validate and return a pattern.
 
     Raises:
-        ConfigError: it is no text, empty, or too long.
+        ConfigError: the pattern is not text, is empty, or is too long.
     """
     if not isinstance(pattern, str) or not 1 <= len(pattern) <= PATTERN_MAX:
         raise ConfigError(f"match={pattern!r:.80}: must be text of 1 to {PATTERN_MAX} characters")
@@ -35,7 +35,7 @@ def check_pattern(pattern: str) -> str:
 
 
 def key_matcher(pattern: str) -> Callable[[bytes], bool]:
-    """Return what tells whether an encoded key matches: its text, its bytes, or its number's digits."""
+    """Return a predicate that matches `pattern` against the text, bytes or digits of an encoded key."""
     regex = expression(pattern, closed_classes=True)
     text = re.compile(regex, re.DOTALL)
     raw = re.compile(regex.encode("utf-8", "surrogatepass"), re.DOTALL)
@@ -55,7 +55,7 @@ def key_matcher(pattern: str) -> Callable[[bytes], bool]:
 def expression(pattern: str, *, closed_classes: bool = False) -> str:
     """Return the regular expression of a pattern, for `fullmatch` with `DOTALL`.
 
-    With `closed_classes` a bracket that does not end stands for itself.
+    With `closed_classes`, an unclosed bracket is a literal.
     """
     runs: list[str] = [""]
     for part in _parts(pattern, closed_classes):
@@ -95,7 +95,7 @@ def _parts(pattern: str, closed_classes: bool) -> Iterator[str]:
 
 
 def _class_end(pattern: str, start: int) -> int:
-    """Return where the bracket that ends a class is, 0 if there is none."""
+    """Return the index of the bracket that closes a class, or 0 if there is none."""
     index = start
     while index < len(pattern):
         if pattern[index] == "\\":
@@ -109,7 +109,7 @@ def _class_end(pattern: str, start: int) -> int:
 def _class(pattern: str, index: int) -> tuple[str, int]:
     """Return the expression of the class whose first character is at `index`, and the index after it.
 
-    It ends at a bracket, or with the pattern; one without characters fits nothing.
+    The class ends at a bracket or at the end of the pattern. An empty class matches nothing.
     """
     negated = pattern.startswith("^", index)
     index += negated

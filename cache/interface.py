@@ -1,8 +1,7 @@
-"""`Cache`: what every cache of this library can do, whether it is in this process or a whole cluster.
+"""`Cache`: the interface of every cache in this library, whether local or clustered.
 
-Names, arguments and results are those of `DistributedMap`, so code written against `Cache` runs on either.
-Keys are `str`, `bytes` or `int`; a stored None is a value; `ttl` is seconds, a `timedelta`, text such as
-"1h30m", None for never, or `DEFAULT` for the cache's own. A cache may forget any key at any time.
+Keys are `str`, `bytes` or `int`. A stored None is a value. `ttl` is seconds, a `timedelta`, text such as
+"1h30m", None for no expiry, or `DEFAULT` for the cache's default. A cache may evict any key at any time.
 """
 
 from __future__ import annotations
@@ -71,9 +70,9 @@ class Cache(ABC, Generic[V]):
     async def set(
         self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
     ) -> bool:
-        """Store `value`, replacing what was there, its time to live and its tags included; return True.
+        """Store `value` and return True. Replaces the previous value, time to live and tags.
 
-        Caches whose `set` has conditions as well return whether they held.
+        Caches whose `set` accepts conditions return whether the conditions held.
         """
 
     @abstractmethod
@@ -106,20 +105,20 @@ class Cache(ABC, Generic[V]):
 
     @abstractmethod
     async def persist(self, key: Key) -> bool:
-        """Let `key` never expire; return whether it is present."""
+        """Remove the time to live of `key`; return whether it is present."""
 
     @abstractmethod
     async def incr(self, key: Key, delta: int = 1, *, initial: int = 0, ttl: Ttl = DEFAULT) -> int:
-        """Add `delta` to a whole number and return the sum; an absent key starts at `initial`.
+        """Add `delta` to an integer and return the sum. An absent key starts at `initial`.
 
-        The time to live is set when the key is made and kept afterwards.
+        `ttl` applies only if this call creates the key.
 
         Raises:
-            WrongTypeError: the key holds something else, or the sum would leave 64 bits.
+            WrongTypeError: the value is not an integer, or the sum does not fit in 64 bits.
         """
 
     async def decr(self, key: Key, delta: int = 1, *, initial: int = 0, ttl: Ttl = DEFAULT) -> int:
-        """Subtract `delta`; otherwise as `incr`."""
+        """Subtract `delta` from an integer and return the result. See `incr`."""
         return await self.incr(key, -delta, initial=initial, ttl=ttl)
 
     @abstractmethod
@@ -132,21 +131,19 @@ class Cache(ABC, Generic[V]):
         tags: Iterable[str] = (),
         min_ttl: float = 0.0,
     ) -> V:
-        """Return the value of `key`; if it is absent, what `factory` makes, and store that.
+        """Return the value of `key`. If it is absent, call `factory` and store the result.
 
-        Of many callers one runs `factory` (sync or async), in a task of its own. A caller that is cancelled
-        leaves the others waiting; the last one to leave cancels the load. An error reaches every waiting
-        caller and is not stored. A write of the key while it is loaded wins, and so does an
-        invalidation of one of the tags: the loaded value is returned to those who wait, not stored.
+        Concurrent callers share one load, which runs in its own task. The load is cancelled only when all of
+        its callers are. An error reaches every waiting caller and is not stored. If the key is written or
+        one of its tags is invalidated during the load, the callers get the loaded value but it is not stored.
 
         Args:
-            key: what to look up.
-            factory: makes the value; it may return `Loaded` to say how to keep it.
-            ttl: time to live of what was made.
-            tags: its tags, see `invalidate_tags`.
-            min_ttl: a value with fewer seconds left counts as absent, and is replaced. With `math.inf`
-                every value does, also one without end: what is returned comes from a load, this caller's
-                or the one it found running.
+            key: the key to look up.
+            factory: a sync or async function that returns the value, or `Loaded` to control its storage.
+            ttl: time to live of the loaded value.
+            tags: tags of the loaded value, see `invalidate_tags`.
+            min_ttl: a value with fewer seconds left counts as absent and is replaced. With `math.inf`, the
+                result always comes from a load: this caller's, or one that was already running.
         """
 
     # -- many keys ---------------------------------------------------------------------------
@@ -165,13 +162,13 @@ class Cache(ABC, Generic[V]):
     async def delete_many(self, keys: Iterable[K]) -> int:
         """Remove `keys`; return how many were present."""
 
-    # -- all of it ---------------------------------------------------------------------------
+    # -- the whole cache ---------------------------------------------------------------------
 
     @abstractmethod
     def scan(self, prefix: str = "") -> AsyncIterator[Key]:
-        """Yield the keys that begin with `prefix`, each once, in no order.
+        """Yield each key that begins with `prefix` once, in no particular order.
 
-        A key that is present all the while is yielded; one that comes or goes meanwhile may be.
+        Keys that are added or removed during the scan may be missed. All others are yielded.
         """
 
     @abstractmethod
@@ -184,22 +181,21 @@ class Cache(ABC, Generic[V]):
 
     @abstractmethod
     async def invalidate_tags(self, *tags: str) -> int:
-        """Remove every key that bears one of `tags`; return how many.
+        """Remove every key that has one of `tags`; return how many.
 
-        Complete: a value that is being loaded meanwhile with such a tag is not stored. Namespaces of a
-        cache share its tags.
+        Running loads of values with such a tag are not stored. All namespaces of a cache share its tags.
         """
 
     @abstractmethod
     def stats(self) -> CacheStats:
-        """Return counts since the cache was made, and what it holds now."""
+        """Return the operation counts since the cache was created, and its current size."""
 
     @abstractmethod
     async def close(self) -> None:
-        """End loads and forget everything; idempotent. Later calls raise `ClosedError`."""
+        """Cancel loads and release the cache's resources. Idempotent. Later calls raise `ClosedError`."""
 
-    def _outdate_loads(self, prefix: str) -> None:  # most have none here
-        """Keep what is being loaded for keys with this prefix from being stored, for `clear` of a view."""
+    def _outdate_loads(self, prefix: str) -> None:
+        """Prevent running loads of keys with `prefix` from being stored. A namespace's `clear` calls this."""
 
     def namespace(self, prefix: str, *, ttl: Ttl = DEFAULT) -> Cache[V]:
         """Return a view of this cache whose keys begin with `prefix` and a colon.
@@ -211,8 +207,8 @@ class Cache(ABC, Generic[V]):
         return NamespacedCache(self, prefix, ttl=ttl)
 
     def cached(self, **options: Unpack[CachedOptions]) -> AsyncDecorator:
-        """Return a decorator that keeps what functions return in this cache; see `cache.cached`."""
-        from cache.decorator import cached  # noqa: PLC0415  # it stands on this module
+        """Return a decorator that stores function results in this cache. See `cache.cached`."""
+        from cache.decorator import cached  # noqa: PLC0415  # Imported on first use.
 
         return cached(self, **options)
 
@@ -305,7 +301,7 @@ class ForwardingCache(Cache[V]):
         return await cache.persist(self._outer(key))
 
     async def incr(self, key: Key, delta: int = 1, *, initial: int = 0, ttl: Ttl = DEFAULT) -> int:
-        """Add `delta` to a whole number."""
+        """Add `delta` to an integer and return the sum."""
         own = self._or_own(ttl)
         cache = self._cache or await self._open_cache()
         return await cache.incr(self._outer(key), delta, initial=initial, ttl=own)
@@ -319,23 +315,25 @@ class ForwardingCache(Cache[V]):
         tags: Iterable[str] = (),
         min_ttl: float = 0.0,
     ) -> V:
-        """Return the value of `key`, or make and store it."""
+        """Return the value of `key`. If it is absent, call `factory` and store the result."""
         outer, own = self._outer(key), self._or_own(ttl)
         cache = self._cache or await self._open_cache()
         return await cache.get_or_set(outer, factory, ttl=own, tags=tags, min_ttl=min_ttl)
 
     async def invalidate_tags(self, *tags: str) -> int:
-        """Remove every key of the whole cache that bears one of `tags`."""
+        """Remove every key of the whole cache that has one of `tags`."""
         cache = self._cache or await self._open_cache()
         return await cache.invalidate_tags(*tags)
 
 
 class NamespacedCache(ForwardingCache[V]):
-    """A view of another cache: `prefix:` stands before every key, `scan`, `size` and `clear` see those only.
+    """A view of another cache that prepends `prefix:` to every key.
 
-    Text and bytes get the prefix as it is, so the other cache shows "users:ann". A whole number n becomes
-    text, the prefix followed by NUL and its digits; a text key of that very form would be the same key.
-    Closing a view does nothing: it owns nothing. `stats` are those of the whole cache.
+    `scan`, `size` and `clear` cover only keys with the prefix; `stats` covers the whole cache. Closing a view
+    does nothing.
+
+    The other cache sees text and bytes keys as "users:ann". An integer key becomes text: the prefix, NUL and
+    its digits. A text key of exactly that form is the same key.
     """
 
     def __init__(self, cache: Cache[V], prefix: str, *, ttl: Ttl = DEFAULT) -> None:
@@ -399,7 +397,7 @@ class NamespacedCache(ForwardingCache[V]):
         """Yield the keys of this namespace that begin with `prefix`."""
         async for key in self._cache.scan(self._prefix + prefix):
             inner = self._inner(key)
-            if has_prefix(inner, prefix):  # Not so for a number, when the prefix begins with NUL.
+            if has_prefix(inner, prefix):  # A prefix that begins with NUL also finds integers.
                 yield inner
 
     async def size(self) -> int:
@@ -419,4 +417,4 @@ class NamespacedCache(ForwardingCache[V]):
         return self._cache.stats()
 
     async def close(self) -> None:
-        """Do nothing: the cache belongs to whoever made it."""
+        """Do nothing, because a view does not own its cache."""

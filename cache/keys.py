@@ -1,4 +1,4 @@
-"""Keys, times to live and tags, as every cache takes them."""
+"""Types and validation of keys, times to live and tags, shared by all caches."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ INT64_MIN: Final = -(2**63)
 INT64_MAX: Final = 2**63 - 1
 
 TAGS_MAX: Final = 64
-"""Tags of one value."""
+"""Maximum number of tags on one value."""
 TAG_BYTES_MAX: Final = 256
-"""Bytes of one tag, as UTF-8."""
+"""Maximum bytes of one tag, in UTF-8."""
 
 
 def check_plain_key(key: Key) -> Key:
-    """Return `key` as exactly `str`, `bytes` or `int`; True is no spelling of 1.
+    """Return `key` as exactly `str`, `bytes` or `int`.
 
     Raises:
-        CodecError: the key is of another type.
+        CodecError: the key has another type, or is a `bool`.
     """
     kind = type(key)
     if kind is str or kind is bytes or kind is int:
@@ -37,10 +37,10 @@ def check_plain_key(key: Key) -> Key:
 
 
 def check_keys(keys: Iterable[K]) -> Iterable[K]:
-    """Return `keys`, which must not be a single text: its characters are hardly what is meant.
+    """Return `keys`, after checking that it is not a single key.
 
     Raises:
-        CodecError: one text or one run of bytes.
+        CodecError: `keys` is a `str` or `bytes`.
     """
     if isinstance(keys, (str, bytes)):
         raise CodecError(f"keys={keys!r}: a list of keys is needed, as in [{keys!r}]")
@@ -48,7 +48,7 @@ def check_keys(keys: Iterable[K]) -> Iterable[K]:
 
 
 def has_prefix(key: Key, prefix: str) -> bool:
-    """Return whether `scan(prefix=prefix)` yields `key`; an `int` begins with no text but ""."""
+    """Return whether `scan(prefix=prefix)` yields `key`. An `int` matches only the empty prefix."""
     if not prefix:
         return True
     if isinstance(key, str):
@@ -57,10 +57,10 @@ def has_prefix(key: Key, prefix: str) -> bool:
 
 
 def add_whole(start: object, delta: int) -> int:
-    """Return the sum of two whole numbers, as `incr` of every cache does.
+    """Return the sum of two integers, by the rules of `incr`.
 
     Raises:
-        WrongTypeError: `start` is something else, or the sum leaves 64 bits.
+        WrongTypeError: `start` is not an integer, or the sum does not fit in 64 bits.
     """
     if not isinstance(start, int) or isinstance(start, bool):
         raise WrongTypeError(f"incr needs a whole number, the key holds {type(start).__name__}")
@@ -71,11 +71,11 @@ def add_whole(start: object, delta: int) -> int:
 
 
 def check_tags(tags: Iterable[str]) -> tuple[str, ...]:
-    """Return the tags of a value, each once, in the order given.
+    """Validate tags and return them in order, without duplicates.
 
     Raises:
-        CodecError: a single text instead of several, something that is no text, a tag that is empty or over
-            `TAG_BYTES_MAX`, or more than `TAGS_MAX`.
+        CodecError: `tags` is a single string or has over `TAGS_MAX` items, or a tag is not text, is empty or
+            exceeds `TAG_BYTES_MAX`.
     """
     if isinstance(tags, str):
         raise CodecError(f"tags={tags!r}: a list of tags is needed, as in tags=[{tags!r}]")

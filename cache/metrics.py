@@ -1,7 +1,6 @@
-"""Counters, gauges and histograms in a registry that is passed in; nothing is global.
+"""Counters and gauges in an injected registry. Nothing is global.
 
-A counter is a plain attribute holder, so that counting costs one addition. `snapshot()` gives every reading
-by name for `stats()` and for exporters.
+Counting costs one addition. `snapshot()` returns all readings by name, for `stats()` and for exporters.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ class Counter:
         self.value = 0
 
     def add(self, amount: int = 1) -> None:
-        """Raise the counter."""
+        """Increase the counter by `amount`."""
         self.value += amount
 
 
@@ -30,14 +29,14 @@ class Metrics:
         self._gauges: dict[str, Callable[[], float]] = {}
 
     def counter(self, name: str) -> Counter:
-        """Return the counter of that name, made on first use."""
+        """Return the counter `name`, creating it on first use."""
         counter = self._counters.get(name)
         if counter is None:
             counter = self._counters[name] = Counter()
         return counter
 
     def gauge(self, name: str, read: Callable[[], float]) -> None:
-        """Register a reading taken whenever a snapshot is."""
+        """Register a gauge. Each snapshot calls `read`."""
         self._gauges[name] = read
 
     def snapshot(self) -> dict[str, float]:

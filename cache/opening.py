@@ -1,13 +1,13 @@
-"""`open_cache`, exported as `cache.open`: which cache an application uses is a matter of its configuration.
+"""`open_cache`, exported as `cache.open`: selects a cache by URL or configuration.
 
     local://?max_bytes=64MiB            in this process
     null://                             nothing is kept
-    cluster://127.0.0.1:7400/users      a map of a cluster, this process being a member
+    cluster://127.0.0.1:7400/users      a map of a cluster, which this process joins as a member
     cluster://siblings/app              the same, shared by the processes of one application on a host
-    client://10.0.0.1:7400/users        a map of a cluster, this process being no member
+    client://10.0.0.1:7400/users        a map of a cluster, accessed as a client
     redis://127.0.0.1:6379/0            a Redis or Valkey server (`rediss`, `redis+unix`, `redis+cluster`)
 
-What a mode needs is imported when that mode is asked for.
+The modules of each mode are imported on first use.
 """
 
 from __future__ import annotations
@@ -52,24 +52,24 @@ LOCAL_OPTIONS: Final[Mapping[str, Option]] = {
 }
 
 
-def open_cache(target: str | ClusterConfig, **options: Any) -> Cache[Any]:  # Any: see below
+def open_cache(target: str | ClusterConfig, **options: Any) -> Cache[Any]:
     """Return the cache that a URL or a configuration describes.
 
-    Nothing is started yet: a `cluster://` cache joins its cluster, and a `client://` one connects, with the
-    first awaited call, or with `async with`. Each call returns a cache of its own.
+    Each call returns a new cache and starts nothing. A `cluster://` cache joins its cluster, and a
+    `client://` cache connects, on the first awaited call or in `async with`.
 
     A URL is trusted like code: it can import modules, and send files and environment variables to a server.
-    Never build one from input of users.
+    Never build one from user input.
 
     Args:
-        target: a URL, see `docs/modes.md` for every scheme and option; or the settings of a node, with the
-            name of the map as `map="users"`.
-        options: the options of the URL as keywords, which win over those in it. Text is read as it is in a
-            URL; other values are passed on as they are (`ttl=timedelta(hours=1)`, `tls=TlsConfig(…)`).
+        target: a URL (see `docs/modes.md` for all schemes and options), or a node's configuration together
+            with the name of a map, as in `map="users"`.
+        options: URL options as keywords. They override those in the URL. Text is parsed as in a URL; other
+            values are passed on unchanged (`ttl=timedelta(hours=1)`, `tls=TlsConfig(…)`).
 
     Raises:
-        ConfigError: a scheme or option that does not exist, with those that do; or a bad value, with the
-            form that is expected. A secret is never repeated.
+        ConfigError: a scheme or option is unknown, or a value is invalid. The message lists the valid
+            choices and never contains a secret.
 
     >>> open_cache("local://?max_bytes=64MiB&ttl=5m")
     <LocalCache 0 entries>
@@ -86,40 +86,38 @@ def open_cache(target: str | ClusterConfig, **options: Any) -> Cache[Any]:  # An
     return scheme(parts, options)
 
 
-def _open_local(parts: SplitResult, options: Mapping[str, Any]) -> Cache[Any]:  # Any: as above
-    from cache.local import LocalCache  # noqa: PLC0415  # as each mode
+def _open_local(parts: SplitResult, options: Mapping[str, Any]) -> Cache[Any]:
+    from cache.local import LocalCache  # noqa: PLC0415
 
     _require_no_place(parts)
     values = read_options("local", parts.query, options, LOCAL_OPTIONS)
     cache: LocalCache[Any] = LocalCache(**values)
-    watch(
-        cache, LocalCache.discard_clock_reading
-    )  # The loop whose turn it is does not run in a child.
+    watch(cache, LocalCache.discard_clock_reading)  # The parent's loop does not run in a child.
     return cache
 
 
-def _open_null(parts: SplitResult, options: Mapping[str, Any]) -> Cache[Any]:  # Any: as above
-    from cache.local import NullCache  # noqa: PLC0415  # as each mode
+def _open_null(parts: SplitResult, options: Mapping[str, Any]) -> Cache[Any]:
+    from cache.local import NullCache  # noqa: PLC0415
 
     _require_no_place(parts)
-    # Those of other modes are taken, so that switching a cache off is a change of one word.
+    # Accept the options of `local://`, so that changing one word switches a cache off.
     read_options("null", parts.query, options, LOCAL_OPTIONS)
     return NullCache()
 
 
-def _open_cluster(parts: SplitResult, options: Mapping[str, Any]) -> Cache[Any]:  # Any: as above
+def _open_cluster(parts: SplitResult, options: Mapping[str, Any]) -> Cache[Any]:
     from cache.cluster.urls import from_url  # noqa: PLC0415  # heavy
 
     return from_url(parts, options)
 
 
-def _open_redis(parts: SplitResult, options: Mapping[str, Any]) -> Cache[Any]:  # Any: as above
-    from cache.adapters.urls import open_redis  # noqa: PLC0415  # as each mode
+def _open_redis(parts: SplitResult, options: Mapping[str, Any]) -> Cache[Any]:
+    from cache.adapters.urls import open_redis  # noqa: PLC0415
 
     return open_redis(parts, options)
 
 
-def _open_client(parts: SplitResult, options: Mapping[str, Any]) -> Cache[Any]:  # Any: as above
+def _open_client(parts: SplitResult, options: Mapping[str, Any]) -> Cache[Any]:
     from cache.cluster.urls import client_from_url  # noqa: PLC0415  # heavy
 
     return client_from_url(parts, options)
@@ -129,7 +127,7 @@ def _require_no_place(parts: SplitResult) -> None:
     if parts.netloc or parts.path.strip("/"):
         place = parts.netloc + parts.path
         raise ConfigError(
-            f"{parts.scheme}://{place}: such a cache has no place; options follow a question mark, "
+            f"{parts.scheme}://{place}: this scheme takes no host or path; options follow a question mark, "
             f"as in {parts.scheme}://?ttl=5m"
         )
 

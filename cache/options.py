@@ -1,7 +1,7 @@
-"""Options as they stand in the URL of a cache: `?max_bytes=64MiB&ttl=5m`.
+"""Parses the options in a cache URL: `?max_bytes=64MiB&ttl=5m`.
 
-Each error names the option, what was given and the form that is expected. A URL may hold a secret, so that no
-error repeats one as a whole.
+Each error names the option, the given value and the expected form. No error repeats the whole URL, because it
+may contain a secret.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ USUAL_NAMES: Final[Mapping[str, str]] = {
     "size": "max_entries",
     "timeout": "ttl",
 }
-"""What other libraries call options, and what they are called here."""
+"""Maps option names of other libraries to ours, for suggestions in errors."""
 
 SIZE: Final = re.compile(r"(\d+(?:\.\d+)?) ?([A-Za-z]*)", re.ASCII)
 SIZE_UNITS: Final[Mapping[str, int]] = {
@@ -56,11 +56,11 @@ FLAGS: Final[Mapping[str, bool]] = {
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """How the text of an option becomes its value; `read` raises ValueError for what it does not take."""
+    """The parser of one option. `read` raises `ValueError` for invalid text."""
 
     read: Callable[[str], Any]  # Any: what the option's receiver takes
     form: str
-    """What is expected, as the end of the sentence "must be …"."""
+    """The expected form, worded to complete the sentence "must be …"."""
     is_secret: bool = False
 
 
@@ -127,7 +127,7 @@ PAIRS: Final = Option(_pairs, "pairs with colons and commas, such as role:web,te
 
 
 def choice(*names: str) -> Option:
-    """Return an option with these values."""
+    """Return an option that accepts only `names`."""
 
     def read(text: str) -> str:
         if text not in names:
@@ -150,23 +150,21 @@ def split_url(url: str) -> SplitResult:
     """Return the parts of a URL.
 
     Raises:
-        ConfigError: it has no scheme, or is no URL at all.
+        ConfigError: the URL is malformed or has no scheme.
     """
     try:
         parts = urlsplit(url)
         for place in parts.netloc.split(","):
-            _ = urlsplit(
-                f"//{place}"
-            ).port  # Looked at now, where a bad one is an error of the URL.
+            _ = urlsplit(f"//{place}").port  # Raises if the port is invalid.
     except ValueError as error:
-        # `from None`, as the error may repeat what stands in front of the host.
-        reason = "its port is no number from 0 to 65535" if "ort" in str(error) else "bad host"
+        # `from None`, because the original error may contain credentials.
+        reason = "its port is not a number from 0 to 65535" if "ort" in str(error) else "bad host"
         raise ConfigError(f"URL of a cache: {reason}") from None
     if not parts.scheme or not url[len(parts.scheme) :].startswith("://"):
         raise ConfigError("URL of a cache: must begin with a scheme, such as local://")
     if parts.username is not None or parts.password is not None:
         raise ConfigError(
-            f"{parts.scheme}://: nothing may stand before the host with an @; a secret is named by "
+            f"{parts.scheme}://: credentials before an @ are not supported; pass a secret with "
             "secret_env=NAME, the environment variable that holds it"
         )
     if parts.fragment:
@@ -177,12 +175,12 @@ def split_url(url: str) -> SplitResult:
 def read_options(
     scheme: str, query: str, given: Mapping[str, Any], table: Mapping[str, Option]
 ) -> dict[str, Any]:
-    """Return the values of the options in a query, and of those given beside it, which win.
+    """Return the options in `query`, overridden by those in `given`.
 
-    Text is read the same way in both; other values are handed on.
+    Text is parsed the same way in both. Other values are passed on unchanged.
 
     Raises:
-        ConfigError: an option that is not in `table`, is there twice, or has a bad value.
+        ConfigError: an option is not in `table`, occurs twice, or has an invalid value.
     """
     # Any: values, as their receiver takes them.
     try:
@@ -192,7 +190,7 @@ def read_options(
     values: dict[str, Any] = {}
     for name, text in pairs:
         if name in values:
-            raise ConfigError(f"{scheme}://: option {name!r} is there twice")
+            raise ConfigError(f"{scheme}://: option {name!r} is given twice")
         values[name] = _value(scheme, name, text, table)
     for name, value in given.items():
         values[name] = _value(scheme, name, value, table)
@@ -200,7 +198,6 @@ def read_options(
 
 
 def _value(scheme: str, name: str, value: object, table: Mapping[str, Option]) -> Any:
-    # Any: as in `read_options`
     option = table.get(name)
     if option is None:
         raise ConfigError(f"{scheme}://: {unknown('option', name, table)}")
@@ -214,10 +211,10 @@ def _value(scheme: str, name: str, value: object, table: Mapping[str, Option]) -
 
 
 def resolve_secret(scheme: str, values: dict[str, Any], name: str = "secret") -> None:
-    """Put in the secret that `…_env` or `…_file` tells the place of.  Any: as `read_options`.
+    """Replace the option `<name>_env` or `<name>_file` in `values` with the secret that it refers to.
 
     Raises:
-        ConfigError: the place is empty, or more than one is told.
+        ConfigError: the secret cannot be read, or has more than one source.
     """
     require_one(scheme, values, name, f"{name}_env", f"{name}_file")
     if (variable := values.pop(f"{name}_env", None)) is not None:
@@ -233,18 +230,20 @@ def resolve_secret(scheme: str, values: dict[str, Any], name: str = "secret") ->
 
 
 def require_one(scheme: str, values: Mapping[str, Any], *names: str) -> None:
-    """Refuse two options that say the same.  Any: as `read_options`.
+    """Reject options that exclude each other.
 
     Raises:
-        ConfigError: more than one of `names` is there.
+        ConfigError: more than one of `names` is in `values`.
     """
     found = [name for name in names if name in values]
     if len(found) > 1:
-        raise ConfigError(f"{scheme}://: {' and '.join(found)} say the same; give one of them")
+        raise ConfigError(
+            f"{scheme}://: {' and '.join(found)} set the same thing; give one of them"
+        )
 
 
 def unknown(kind: str, name: str, names: Iterable[str]) -> str:
-    """Return the sentence for a name that does not exist: the closest one, and all there are."""
+    """Return the error text for an unknown name, with the closest match and all valid names."""
     known = sorted(names)
     usual = USUAL_NAMES.get(name.lower())
     close = [usual] if usual in known else difflib.get_close_matches(name, known, n=1, cutoff=0.6)

@@ -1,7 +1,7 @@
-"""How values become bytes: MessagePack unless asked otherwise, and pickle only with a signature.
+"""Serializers convert values to bytes. The default is MessagePack; pickle requires a signature.
 
-Unpickling runs whatever the bytes say. `SignedPickle` therefore unpickles nothing that was not signed with
-one of its keys, and keeps plain data (text, bytes, numbers, None) as MessagePack, which runs nothing.
+Unpickling can run arbitrary code. `SignedPickle` therefore unpickles only data that was signed with one of
+its keys. It stores plain data (text, bytes, numbers, None) without pickle.
 """
 
 from __future__ import annotations
@@ -26,27 +26,27 @@ class Serializer(Protocol):
     """Turns values into bytes and back; `context` is the name of the map."""
 
     def encode(self, value: object, context: str) -> bytes:
-        """Return the bytes of a value."""
+        """Encode a value."""
         ...
 
     def decode(self, encoded: bytes, context: str) -> object:
-        """Return the value of its bytes."""
+        """Decode a value."""
         ...
 
 
 class SignedPickle:
-    """Any picklable Python value, signed: `node.map("jobs", serializer=SignedPickle(key))`.
+    """Serializes any picklable value with a signature: `node.map("jobs", serializer=SignedPickle(key))`.
 
-    The signature (keyed BLAKE2b over map name and pickle) says that somebody with the key pickled this value
-    for this map. It does not say for which key of the map, nor when. Whoever has the key can run code in
-    every process that reads the map.
+    The signature (keyed BLAKE2b over the map name and the pickle) proves that a holder of the signing key
+    pickled this value for this map. It covers neither the entry's key nor the time. Anyone with the signing
+    key can run code in every process that reads the map.
 
     Args:
-        keys: 16 to 64 bytes each; the first one signs, all of them are accepted, so that keys can be
-            changed while the cluster runs.
+        keys: signing keys of 16 to 64 bytes. The first one signs and all are accepted, so that keys can be
+            rotated while the cluster runs.
 
     Raises:
-        ConfigError: no key, or one of another length.
+        ConfigError: there is no key, or a key has an invalid length.
     """
 
     def __init__(self, *keys: bytes) -> None:
@@ -78,11 +78,11 @@ class SignedPickle:
         return SIGNED + _sign(self._keys[0], context, pickled) + pickled
 
     def decode(self, encoded: bytes, context: str) -> object:
-        """Return the value of its bytes.
+        """Verify and decode a value.
 
         Raises:
-            SignatureError: it was not signed with one of the keys, for this map.
-            CodecError: the bytes are no value, or its class cannot be found here.
+            SignatureError: the value was not signed for this map with one of the keys.
+            CodecError: the bytes are not an encoded value, or this process cannot import its class.
         """
         encoded = untagged(encoded)
         if encoded[:1] != SIGNED:

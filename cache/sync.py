@@ -1,4 +1,4 @@
-"""`SyncCache`: the blocking twin of `Cache`, for threads, scripts, and frameworks without an event loop."""
+"""`SyncCache`: the blocking version of `Cache`, for threads, scripts and frameworks without an event loop."""
 
 from __future__ import annotations
 
@@ -28,23 +28,22 @@ SCAN_KEYS: Final = 256
 
 
 class SyncCache(Generic[V]):
-    """A cache whose methods block, under the names of `Cache`; for any number of threads.
+    """A thread-safe cache with blocking versions of the methods of `Cache`.
 
-    A hit in this process takes a lock and no other thread: every hit of a `LocalCache`, and keys of a
-    cluster that this member owns. Other calls on a `LocalCache` do not leave the calling thread either. All
-    others cross to the event loop where the cache lives: one in a background thread, shared by the process
-    and started by the first such call; or the loop that the application runs it on.
+    Calls on a `LocalCache` run in the calling thread, and so do hits of cluster keys that this member owns.
+    All other calls run on the cache's event loop. That is either the application's loop, or a background loop
+    that the whole process shares and that the first such call starts.
 
-    Interrupting a call (Ctrl-C) cancels what it waits for. On a thread that runs an event loop, hits and
-    calls on a `LocalCache` work; whatever would hold that loop up raises `WrongLoopError`.
+    Interrupting a call (Ctrl-C) cancels its operation. In a thread that runs an event loop, only calls that
+    stay in the thread work. The others would block that loop, and raise `WrongLoopError`.
 
-    A forked child gets a cache of its own: a copy of what a `LocalCache` held, a new member of a cluster.
+    A forked child gets its own cache: a copy of a `LocalCache`, or a new member of a cluster.
 
     Args:
-        cache: a cache, or the URL of one, see `cache.open`. A `LocalCache` must not be used from elsewhere.
-        loop: the event loop that the cache lives on, in another thread. By default the one that runs when
-            this is made (an application's start-up), else the background's.
-        options: those of `cache.open`, for a URL.
+        cache: a cache or a URL, see `cache.open`. No other code may use a `LocalCache` that is passed here.
+        loop: the cache's event loop, in another thread. Defaults to the running loop (during an
+            application's start-up), or else to the background loop.
+        options: options of `cache.open`, if `cache` is a URL.
     """
 
     def __init__(
@@ -63,7 +62,7 @@ class SyncCache(Generic[V]):
 
     @classmethod
     def open(cls, target: Any, **options: Any) -> Self:  # Any: as `cache.open`
-        """Return the blocking twin of what `cache.open` returns; it lives on the background's loop."""
+        """Open a cache like `cache.open` and return it as a `SyncCache` that uses the background loop."""
         opened = cls.__new__(cls)
         opened._serve(open_cache(target, **options))
         return opened
@@ -140,7 +139,7 @@ class SyncCache(Generic[V]):
     # -- one key, write ----------------------------------------------------------------------
 
     def set(self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()) -> bool:
-        """Store `value`, replacing what was there, its time to live and its tags included; return True."""
+        """Store `value` and return True. Replaces the previous value, time to live and tags."""
         return self._run(self._cache.set, key, value, ttl=ttl, tags=tags)
 
     def add(self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()) -> bool:
@@ -168,19 +167,19 @@ class SyncCache(Generic[V]):
         return self._run(self._cache.touch, key, ttl)
 
     def persist(self, key: Key) -> bool:
-        """Let `key` never expire; return whether it is present."""
+        """Remove the time to live of `key`; return whether it is present."""
         return self._run(self._cache.persist, key)
 
     def incr(self, key: Key, delta: int = 1, *, initial: int = 0, ttl: Ttl = DEFAULT) -> int:
-        """Add `delta` to a whole number and return the sum; an absent key starts at `initial`.
+        """Add `delta` to an integer and return the sum. An absent key starts at `initial`.
 
         Raises:
-            WrongTypeError: the key holds something else, or the sum would leave 64 bits.
+            WrongTypeError: the value is not an integer, or the sum does not fit in 64 bits.
         """
         return self._run(self._cache.incr, key, delta, initial=initial, ttl=ttl)
 
     def decr(self, key: Key, delta: int = 1, *, initial: int = 0, ttl: Ttl = DEFAULT) -> int:
-        """Subtract `delta`; otherwise as `incr`."""
+        """Subtract `delta` from an integer and return the result. See `incr`."""
         return self.incr(key, -delta, initial=initial, ttl=ttl)
 
     def get_or_set(
@@ -192,54 +191,54 @@ class SyncCache(Generic[V]):
         tags: Iterable[str] = (),
         min_ttl: float = 0.0,
     ) -> V:
-        """Return the value of `key`; if it is absent, what `factory` makes, and store that.
+        """Return the value of `key`. If it is absent, call `factory` and store the result.
 
-        Of many threads one runs `factory`, in itself; of a cluster's members one does. An error reaches every
-        waiting caller and is not stored. When the thread that loads is interrupted, a `LocalCache` lets the
-        next one load; in a cluster those who wait get a `CacheError`. A write of the key while it is loaded
-        wins, and so does an invalidation of one of the tags.
+        One calling thread in the whole cluster runs `factory`, and the others wait. An error reaches every
+        waiting caller and is not stored. If the loading thread is interrupted, a `LocalCache` lets the next
+        thread load; in a cluster, the waiting callers get a `CacheError`. If the key is written or one of its
+        tags is invalidated during the load, the loaded value is not stored.
 
         Args:
-            key: what to look up.
-            factory: makes the value; not async; it may return `Loaded` to say how to keep it. It may use this
-                cache for other keys. Two factories that wait for each other's key do so for ever.
-            ttl: time to live of what was made.
-            tags: its tags, see `invalidate_tags`.
-            min_ttl: a value with fewer seconds left counts as absent, and is replaced.
+            key: the key to look up.
+            factory: a sync function that returns the value, or `Loaded` to control its storage. It may use
+                this cache for other keys. Two factories that wait for each other's key deadlock.
+            ttl: time to live of the loaded value.
+            tags: tags of the loaded value, see `invalidate_tags`.
+            min_ttl: a value with fewer seconds left counts as absent and is replaced.
         """
-        bears = check_tags(tags)
+        checked_tags = check_tags(tags)
         load = self._engine.load
-        value = load(self._cache, key, factory, ttl=ttl, tags=bears, min_ttl=min_ttl)
+        value = load(self._cache, key, factory, ttl=ttl, tags=checked_tags, min_ttl=min_ttl)
         return cast(V, value)
 
     def lock(
         self, key: Key, *, lease: float = 10.0, wait: float = 5.0
     ) -> AbstractContextManager[LockToken]:
-        """Hold the lock of `key`, in the whole cluster, in a `with` that gives its fencing number.
+        """Return a context manager that holds the cluster-wide lock of `key` and yields its fencing token.
 
         The lease is renewed in the background. During a network failure both sides may have a holder: use
         this lock to save work, and `consistent_lock` where two holders would do harm. See
         `DistributedMap.lock` and its guarantees.
 
         Raises:
-            LockTimeoutError: another held it for `wait` seconds.
-            LockLostError: at the end of the body: it was lost meanwhile, and the body raised nothing.
-            ConfigError: the cache is not of a cluster, or `lease` or `wait` cannot be used.
+            LockTimeoutError: the lock did not become free within `wait` seconds.
+            LockLostError: on exit, if the lock was lost and the block raised nothing.
+            ConfigError: this is not a cluster cache, or `lease` or `wait` is invalid.
         """
         return self._hold(_lock_of, key, lease, wait)
 
     def consistent_lock(
         self, name: str, *, wait: float = 60.0
     ) -> AbstractContextManager[LockToken]:
-        """Hold the lock `name` of `node.consistent` in a `with` that gives its fencing token.
+        """Return a context manager that holds the consistent lock `name` and yields its fencing token.
 
-        At most one process holds it, also during a network failure. One host needs a single process; of
-        several hosts most must be reachable. Namespaces of a cache share these locks. See `ConsistentLock`
-        and its guarantees.
+        At most one process holds the lock, even during a network failure. On one host, a single process is
+        enough; with several hosts, a majority must be reachable. All namespaces of a cache share these locks.
+        See `ConsistentLock` and its guarantees.
 
         Raises:
-            LockTimeoutError: another held it for `wait` seconds.
-            SessionLostError: at the end of the body: it was lost meanwhile, and the body raised nothing.
+            LockTimeoutError: the lock did not become free within `wait` seconds.
+            SessionLostError: on exit, if the lock was lost and the block raised nothing.
             NoQuorumError: too few hosts are reachable.
             ConfigError: the cache was not opened with `cluster://`.
         """
@@ -273,12 +272,12 @@ class SyncCache(Generic[V]):
         """Remove `keys`; return how many were present."""
         return self._run(self._cache.delete_many, list(check_keys(keys)))
 
-    # -- all of it ---------------------------------------------------------------------------
+    # -- the whole cache ---------------------------------------------------------------------
 
     def scan(self, prefix: str = "") -> Iterator[Key]:
-        """Yield the keys that begin with `prefix`, each once, in no order.
+        """Yield each key that begins with `prefix` once, in no particular order.
 
-        A key that is present all the while is yielded; one that comes or goes meanwhile may be.
+        Keys that are added or removed during the scan may be missed. All others are yielded.
         """
         keys = self._cache.scan(prefix)
         is_over = False
@@ -289,7 +288,7 @@ class SyncCache(Generic[V]):
                 yield from taken
         finally:
             if not is_over:
-                self._engine.forget(keys)
+                self._engine.close_scan(keys)
 
     def size(self) -> int:
         """Return the number of keys."""
@@ -300,21 +299,21 @@ class SyncCache(Generic[V]):
         return self._run(self._cache.clear)
 
     def invalidate_tags(self, *tags: str) -> int:
-        """Remove every key that bears one of `tags`; return how many."""
+        """Remove every key that has one of `tags`; return how many."""
         return self._run(self._cache.invalidate_tags, *tags)
 
     def stats(self) -> CacheStats:
-        """Return counts since the cache was made, and what it holds now."""
+        """Return the operation counts since the cache was created, and its current size."""
         return self._engine.stats(self._cache)
 
     def close(self) -> None:
-        """Close the cache; idempotent. Of a view: do nothing, it owns nothing."""
+        """Close the cache. Idempotent. Closing a namespace does nothing."""
         if not self._is_view:
             self._engine.close()
 
     def cached(self, **options: Unpack[CachedOptions]) -> BlockingDecorator:
-        """Return a decorator that keeps what functions return in this cache; see `cache.cached`."""
-        from cache.decorator import cached  # noqa: PLC0415  it stands on this package
+        """Return a decorator that stores function results in this cache. See `cache.cached`."""
+        from cache.decorator import cached  # noqa: PLC0415  # Imported on first use.
 
         return cached(self, **options)
 
@@ -325,26 +324,26 @@ class SyncCache(Generic[V]):
         return view
 
     def as_mapping(self) -> MutableMapping[Key, V]:
-        """Return this cache as a mapping. It may forget any key at any time."""
+        """Return this cache as a mapping. Any key may be evicted at any time."""
         return CacheMapping(self)
 
 
 async def _lock_of(cache: Cache[V], key: Key, lease: float, wait: float) -> DistributedLock:
-    """Return the lock of a key, under its name in the cache that a view is of."""
+    """Return the lock of `key`, including the prefixes of any namespaces."""
     root, key = root_of(cache, key)
     start = getattr(root, "open", None)
     make = getattr(root if start is None else await start(), "lock", None)
     if make is None:
         raise ConfigError(
-            f"lock({key!r}): {type(root).__name__} has no locks; those of a cluster have (cluster:// or "
-            "client://), and within one process threading.Lock does it"
+            f"lock({key!r}): {type(root).__name__} has no locks; use a cluster cache (cluster:// or "
+            "client://), or threading.Lock within one process"
         )
     lock: DistributedLock = make(key, lease=lease, wait=wait)
     return lock
 
 
 class _ConsistentHold:
-    """One hold of a consistent lock, whose two ends may run in different tasks."""
+    """Holds a consistent lock. Entry and exit may run in different tasks."""
 
     def __init__(self, lock: ConsistentLock, wait: float) -> None:
         self._lock = lock
@@ -369,7 +368,7 @@ class _ConsistentHold:
 
 
 async def _consistent_lock_of(cache: Cache[V], name: str, wait: float) -> _ConsistentHold:
-    """Return a hold of a lock of the node that the cache opened."""
+    """Return a context manager for a consistent lock of the cache's node."""
     root, _ = root_of(cache, "")
     start = getattr(root, "open", None)
     if start is not None:
@@ -387,14 +386,14 @@ async def _take(keys: AsyncIterator[Key]) -> list[Key]:
     """Return the next keys of a scan; fewer than `SCAN_KEYS` are the last ones."""
     taken: list[Key] = []
     async for key in keys:
-        taken.append(key)  # up to a limit
+        taken.append(key)
         if len(taken) == SCAN_KEYS:
             break
     return taken
 
 
 class CacheMapping(MutableMapping[Key, V]):
-    """A `SyncCache` as a mapping: `KeyError` where a cache says None; what is stored has its default life."""
+    """A `SyncCache` as a mapping. Absent keys raise `KeyError`, and writes use the default time to live."""
 
     __slots__ = ("_cache",)
 
@@ -408,7 +407,7 @@ class CacheMapping(MutableMapping[Key, V]):
         value = self._cache.get(key, MISSING)
         if value is MISSING:
             raise KeyError(key)
-        return cast(V, value)  # by the test above
+        return cast(V, value)  # `MISSING` was excluded above.
 
     def __setitem__(self, key: Key, value: V) -> None:
         self._cache.set(key, value)
@@ -438,7 +437,7 @@ class CacheMapping(MutableMapping[Key, V]):
         return value
 
     def setdefault(self, key: Key, default: Any = None) -> Any:  # Any: V, as the mapping holds
-        """Return the value of `key`; store `default` if it is absent, in one step."""
+        """Return the value of `key`. If it is absent, store `default` atomically and return that."""
         while True:
             value = self._cache.get(key, MISSING)
             if value is not MISSING:
@@ -447,7 +446,7 @@ class CacheMapping(MutableMapping[Key, V]):
                 return default
 
     def update(self, other: Any = (), /, **more: Any) -> None:  # Any: mapping or pairs, as dict
-        """Store what another mapping, or pairs, and the keywords hold."""
+        """Store the items of a mapping or of an iterable of pairs, and the keyword arguments."""
         self._cache.set_many(dict(other, **more))
 
     def clear(self) -> None:

@@ -1,4 +1,4 @@
-"""Many keys in few commands: one for each bucket, of bounded size, a bounded number of them at once. Pure."""
+"""Groups keys into commands by bucket, and limits their size and concurrency. Pure."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from cache.keys import Key
 T = TypeVar("T")
 
 BATCH_KEYS_MAX: Final = 256
-"""Keys of one command: a server does nothing else meanwhile."""
+"""Maximum keys per command, because a server runs one command at a time."""
 BATCH_BYTES_MAX: Final = 2**20
-"""Bytes of values of one command, unless one value alone is larger."""
+"""Maximum bytes of values per command, unless a single value is larger."""
 ROUND_BATCHES_MAX: Final = 256
-"""Commands of a call that are under way at once."""
+"""Maximum commands in flight for one call."""
 
 
 class Batch(NamedTuple):
@@ -25,9 +25,9 @@ class Batch(NamedTuple):
     bucket: int
     base: bytes
     indexes: list[int]
-    """Where they stand in what the caller gave."""
+    """The positions of the keys in the caller's list."""
     names: list[bytes]
-    """What the server calls them."""
+    """The names of the keys on the server."""
 
     def run(self, script: Script, *arguments: bytes | str | int) -> tuple[bytes | str | int, ...]:
         """Return the command that runs a script on the keys and their leases."""
@@ -39,7 +39,7 @@ class Batch(NamedTuple):
 def batches_of(
     layout: Layout, keys: Sequence[Key], sizes: Sequence[int] | None = None
 ) -> list[list[Batch]]:
-    """Return rounds of batches of all `keys`; `sizes` are the bytes that go with each."""
+    """Split `keys` into rounds of batches. `sizes` gives the bytes of each key's value."""
     grouped: dict[int, list[tuple[int, bytes]]] = {}
     for index, key in enumerate(keys):
         bucket, name = layout.locate(key)

@@ -1,12 +1,10 @@
-"""`Connection`: one stream to a server that speaks RESP, shared by many callers; `Server`: a few of those.
+"""`Connection` is one RESP stream that many callers share. `Server` is a small pool of them.
 
-Commands are written once per turn of the loop, and answered in order, so that calls made at the same
-time travel together. A caller that is cancelled leaves its place in the queue: the answer is dropped
-when it comes, and nobody gets an answer that is not his.
+Commands are written once per iteration of the event loop, so concurrent calls are batched. Responses arrive
+in order. A cancelled caller keeps its slot in the queue, and its response is discarded on arrival.
 
-What the caller wants to know is kept apart: an error before a command was handed to the stream says
-that it was not applied, one after that says that it may have been. An answer that is late takes the
-connection with it, because nothing behind it would come either.
+An error before a command is queued means that it was not applied. A later error means that it may have been.
+A timeout closes the connection, because the overdue response blocks all later ones.
 """
 
 from __future__ import annotations
@@ -36,17 +34,17 @@ Command = tuple[Word, ...]
 Reply = Any  # Any: RESP has texts, numbers, lists, nothing, and errors as values
 
 _pack: Final[Callable[[Command], bytes]] = cast(Any, pack_command)
-"""Any: its own annotation allows one word."""
+"""`pack_command` with a corrected type: its own annotation allows only one word."""
 
 _MORE: Final = object()
 
 CROWDED: Final = 64
-"""Commands under way on each connection before another one is opened."""
+"""Batches in flight on each connection before another one is opened."""
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where a server listens."""
+    """The address of a server."""
 
     host: str
     """Host, or path of a Unix socket when there is no port."""
@@ -60,10 +58,10 @@ class Place:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Access:
-    """How servers are reached: the same for all servers of a cache."""
+    """Connection settings, shared by all servers of a cache."""
 
     hello: tuple[Command, ...] = ()
-    """What is said first on each connection."""
+    """Commands sent first on each connection."""
     tls: ssl.SSLContext | None = None
     connections_max: int = 4
     in_flight_max: int = 1024
@@ -73,7 +71,7 @@ class Access:
 
 
 class _Batch:
-    """Commands of one caller, answered together."""
+    """The commands of one call, whose responses are returned together."""
 
     __slots__ = ("deadline", "future", "missing", "on_end", "replies")
 
@@ -83,16 +81,16 @@ class _Batch:
         self.future = future
         self.deadline = deadline
         self.on_end: Callable[[], None] | None = None
-        """Called when the answer of a caller who left has come, or will not come."""
+        """Called when the response for a cancelled caller arrives, or the connection is lost."""
 
     def end(self) -> None:
-        """Nothing of it is under way any more."""
+        """Report that the batch is no longer in flight."""
         if self.on_end is not None:
             self.on_end()
 
 
 class Connection(asyncio.Protocol):
-    """One stream; made by `Server`."""
+    """One pipelined connection to a server."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, place: Place) -> None:
         self._loop = loop
@@ -108,32 +106,32 @@ class Connection(asyncio.Protocol):
 
     @property
     def load(self) -> int:
-        """Batches that wait for their answer."""
+        """Number of batches that wait for a response."""
         return len(self._waiting)
 
     @property
     def is_paused(self) -> bool:
-        """Whether the server takes nothing at the moment."""
+        """Whether the write buffer is full."""
         return self._writable is not None
 
-    # -- what the loop says ----------------------------------------------------------------------
+    # -- asyncio callbacks -----------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin."""
-        self.transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass of it
+        """Store the transport."""
+        self.transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass.
 
     def data_received(self, data: bytes) -> None:
-        """Hand out answers, in order."""
+        """Deliver responses to their callers, in order."""
         self._parser.feed(data)
         try:
             while (reply := self._parser.gets()) is not _MORE:
                 self._answered(reply)
         except ProtocolError as error:
-            self.abort(f"it is no RESP server: {error}")
+            self.abort(f"not a RESP server: {error}")
 
     def _answered(self, reply: Reply) -> None:
         if not self._waiting:
-            self.abort("the server answered what was not asked")
+            self.abort("the server sent an unexpected response")
             return
         batch = self._waiting[0]
         batch.replies.append(reply)
@@ -145,17 +143,17 @@ class Connection(asyncio.Protocol):
                 batch.future.set_result(batch.replies)
 
     def pause_writing(self) -> None:
-        """Let callers wait: the server takes nothing at the moment."""
+        """Make new callers wait, because the write buffer is full."""
         self._writable = self._loop.create_future()
 
     def resume_writing(self) -> None:
-        """Let them go on."""
+        """Wake the callers that wait to write."""
         if self._writable is not None and not self._writable.done():
             self._writable.set_result(None)
         self._writable = None
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Tell everybody who waits."""
+        """Fail all callers that wait for a response."""
         self.is_lost = True
         reason = self._reason if error is None else f"{self._reason}: {error}"
         self.resume_writing()
@@ -172,13 +170,13 @@ class Connection(asyncio.Protocol):
                 kind(f"{self._place}: {reason}; the command may have been carried out")
             )
 
-    # -- what callers do -------------------------------------------------------------------------
+    # -- sending ---------------------------------------------------------------------------------
 
     async def ready(self, deadline: float) -> None:
-        """Wait while the server takes nothing.
+        """Wait until the connection accepts writes.
 
         Raises:
-            UnavailableError: the deadline passed first, or the connection was lost; nothing was sent.
+            UnavailableError: the deadline passed or the connection was lost. Nothing was sent.
         """
         while self._writable is not None:
             try:
@@ -186,13 +184,13 @@ class Connection(asyncio.Protocol):
                     await asyncio.shield(self._writable)
             except TimeoutError:
                 raise UnavailableError(
-                    f"{self._place}: the server reads nothing; not sent"
+                    f"{self._place}: the server is not reading; not sent"
                 ) from None
         if self.is_lost:
             raise UnavailableError(f"{self._place}: {self._reason}; not sent")
 
     def send(self, commands: Sequence[Command], deadline: float) -> _Batch:
-        """Hand commands to the stream; the future gets as many answers, errors among them as values."""
+        """Queue commands. The batch's future gets one response for each, with errors as values."""
         packed = [_pack(command) for command in commands]
         future: asyncio.Future[list[Reply]] = self._loop.create_future()
         if not self._out:
@@ -212,19 +210,19 @@ class Connection(asyncio.Protocol):
     def _watch(self, deadline: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._loop.call_at(deadline, self._look)
+        self._timer = self._loop.call_at(deadline, self._check_deadlines)
 
-    def _look(self) -> None:
-        """Give up on a server that is late; the timer is set anew only when it rings."""
+    def _check_deadlines(self) -> None:
+        """Abort the connection if a response is overdue, or else set the timer for the next deadline."""
         self._timer = None
         earliest = min((batch.deadline for batch in self._waiting), default=math.inf)
         if earliest <= self._loop.time():
-            self.abort("the server did not answer in time")
+            self.abort("the server did not respond in time")
         elif earliest < math.inf:
             self._watch(earliest)
 
     def abort(self, reason: str) -> None:
-        """End it at once."""
+        """Close the connection immediately."""
         self._reason = reason
         self.is_lost = True
         if self.transport is not None:
@@ -239,7 +237,7 @@ class Server:
         self._access = access
         self._loop = asyncio.get_running_loop()
         self._open: list[Connection] = []
-        self._opening = asyncio.Lock()  # one connect at a time; the others use what it brings
+        self._opening = asyncio.Lock()  # Concurrent callers share one new connection.
         self._in_flight = asyncio.Semaphore(access.in_flight_max)
         self._closed = False
         self._is_retired = False
@@ -249,13 +247,13 @@ class Server:
         return f"<Server {self.place} {len(self._open)} connections>"
 
     async def call(self, commands: Sequence[Command], deadline: float) -> list[Reply]:
-        """Return the answers, errors among them as values.
+        """Send commands and return their responses, with errors as values.
 
         Raises:
-            UnavailableError: no connection; nothing was sent.
-            OverloadedError: `in_flight_max` calls were under way until the deadline; nothing was sent.
-            ConnectionLostError, OperationTimeoutError: the commands may have been carried out.
-            ConfigError: the server refuses us.
+            UnavailableError: there is no connection. Nothing was sent.
+            OverloadedError: `in_flight_max` calls were in flight until the deadline. Nothing was sent.
+            ConnectionLostError, OperationTimeoutError: the commands may have been applied.
+            ConfigError: the server rejects the connection.
         """
         if self._in_flight.locked():
             try:
@@ -264,7 +262,7 @@ class Server:
             except TimeoutError:
                 limit = self._access.in_flight_max
                 raise OverloadedError(
-                    f"{self.place}: in_flight_max={limit} calls are under way; not sent"
+                    f"{self.place}: in_flight_max={limit} calls are in flight; not sent"
                 ) from None
         else:
             await self._in_flight.acquire()
@@ -282,12 +280,12 @@ class Server:
             if self._is_retired:
                 self.retire()
             if batch is not None and batch.future.cancelled():
-                batch.on_end = self._in_flight.release  # It still is under way.
+                batch.on_end = self._in_flight.release  # The batch is still in flight.
             else:
                 self._in_flight.release()
 
     def _best(self) -> Connection | None:
-        """Return the connection with the least to do; None when a new one would be better."""
+        """Return the least loaded connection, or None if a new one should be opened."""
         best = None
         for connection in self._open:
             if connection.is_lost:
@@ -306,10 +304,10 @@ class Server:
             raise UnavailableError(f"{self.place}: no connection in time; nothing sent") from None
 
     def _found(self) -> Connection | None:
-        """Return what another caller has opened meanwhile.
+        """Return a usable connection that another caller opened while this one waited, or None.
 
         Raises:
-            ClosedError: the server was closed.
+            ClosedError: the pool was closed.
         """
         if self._closed:
             raise ClosedError(f"{self.place}: closed")
@@ -328,7 +326,7 @@ class Server:
         try:
             await self._greet(connection, deadline)
         except BaseException:
-            connection.abort("it did not begin well")
+            connection.abort("the handshake failed")
             raise
         if self._closed:
             connection.abort("the cache was closed")
@@ -346,31 +344,31 @@ class Server:
         return (await self._loop.create_connection(made, host, port, ssl=tls))[1]
 
     async def _greet(self, connection: Connection, deadline: float) -> None:
-        """Say who we are; whatever is lost here was no operation of a caller's."""
+        """Run the handshake. No caller's command has been sent yet, so a failure is safe to retry."""
         try:
             replies = await connection.send((*self._access.hello, ("PING",)), deadline).future
         except (ConnectionLostError, OperationTimeoutError) as error:
-            raise UnavailableError(f"{self.place}: no greeting; nothing sent") from error
+            raise UnavailableError(f"{self.place}: the handshake failed; nothing sent") from error
         for reply in replies:
             if isinstance(reply, ReplyError):
                 raise failure_of(reply, str(self.place))
         if replies[-1] not in (b"PONG", "PONG"):
-            raise RemoteProtocolError(f"{self.place}: it does not answer PING as a server does")
+            raise RemoteProtocolError(f"{self.place}: unexpected response to PING")
 
-    def sockets(self) -> list[Any]:  # Any: sockets, as event loops show theirs
-        """Return the sockets, for a child that lets go of them."""
+    def sockets(self) -> list[Any]:  # Any: the socket type depends on the loop
+        """Return the sockets, so that a forked child can release them."""
         transports = [each.transport for each in self._open if each.transport is not None]
         found = [transport.get_extra_info("socket") for transport in transports]
         return [each for each in found if each is not None]
 
     def retire(self) -> None:
-        """Let calls that are under way end, and the connections then."""
+        """Close the connections when the calls in flight have finished."""
         self._is_retired = True
         if self._call_count == 0:
-            self._disconnect("nothing of the cache is there any more")
+            self._disconnect("the server no longer owns a slot of this cache")
 
     def close(self) -> None:
-        """End all connections at once; idempotent."""
+        """Close all connections immediately. Idempotent."""
         self._closed = True
         self._disconnect("the cache was closed")
 

@@ -1,4 +1,4 @@
-"""What a server answered instead of a result, as an error of this library: was it applied?"""
+"""Translates a server's error responses into exceptions that say whether the command was applied."""
 
 from __future__ import annotations
 
@@ -17,24 +17,24 @@ from cache.errors import (
 )
 
 NOT_A_NUMBER: Final = "CACHEGRIDNUMBER"
-"""First word of the error that our scripts give when `incr` cannot count."""
+"""Error code of the scripts for an `incr` on a non-integer, or one that overflows."""
 
-PASSING: Final = frozenset({"BUSY", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "TRYAGAIN"})
-"""Nothing was carried out, and a moment later it may be: asked again within the deadline."""
+TRANSIENT: Final = frozenset({"BUSY", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "TRYAGAIN"})
+"""Codes of transient errors. The command was not applied, and is retried until its deadline."""
 
 REDIRECTIONS: Final = frozenset({"ASK", "MOVED"})
 NO_SCRIPT: Final = "NOSCRIPT"
 NOT_HERE: Final = "attempted to access a non local key"
-"""What a script is told about a slot that is on its way. Our scripts may be run again after that."""
+"""Error text for a script whose slot is migrating. The scripts are safe to retry after it."""
 
 TEXT_MAX: Final = 200
-"""Characters of a server's text that are repeated."""
+"""Maximum characters of a server's error text that an exception quotes."""
 
 _OF_SCRIPT: Final = re.compile(r"ERR Error running script .*?-([A-Z]+) ", re.DOTALL)
-"""Servers before Redis 7 hide the first word of an error that a script met."""
+"""Extracts the error code from a script's error, which servers before Redis 7 wrap."""
 
 _KINDS: Final[Mapping[str, tuple[type[CacheError], str]]] = {
-    "WRONGTYPE": (WrongTypeError, "the key holds what this cache did not store"),
+    "WRONGTYPE": (WrongTypeError, "the key holds data that this cache did not store"),
     NOT_A_NUMBER: (
         WrongTypeError,
         "incr needs a whole number, and a sum within 64 bits; nothing was changed",
@@ -43,8 +43,8 @@ _KINDS: Final[Mapping[str, tuple[type[CacheError], str]]] = {
     "READONLY": (UnavailableError, "the server is a replica now"),
     "MISCONF": (UnavailableError, "the server cannot save its data, and takes no writes"),
     "NOREPLICAS": (NoQuorumError, "the server has fewer replicas than min-replicas-to-write"),
-    "NOAUTH": (ConfigError, "the server wants a password; name it with secret_env"),
-    "WRONGPASS": (ConfigError, "the server refuses this user name or password"),
+    "NOAUTH": (ConfigError, "the server requires a password; pass it with secret_env"),
+    "WRONGPASS": (ConfigError, "the server rejects this user name or password"),
     "NOPERM": (ConfigError, "the server's ACL does not let this user do this"),
     "DENIED": (ConfigError, "the server is in protected mode"),
 }
@@ -60,13 +60,13 @@ def kind_of(reply: Exception) -> str:
 
 
 def failure_of(reply: Exception, place: str) -> CacheError:
-    """Return the error that says what an error reply of the server at `place` means to the caller."""
+    """Return the exception for an error response of the server at `place`."""
     kind, text = kind_of(reply), str(reply)[:TEXT_MAX]
-    if kind in PASSING | REDIRECTIONS:
+    if kind in TRANSIENT | REDIRECTIONS:
         return UnavailableError(f"{place}: {text}")
     if "max number of clients" in text:
         return OverloadedError(f"{place}: the server has as many clients as its maxclients allows")
     if kind == "ERR" and ("AUTH" in text or "password" in text):
-        return ConfigError(f"{place}: the server refuses the password: {text}")
-    error, meaning = _KINDS.get(kind, (RemoteProtocolError, "an answer that was not expected"))
+        return ConfigError(f"{place}: the server rejects the password: {text}")
+    error, meaning = _KINDS.get(kind, (RemoteProtocolError, "unexpected response"))
     return error(f"{place}: {meaning} ({text})")

@@ -1,20 +1,19 @@
-r"""What keys and values are called on the server.
+r"""The format of keys and values on the server.
 
-A text key is stored as it is behind the cache's prefix, so that "ann" of the cache "shop" is `shop:ann`
-to every other client. What is not text begins with NUL and a letter:
+A text key follows the cache's prefix unchanged, so other clients see "ann" of the cache "shop" as `shop:ann`.
+Other keys begin with NUL and a letter:
 
-    shop:ann          the text "ann"        shop:\0b…        bytes
-    shop:\0s\0…       text that begins       shop:\0i7        a whole number
-                      with NUL
+    shop:ann       the text "ann"                  shop:\0b…    bytes
+    shop:\0s\0…    text that begins with NUL       shop:\0i7    an integer
 
-Beside them stand the cache's own records: `\0l…` who loads a key, `\0o…` how a load ended, `\0t…` the keys
-that bear a tag, `\0r` the loads that run.
+The cache also stores its own records: `\0l…` is the lease of a load, `\0o…` the outcome of a load, `\0t…` the
+keys that have a tag, and `\0r` the running loads.
 
-On a cluster a script may only touch keys of one hash slot. So the keys of a cache are spread over `BUCKETS`
-buckets, each with records of its own and a slot of its own: `shop:{12}ann`. The slots lie evenly.
+On a cluster, a script may access only one hash slot. The keys are therefore spread over `BUCKETS` buckets,
+each with its own records and slot: `shop:{12}ann`. The slots are evenly spaced.
 
-A whole number is stored as decimal digits, so that the server can count. Everything else begins with a byte
-below 32: as `cache.codec` encodes it, or 4 and what the serializer made of it, and before that the tags.
+An integer value is stored as decimal digits, so that the server can increment it. Other values begin with a
+byte below 32: they use the encoding of `cache.codec`, or 4 and the serializer's output. Tags come first.
 """
 
 from __future__ import annotations
@@ -45,15 +44,15 @@ from cache.serializers import Serializer
 SLOTS: Final = 16_384
 """Hash slots of a Redis cluster."""
 BUCKETS: Final = 128
-"""Of a cache on a cluster; part of the layout, so it never changes."""
+"""Buckets of a cache on a cluster. The number is part of the stored format and must not change."""
 
 KEY_BYTES_MAX: Final = 65_536
 VALUE_BYTES_MAX: Final = 64 * 2**20
 TTL_MS_MAX: Final = 100 * 365 * 86_400_000
-"""A longer time to live is cut to a hundred years: servers refuse instants beyond 64 bits."""
+"""Times to live are capped at 100 years, because servers reject instants beyond 64 bits."""
 
 SERIALIZED: Final = b"\x04"
-"""Stands before what a serializer made."""
+"""Marks the output of a serializer."""
 
 LEASE: Final = b"\x00l"
 OUTCOME: Final = b"\x00o"
@@ -62,10 +61,10 @@ REGISTER: Final = b"\x00r"
 
 
 def name_of(key: Key) -> bytes:
-    """Return what a key is called behind the prefix.
+    """Return the name of a key on the server, without the prefix.
 
     Raises:
-        CodecError: it is no key, or over `KEY_BYTES_MAX`.
+        CodecError: the key is invalid or exceeds `KEY_BYTES_MAX`.
     """
     encoded = encode_key(key)
     name = encoded[1:] if encoded[:1] == b"s" and encoded[1:2] != b"\x00" else b"\x00" + encoded
@@ -75,7 +74,7 @@ def name_of(key: Key) -> bytes:
 
 
 def key_of(name: bytes) -> Key | None:
-    """Return the key of a name; None for a record of the cache, or what another application put there."""
+    """Return the key for a name, or None for an internal record or another application's data."""
     try:
         if name[:1] != b"\x00":
             return name.decode()
@@ -103,7 +102,7 @@ def slot_of(name: bytes) -> int:
 
 @once
 def bucket_labels() -> tuple[bytes, ...]:
-    """Return a hash tag for each bucket; the slots of two neighbours are `SLOTS / BUCKETS` apart or so."""
+    """Return a hash tag for each bucket. Their slots are approximately `SLOTS / BUCKETS` apart."""
     labels: dict[int, bytes] = {}
     number = 0
     while len(labels) < BUCKETS:
@@ -114,14 +113,14 @@ def bucket_labels() -> tuple[bytes, ...]:
 
 
 class Layout:
-    """The names of one cache.
+    """Maps the keys of one cache to names on the server, and back.
 
     Args:
-        prefix: stands before every name, with a colon.
-        is_spread: whether the server is a cluster.
+        prefix: precedes every name, followed by a colon.
+        is_spread: whether the servers form a cluster.
 
     Raises:
-        ConfigError: a prefix that cannot be used.
+        ConfigError: the prefix is invalid.
     """
 
     def __init__(self, prefix: str, *, is_spread: bool) -> None:
@@ -133,7 +132,7 @@ class Layout:
         start = f"{prefix}:".encode()
         labels = bucket_labels() if is_spread else ()
         self.bases: tuple[bytes, ...] = tuple(start + b"{%s}" % each for each in labels) or (start,)
-        """What stands before the names of each bucket."""
+        """The full prefix of each bucket."""
         self.slots = tuple(slot_of(base) for base in self.bases)
         self._bucket_of = {base: bucket for bucket, base in enumerate(self.bases)}
 
@@ -150,7 +149,7 @@ class Layout:
         return _escaped(f"{self.prefix}:".encode()) + spread + found + b"*"
 
     def key_of(self, stored: bytes) -> Key | None:
-        """Return the key of what the server calls it, None for what is no key of this cache."""
+        """Return the key for a full name on the server, or None if it is not a key of this cache."""
         base = self.bases[0] if len(self.bases) == 1 else stored[: stored.find(b"}") + 1]
         if base not in self._bucket_of or not stored.startswith(base):
             return None
@@ -164,7 +163,7 @@ def _escaped(text: bytes) -> bytes:
 
 
 class Values:
-    """Values to bytes and back, for one cache."""
+    """Encodes and decodes the values of one cache."""
 
     def __init__(self, serializer: Serializer | None, context: str) -> None:
         self._is_plain = serializer is None
@@ -191,15 +190,15 @@ class Values:
         return encoded
 
     def _is_counted(self, value: int) -> bool:
-        """Whether a value is kept as digits; a serializer keeps subclasses of `int` as what they are."""
+        """Return whether to store a value as digits. With a serializer, subclasses of `int` are not."""
         is_number = type(value) is int or (self._is_plain and not isinstance(value, bool))
         return is_number and INT64_MIN <= value <= INT64_MAX
 
     def decode(self, encoded: bytes) -> object:
-        """Return the value of its bytes.
+        """Decode a value.
 
         Raises:
-            CodecError: they are none.
+            CodecError: the bytes are not an encoded value.
         """
         if encoded[:1] == TAGGED:
             encoded = untagged(encoded)
@@ -207,7 +206,7 @@ class Values:
             try:
                 return int(encoded)
             except ValueError as error:
-                raise CodecError("the key holds what this cache did not store") from error
+                raise CodecError("the key holds data that this cache did not store") from error
         if self._is_plain and encoded[:1] == SERIALIZED:
             raise CodecError("the value was stored with a serializer: read it with the same one")
         return self._decode(encoded)
@@ -224,15 +223,15 @@ def _deserialized(serializer: Serializer, context: str, encoded: bytes) -> objec
 
 
 def milliseconds(ttl: Ttl, default: float | None) -> int | None:
-    """Return a time to live as servers count it, None for never.
+    """Return a time to live in milliseconds, or None for no expiry.
 
     Raises:
-        ValueError: it is none, see `parse_ttl`.
+        ValueError: `ttl` is invalid, see `parse_ttl`.
     """
     seconds = default if isinstance(ttl, Default) else parse_ttl(ttl)
     return None if seconds is None else min(max(1, int(seconds * 1000)), TTL_MS_MAX)
 
 
 def seconds_left(remaining_ms: int) -> float:
-    """Return the seconds that a key has left; -1 stands for no end."""
+    """Convert a result of `PTTL` to seconds. -1 means no expiry and becomes `math.inf`."""
     return math.inf if remaining_ms == -1 else remaining_ms / 1000

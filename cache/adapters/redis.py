@@ -1,8 +1,8 @@
-"""`RedisCache`: a cache on Redis or Valkey, one server or a cluster; `cache.open("redis://…")` makes one.
+"""`RedisCache`: a cache on one Redis or Valkey server or on a cluster, opened by `cache.open("redis://…")`.
 
-Reads are the server's own commands. Every write is one script that also outdates a load of the key and
-keeps the records of its tags; see `scripts.py` for what is kept, `layout.py` for where, `loads.py` for
-`get_or_set`.
+Plain reads use the server's own commands. Every write is one script, which also revokes a running load of the
+key and updates its tag records. See `scripts.py` for the records, `layout.py` for their names, and `loads.py`
+for `get_or_set`.
 """
 
 from __future__ import annotations
@@ -17,10 +17,9 @@ import msgpack
 
 from cache.adapters.batches import Batch, batches_of
 from cache.adapters.connection import Command, Server, Word
+from cache.adapters.info import ServerInfo, parse_info, total
 from cache.adapters.layout import LEASE, REGISTER, Layout, Values, milliseconds, seconds_left
-from cache.adapters.life import Life, Target
 from cache.adapters.loads import Load
-from cache.adapters.looks import Look, parse_info, total
 from cache.adapters.routing import Call, Router
 from cache.adapters.scripts import (
     DELETE,
@@ -34,6 +33,7 @@ from cache.adapters.scripts import (
     TOUCH,
     Script,
 )
+from cache.adapters.state import LoopState, Target
 from cache.cluster.routing.outcomes import raise_failed
 from cache.cluster.transport.inherited import let_go
 from cache.codec import TAGGED
@@ -58,34 +58,37 @@ V = TypeVar("V")
 D = TypeVar("D")
 
 SCAN_COUNT: Final = 1000
-"""Keys that a server looks at for one page of a scan."""
+"""Keys that a server examines for one page of a scan."""
 TAG_NAMES_MAX: Final = 500
 """Keys of a tag that are removed in one step."""
 
 
 class RedisCache(Cache[V]):
-    """A cache whose data is on Redis (6.2 or later) or Valkey, shared by all who use the same prefix there.
+    """A cache on Redis (6.2 or later) or Valkey, shared by all processes that use the same prefix.
+
+    It connects on the first awaited call and is bound to that event loop. After the loop ends, or in a forked
+    child, the next call reconnects. Calls from another thread's loop raise `WrongLoopError`.
 
     Guarantees:
-        Consistency: per key, operations run one after the other on its primary; every process reads its own
-            acknowledged writes and everybody else's. A failover to a replica may lose acknowledged
-            writes, invalidations among them: Redis replicates asynchronously.
+        Consistency: the operations on a key run in sequence on its primary, and every process sees all
+            acknowledged writes. A failover may lose acknowledged writes and invalidations, because Redis
+            replicates asynchronously.
         An ack means: the write is in the memory of the key's primary.
-        Under partition: as the servers do; whoever cannot reach the primary gets `UnavailableError`.
-        Tags: complete, also against loads that run anywhere. On a server that may evict, tagged values are
-            read with a script that makes sure that their tags still know them.
-        Clocks: the server's alone.
-        Loss is reported by: nothing; what a server evicts or forgets is absent.
+        Under partition: the servers decide. A caller that cannot reach the primary gets `UnavailableError`.
+        Tags: invalidation is complete, and covers loads in all processes. On a server that may evict, a
+            script reads tagged values and checks that their tag records still list them.
+        Clocks: only the server's clock is used.
+        Loss is reported by: nothing. Evicted or lost keys are absent.
         Tested by: tests/contract, tests/integration/test_redis.py.
 
-    Values are those of a cluster (MessagePack types, None, `bytes`), or what the serializer takes. Whole
-    numbers are kept as digits, also with a serializer, so that the server counts.
+    Values may be MessagePack types, None, `bytes`, or anything that the serializer accepts. Integers are
+    always stored as digits, so that the server can increment them.
 
     Args:
         target: the servers.
-        prefix: the cache's name on the server; no prefix may begin with another one and a colon.
+        prefix: the cache's name on the server. It must not begin with another cache's prefix and a colon.
         ttl: default time to live.
-        serializer: how values become bytes, see `Node.map`.
+        serializer: converts values to bytes, see `Node.map`.
     """
 
     def __init__(
@@ -100,91 +103,92 @@ class RedisCache(Cache[V]):
         self.name = prefix
         self._values = Values(serializer, prefix)
         self._ttl = _default_ttl(ttl)
-        self._life: Life | None = None
+        self._state: LoopState | None = None
         self._closed = False
-        self._parents: list[Life] = []  # in a child: kept, lest the end of their tasks be reported
+        # A forked child keeps the inherited state, because asyncio would report its destroyed tasks.
+        self._parents: list[LoopState] = []
         self._hits = self._misses = self._sets = self._deletes = 0
         watch(self, RedisCache._in_child)
         self._layout = Layout(prefix, is_spread=target.is_cluster)
-        self._first: Look | None = None
-        self._last = Look()
-        self._entries = 0  # when they were last counted
+        self._first: ServerInfo | None = None
+        self._last = ServerInfo()
+        self._entries = 0  # The last result of `size`.
 
     def __repr__(self) -> str:
         state = "closed" if self._closed else "not open" if self.loop is None else "open"
         return f"<{type(self).__name__} {self.name!r} at {self.target} {state}>"
 
-    # -- life ------------------------------------------------------------------------------------
+    # -- opening and closing ---------------------------------------------------------------------
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
-        """The event loop it lives on; None while it is not open."""
-        return None if self._life is None or self._life.loop.is_closed() else self._life.loop
+        """The cache's event loop, or None while the cache is not open."""
+        return None if self._state is None or self._state.loop.is_closed() else self._state.loop
 
     async def __aenter__(self) -> Self:
         await self.open()
         return self
 
     async def open(self) -> None:
-        """Connect now, where others do so with their first call.
+        """Connect now instead of on the first call.
 
         Raises:
-            UnavailableError, ConfigError: there is no server, or it refuses us.
-            ClosedError, WrongLoopError: as every call.
+            UnavailableError, ConfigError: the server is unreachable, or rejects the connection.
+            ClosedError, WrongLoopError: the cache is closed, or runs on another loop.
         """
         await self._begun(self._here())
 
-    async def _begun(self, life: Life) -> Life:
-        if life.is_begun:
-            return life
-        async with life.beginning:
-            if not life.is_begun:
-                await self._begin(life)
-                life.is_begun = True
-        return life
+    async def _begun(self, state: LoopState) -> LoopState:
+        if state.is_begun:
+            return state
+        async with state.beginning:
+            if not state.is_begun:
+                await self._begin(state)
+                state.is_begun = True
+        return state
 
-    def _here(self) -> Life:
-        """Return what there is on this loop.
+    def _here(self) -> LoopState:
+        """Return the cache's state on the running loop, creating it if necessary.
 
         Raises:
             ClosedError: the cache was closed.
-            WrongLoopError: it lives on another loop.
+            WrongLoopError: the cache runs on another loop.
         """
-        life = self._life
-        if life is not None and life.loop is asyncio._get_running_loop() and not self._closed:
-            return life
+        state = self._state
+        if state is not None and state.loop is asyncio._get_running_loop() and not self._closed:
+            return state
         if self._closed:
-            raise ClosedError(f"{self!r}: open another")
-        if life is not None and not life.loop.is_closed():
+            raise ClosedError(f"{self!r}: open a new cache")
+        if state is not None and not state.loop.is_closed():
             raise WrongLoopError(
-                f"{self!r} lives on another event loop; use `cache.SyncCache` from threads, or one "
+                f"{self!r} runs on another event loop; use `cache.SyncCache` from threads, or one "
                 "cache for each loop"
             )
-        life = self._life = Life(f"cache.{self.name}", self._router)
-        return life
+        state = self._state = LoopState(f"cache.{self.name}", self._router)
+        return state
 
     def _in_child(self) -> None:
-        if self._life is not None:
-            let_go(self._life.router.sockets())
-            self._parents.append(self._life)
-            self._life = None
+        if self._state is not None:
+            let_go(self._state.router.sockets())
+            self._parents.append(self._state)
+            self._state = None
 
     async def close(self) -> None:
-        """End loads and connections; what is on the server stays. Idempotent.
+        """Cancel loads and close the connections. The data stays on the server. Idempotent.
 
         Raises:
-            WrongLoopError: it lives on another thread's loop.
+            WrongLoopError: the cache runs on another thread's loop.
         """
-        life = self._life
-        if life is not None and not life.loop.is_closed():
-            if life.loop is not asyncio.get_running_loop():
-                raise WrongLoopError(f"{self!r} lives on another event loop; close it there")
+        state = self._state
+        if state is not None and not state.loop.is_closed():
+            if state.loop is not asyncio.get_running_loop():
+                raise WrongLoopError(f"{self!r} runs on another event loop; close it there")
             self._closed = True
-            await life.flights.close()
-            await life.close()
-            await asyncio.sleep(0)  # Let transports end in this turn, not after their loop.
+            await state.flights.close()
+            await state.close()
+            await asyncio.sleep(0)  # Let the transports close before the loop does.
         self._closed = True
-        self._life = None
+        self._state = None
 
     # -- the server ------------------------------------------------------------------------------
 
@@ -197,50 +201,52 @@ class RedisCache(Cache[V]):
             timeout=target.operation_timeout,
         )
 
-    async def _begin(self, life: Life) -> None:
-        looks: list[Look] = []
-        for server in await life.router.reachable():
+    async def _begin(self, state: LoopState) -> None:
+        infos: list[ServerInfo] = []
+        for server in await state.router.reachable():
             try:
-                looks.append(await self._look_at(life, server))
+                infos.append(await self._fetch_info(state, server))
             except UnavailableError:
                 if not self.target.is_cluster:
-                    raise  # Of a cluster the others will do.
-        self._adopt(looks)
+                    raise  # In a cluster, the other servers are enough.
+        self._adopt(infos)
         self._first = self._first or self._last
 
-    async def _look(self, life: Life) -> None:
-        """Ask the servers what they hold."""
-        self._adopt([await self._look_at(life, each) for each in await life.router.primaries()])
+    async def _refresh_info(self, state: LoopState) -> None:
+        """Refresh the statistics of all primaries."""
+        self._adopt(
+            [await self._fetch_info(state, each) for each in await state.router.primaries()]
+        )
 
-    async def _look_at(self, life: Life, server: Server) -> Look:
+    async def _fetch_info(self, state: LoopState, server: Server) -> ServerInfo:
         try:
-            info = await life.router.ask(server, (("INFO", "stats"), ("INFO", "memory")))
+            info = await state.router.ask(server, (("INFO", "stats"), ("INFO", "memory")))
         except ConfigError as error:
             if "NOPERM" not in str(error):
                 raise
-            return Look()  # An ACL without INFO: be careful, and count nothing.
+            return ServerInfo()  # The ACL forbids INFO, so assume that the server evicts.
         return parse_info(b"".join(info).decode())
 
-    def _adopt(self, looks: Sequence[Look]) -> None:
-        # While a cluster moves a slot, records may be lost: as if they were evicted.
-        look = total(looks)
-        self._last = replace(look, may_evict=look.may_evict or self.target.is_cluster)
+    def _adopt(self, infos: Sequence[ServerInfo]) -> None:
+        # A slot migration may lose records, which has the same effect as eviction.
+        info = total(infos)
+        self._last = replace(info, may_evict=info.may_evict or self.target.is_cluster)
 
     def _place(self, key: Key) -> tuple[int, bytes, bytes]:
-        """Return the bucket of a key, its base, and what the server calls the key."""
+        """Return the bucket of a key, the bucket's prefix, and the key's full name on the server."""
         bucket, name = self._layout.locate(key)
         base = self._layout.bases[bucket]
         return bucket, base, base + name
 
     async def _run(self, key: Key, script: Script, *arguments: Word) -> Any:  # Any: as `Reply`
         """Run a script on a key and its lease."""
-        life = self._here()
-        if not life.is_begun:
-            await self._begun(life)
+        state = self._here()
+        if not state.is_begun:
+            await self._begun(state)
         bucket, base, data = self._place(key)
         lease = base + LEASE + data[len(base) :]
         command = ("EVALSHA", script.digest, 2, data, lease, base, *arguments)
-        return await life.router.one(bucket, command)
+        return await state.router.one(bucket, command)
 
     def _ttl_word(self, ttl: Ttl) -> Word:
         left = milliseconds(ttl, self._ttl)
@@ -249,14 +255,14 @@ class RedisCache(Cache[V]):
     # -- one key, read ---------------------------------------------------------------------------
 
     async def _get(self, key: Key) -> bytes | None:
-        life = self._here()
-        if not life.is_begun:
-            await self._begun(life)
+        state = self._here()
+        if not state.is_begun:
+            await self._begun(state)
         bucket, base, data = self._place(key)
-        raw: bytes | None = await life.router.one(bucket, ("GET", data), is_read=True)
+        raw: bytes | None = await state.router.one(bucket, ("GET", data), is_read=True)
         if raw is not None and raw[:1] == TAGGED and self._last.may_evict:
             command = ("EVALSHA", READ.digest, 1, data, base)
-            raw = (await life.router.one(bucket, command, is_read=True))[0]
+            raw = (await state.router.one(bucket, command, is_read=True))[0]
         return raw
 
     @overload
@@ -273,10 +279,10 @@ class RedisCache(Cache[V]):
         return self._values.decode(raw)
 
     async def _entry(self, key: Key, *, with_value: bool) -> tuple[bytes, float] | None:
-        life = await self._begun(self._here())
+        state = await self._begun(self._here())
         bucket, base, data = self._place(key)
         command = ("EVALSHA", ENTRY.digest, 1, data, base, int(with_value))
-        found = await life.router.one(bucket, command, is_read=True)
+        found = await state.router.one(bucket, command, is_read=True)
         return None if found is None else (found[0], seconds_left(found[1]))
 
     async def get_entry(self, key: Key) -> CacheEntry[V] | None:
@@ -302,23 +308,23 @@ class RedisCache(Cache[V]):
     async def _store(
         self, key: Key, value: V, ttl: Ttl, tags: Iterable[str], condition: str
     ) -> bool:
-        bears = check_tags(tags) if tags else ()
-        encoded = self._values.encode(value, bears)
+        checked_tags = check_tags(tags) if tags else ()
+        encoded = self._values.encode(value, checked_tags)
         left = self._ttl_word(ttl)
-        life = self._here()
+        state = self._here()
         if not condition:
-            life.flights.outdate(key)
-        packed = msgpack.packb(bears) if bears else b""
+            state.flights.outdate(key)
+        packed = msgpack.packb(checked_tags) if checked_tags else b""
         stored = await self._run(key, STORE, condition, left, packed, encoded)
         if stored and condition:
-            life.flights.outdate(key)
+            state.flights.outdate(key)
         self._sets += stored
         return bool(stored)
 
     async def set(
         self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
     ) -> bool:
-        """Store `value`, replacing what was there, its time to live and its tags included; return True."""
+        """Store `value` and return True. Replaces the previous value, time to live and tags."""
         return await self._store(key, value, ttl, tags, "")
 
     async def add(
@@ -358,16 +364,16 @@ class RedisCache(Cache[V]):
         return bool(await self._run(key, TOUCH, self._ttl_word(ttl)))
 
     async def persist(self, key: Key) -> bool:
-        """Let `key` never expire; return whether it is present."""
+        """Remove the time to live of `key`; return whether it is present."""
         return bool(await self._run(key, TOUCH, ""))
 
     async def incr(self, key: Key, delta: int = 1, *, initial: int = 0, ttl: Ttl = DEFAULT) -> int:
-        """Add `delta` to a whole number and return the sum; an absent key starts at `initial`.
+        """Add `delta` to an integer and return the sum. An absent key starts at `initial`.
 
-        The time to live is set when the key is made and kept afterwards.
+        `ttl` applies only if this call creates the key.
 
         Raises:
-            WrongTypeError: the key holds something else, or the sum would leave 64 bits.
+            WrongTypeError: the value is not an integer, or the sum does not fit in 64 bits.
         """
         for name, number in (("delta", delta), ("initial", initial)):
             if isinstance(number, bool) or not isinstance(number, int):
@@ -391,75 +397,76 @@ class RedisCache(Cache[V]):
         tags: Iterable[str] = (),
         min_ttl: float = 0.0,
     ) -> V:
-        """Return the value of `key`; if it is absent, what `factory` makes, and store that.
+        """Return the value of `key`. If it is absent, call `factory` and store the result.
 
-        Of all callers in all processes one runs `factory`, by a lease on the server, renewed while it runs.
-        When its process dies another one takes over, 10 seconds later at most. Callers in other processes
-        learn of the value within 0.2 seconds. An error reaches them as the same exception where its class
-        is known, else as `LoaderError`.
+        One caller across all processes runs `factory`, under a lease on the server. If its process dies,
+        another caller takes over within 10 seconds. Callers in other processes get the value within 0.2
+        seconds. They get an error as the same exception if they know its class, or else as `LoaderError`.
 
         Raises:
-            RejectedError, IndeterminateError: the server does not answer; `factory` did not run.
+            RejectedError, IndeterminateError: the server does not respond, and `factory` did not run.
             CodecError: the value cannot be stored.
         """
         check_factory(factory)
         if min_ttl <= 0 and (raw := await self._get(key)) is not None:
             self._hits += 1
             return cast(V, self._values.decode(raw))
-        bears, life = check_tags(tags), self._here()
-        milliseconds(ttl, self._ttl)  # A bad one is refused before anything runs.
+        checked_tags, state = check_tags(tags), self._here()
+        milliseconds(ttl, self._ttl)  # Reject an invalid `ttl` before the factory runs.
 
         async def load() -> V:
-            await self._begun(life)
-            return await self._load(self._new_load(life, key, bears), key, factory, ttl, min_ttl)
+            await self._begun(state)
+            return await self._load(
+                self._new_load(state, key, checked_tags), key, factory, ttl, min_ttl
+            )
 
-        return cast(V, await life.flights.run(key, load, _keep_nothing, bears))
+        return cast(V, await state.flights.run(key, load, _keep_nothing, checked_tags))
 
     async def _load(self, load: Load, key: Key, factory: Factory[V], ttl: Ttl, min_ttl: float) -> V:
-        found = await load.turn(min_ttl)
+        found = await load.wait_for_value_or_lease(min_ttl)
         if found is not None:
             self._hits += 1
             return cast(V, self._values.decode(found))
         self._misses += 1
-        loaded = await load.run(factory, lambda: load.life.flights.outdate(key))
+        loaded = await load.run(factory, lambda: load.state.flights.outdate(key))
         try:
-            bears = check_tags((*load.tags, *loaded.tags))
-            encoded = self._values.encode(loaded.value, bears)
+            checked_tags = check_tags((*load.tags, *loaded.tags))
+            encoded = self._values.encode(loaded.value, checked_tags)
             left = milliseconds(ttl if loaded.ttl is DEFAULT else loaded.ttl, self._ttl)
         except ValueError:
             load.give_up()
             raise
         try:
-            self._sets += await load.keep(encoded, left, bears, store=loaded.store)
+            self._sets += await load.keep(encoded, left, checked_tags, store=loaded.store)
         except CacheError as error:
             logger.warning("adapters.loaded_not_stored cache=%s error=%s", self.name, error)
         return cast(V, loaded.value)
 
     def _outdate_loads(self, prefix: str) -> None:
-        if self._life is not None:
-            self._life.flights.outdate_all(prefix)
+        if self._state is not None:
+            self._state.flights.outdate_all(prefix)
 
-    def _new_load(self, life: Life, key: Key, tags: tuple[str, ...]) -> Load:
+    def _new_load(self, state: LoopState, key: Key, tags: tuple[str, ...]) -> Load:
         bucket, base, data = self._place(key)
         keys = (data, base + LEASE + data[len(base) :])
-        return Load(life, tags, bucket=bucket, base=base, keys=keys)
+        return Load(state, tags, bucket=bucket, base=base, keys=keys)
 
     # -- many keys -------------------------------------------------------------------------------
 
     async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
-        """Return the values of those `keys` that are present: a message for each server and 256 keys."""
+        """Return the values of those `keys` that are present. Sends one command per bucket and 256 keys."""
         asked = list(dict.fromkeys(check_keys(keys)))
-        life = await self._begun(self._here())
+        state = await self._begun(self._here())
         raws: list[bytes | None] = [None] * len(asked)
         for batches in batches_of(self._layout, asked):
             calls: list[Call] = [(batch.bucket, ("MGET", *batch.names)) for batch in batches]
             for batch, reply in zip(
-                batches, await life.router.many(calls, is_read=True), strict=True
+                batches, await state.router.many(calls, is_read=True), strict=True
             ):
                 for index, raw in zip(batch.indexes, reply, strict=True):
                     raws[index] = raw
         if self._last.may_evict:
-            await self._verify(life, asked, raws)
+            await self._verify(state, asked, raws)
         found = {
             key: cast(V, self._values.decode(raw))
             for key, raw in zip(asked, raws, strict=True)
@@ -469,8 +476,10 @@ class RedisCache(Cache[V]):
         self._misses += len(asked) - len(found)
         return found
 
-    async def _verify(self, life: Life, keys: Sequence[Key], raws: list[bytes | None]) -> None:
-        """Read those with tags again, where tags may be forgotten."""
+    async def _verify(
+        self, state: LoopState, keys: Sequence[Key], raws: list[bytes | None]
+    ) -> None:
+        """Reread the tagged values with a script, because the server may have evicted their tag records."""
         tagged = [index for index, raw in enumerate(raws) if raw and raw[:1] == TAGGED]
         for batches in batches_of(self._layout, [keys[index] for index in tagged]):
             calls: list[Call] = [
@@ -478,7 +487,7 @@ class RedisCache(Cache[V]):
                 for each in batches
             ]
             for batch, reply in zip(
-                batches, await life.router.many(calls, is_read=True), strict=True
+                batches, await state.router.many(calls, is_read=True), strict=True
             ):
                 for index, raw in zip(batch.indexes, reply, strict=True):
                     raws[tagged[index]] = raw
@@ -486,21 +495,21 @@ class RedisCache(Cache[V]):
     async def set_many(
         self, items: Mapping[K, V], *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
     ) -> None:
-        """Store all `items`: a message for each server.
+        """Store all `items`, batched by server.
 
         Raises:
-            BatchError: some failed, and which.
+            BatchError: some keys failed; the error lists them.
         """
-        bears, left = check_tags(tags), self._ttl_word(ttl)
-        packed = msgpack.packb(bears) if bears else b""
+        checked_tags, left = check_tags(tags), self._ttl_word(ttl)
+        packed = msgpack.packb(checked_tags) if checked_tags else b""
         keys = list(items)
-        encoded = [self._values.encode(value, bears) for value in items.values()]
-        life = await self._begun(self._here())
+        encoded = [self._values.encode(value, checked_tags) for value in items.values()]
+        state = await self._begun(self._here())
         parts = batches_of(self._layout, keys, [len(each) for each in encoded])
         for key in keys:
-            life.flights.outdate(key)
+            state.flights.outdate(key)
         self._sets += await self._write(
-            life,
+            state,
             keys,
             parts,
             lambda each: each.run(STORE, "", left, packed, *[encoded[i] for i in each.indexes]),
@@ -510,30 +519,30 @@ class RedisCache(Cache[V]):
         """Remove `keys`; return how many were present.
 
         Raises:
-            BatchError: some failed, and which.
+            BatchError: some keys failed; the error lists them.
         """
         asked = list(dict.fromkeys(check_keys(keys)))
-        life = await self._begun(self._here())
+        state = await self._begun(self._here())
         parts = batches_of(self._layout, asked)
         for key in asked:
-            life.flights.outdate(key)
-        removed = await self._write(life, asked, parts, lambda each: each.run(DELETE))
+            state.flights.outdate(key)
+        removed = await self._write(state, asked, parts, lambda each: each.run(DELETE))
         self._deletes += removed
         return removed
 
     async def _write(
         self,
-        life: Life,
+        state: LoopState,
         keys: Sequence[Key],
         parts: Sequence[Sequence[Batch]],
         command_of: Callable[[Batch], Command],
     ) -> int:
-        """Carry out batches and return the sum of their answers; when all of a round fail, it is the last."""
+        """Run rounds of batches and return the sum of the responses. Stops if a whole round fails."""
         done = 0
         failed: dict[Key, Exception] = {}
         for number, batches in enumerate(parts):
             calls = [(batch.bucket, command_of(batch)) for batch in batches]
-            outcomes = await life.router.outcomes(calls)
+            outcomes = await state.router.outcomes(calls)
             errors = [outcome for outcome in outcomes if isinstance(outcome, CacheError)]
             for batch, outcome in zip(batches, outcomes, strict=True):
                 if isinstance(outcome, CacheError):
@@ -549,18 +558,18 @@ class RedisCache(Cache[V]):
         raise_failed(failed, len(failed), len(keys), "keys")
         return done
 
-    # -- all of it -------------------------------------------------------------------------------
+    # -- the whole cache -------------------------------------------------------------------------
 
     async def _pages(self, prefix: str) -> AsyncIterator[list[Key]]:
         """Yield the keys that begin with `prefix`, each once, a page at a time."""
-        life = await self._begun(self._here())
+        state = await self._begun(self._here())
         pattern = self._layout.pattern(prefix)
-        seen: set[Key] = set()  # A server may name a key twice.
-        for server in await life.router.primaries():
+        seen: set[Key] = set()  # SCAN may return a key twice.
+        for server in await state.router.primaries():
             cursor = b"0"
             while True:
                 command = ("SCAN", cursor, "MATCH", pattern, "COUNT", SCAN_COUNT)
-                cursor, names = (await life.router.ask(server, (command,)))[0]
+                cursor, names = (await state.router.ask(server, (command,)))[0]
                 found = (self._layout.key_of(name) for name in names)
                 page = [key for key in found if key is not None and has_prefix(key, prefix)]
                 fresh = [key for key in dict.fromkeys(page) if key not in seen]
@@ -571,41 +580,40 @@ class RedisCache(Cache[V]):
                     break
 
     async def scan(self, prefix: str = "") -> AsyncIterator[Key]:
-        """Yield the keys that begin with `prefix`, each once, in no order.
+        """Yield each key that begins with `prefix` once, in no particular order.
 
-        A key that is present all the while is yielded; one that comes or goes meanwhile may be. While a
-        cluster moves hash slots, keys that move may be left out. The servers look at everything they hold,
-        and the keys that were seen are remembered until the end.
+        Keys that are added, removed or migrated to another server during the scan may be missed. The servers
+        examine all their keys, and this process keeps the yielded keys in memory until the scan ends.
         """
         async for page in self._pages(prefix):
             for key in page:
                 yield key
 
     async def size(self) -> int:
-        """Return the number of keys; takes a scan. `stats` tells what it found."""
+        """Return the number of keys, using a scan. Also refreshes the server figures in `stats`."""
         self._entries = sum([len(page) async for page in self._pages("")])
-        await self._look(self._here())
+        await self._refresh_info(self._here())
         return self._entries
 
     async def clear(self) -> int:
         """Remove every key that is present now; return how many. Other prefixes are not touched."""
-        life = await self._begun(self._here())
-        life.flights.outdate_all()
+        state = await self._begun(self._here())
+        state.flights.outdate_all()
         calls: list[Call] = [
             (bucket, ("EVALSHA", FORGET_LOADS.digest, 1, base + REGISTER, base))
             for bucket, base in enumerate(self._layout.bases)
         ]
-        await life.router.many(calls)
+        await state.router.many(calls)
         return sum([await self.delete_many(page) async for page in self._pages("")])
 
     async def invalidate_tags(self, *tags: str) -> int:
-        """Remove every key that bears one of `tags`; return how many.
+        """Remove every key that has one of `tags`; return how many.
 
-        Each bucket does it in one step: what is loaded meanwhile is either found or not stored.
+        The script is atomic in each bucket, so a concurrent load is either removed or not stored.
         """
         gone = check_tags(tags)
-        life = await self._begun(self._here())
-        life.flights.invalidate(gone)
+        state = await self._begun(self._here())
+        state.flights.invalidate(gone)
         removed, buckets = 0, list(range(len(self._layout.bases)))
         while buckets and gone:
             bases = [self._layout.bases[bucket] for bucket in buckets]
@@ -616,17 +624,17 @@ class RedisCache(Cache[V]):
                 )
                 for bucket, base in zip(buckets, bases, strict=True)
             ]
-            replies = await life.router.many(calls)
+            replies = await state.router.many(calls)
             removed += sum(count for count, _ in replies)
             buckets = [each for each, (_, more) in zip(buckets, replies, strict=True) if more]
         self._deletes += removed
         return removed
 
     def stats(self) -> CacheStats:
-        """Return what this object did, and what the servers said when `size` was last called.
+        """Return this object's operation counts, and the server figures from the last call of `size`.
 
-        `entries` is what it counted. Evictions and expiries are those of the whole servers since this
-        cache was opened, `bytes` what they hold in all: Redis does not count by prefix.
+        `entries` is the result of that call. Evictions and expiries (since this cache opened) and `bytes`
+        cover the whole servers, because Redis does not count by prefix.
         """
         first = self._first or self._last
         return CacheStats(
@@ -642,7 +650,7 @@ class RedisCache(Cache[V]):
 
 
 def _keep_nothing(loaded: Loaded[Any], flight: Flight[Any]) -> None:  # Any: values of the cache
-    """The server keeps what was loaded."""
+    """Do nothing, because the load itself stores its value on the server."""
 
 
 def _default_ttl(ttl: Ttl) -> float | None:

@@ -1,13 +1,11 @@
-"""Which server a command goes to, and what to do when it says "not here" or "not now".
+"""Routes commands to servers, follows redirections and retries transient errors.
 
-A bucket is what belongs together: all keys of one hash slot. On one server there is one bucket. On a
-cluster each bucket has an owner, learned from `CLUSTER SLOTS` and corrected by `MOVED`. While a slot is
-on its way its keys are on two servers: reads follow `ASK`, writes wait until it has arrived, because a
-script must see a key together with its records.
+A bucket holds the cache's keys in one hash slot. A single server has one bucket. On a cluster, each bucket
+has an owner, which `CLUSTER SLOTS` reports and `MOVED` corrects. While a slot migrates, reads follow `ASK`.
+Writes wait for the end of the migration, because a script must see a key together with its records.
 
-Repeated within the deadline are: what a server refused for the moment, and what moved, as nothing was
-carried out; and reads whose connection was lost. A write that may have been carried out is never
-repeated.
+Until the deadline, the router retries commands that were redirected or temporarily rejected, and reads whose
+connection was lost. It never retries a write that may have been applied.
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ from typing import Any, Final
 from hiredis import ReplyError
 
 from cache.adapters.connection import Access, Command, Place, Reply, Server
-from cache.adapters.failures import NO_SCRIPT, PASSING, REDIRECTIONS, failure_of, kind_of
+from cache.adapters.failures import NO_SCRIPT, REDIRECTIONS, TRANSIENT, failure_of, kind_of
 from cache.adapters.scripts import TEXTS
 from cache.errors import (
     CacheError,
@@ -35,19 +33,19 @@ Call = tuple[int, Command]
 """A bucket and a command for it."""
 
 PAUSE_MIN: Final = 0.01
-"""Seconds before a refused command is sent again; doubled each time."""
+"""Initial seconds before a rejected command is retried. The pause doubles each time."""
 PAUSE_MAX: Final = 0.5
 LEARN_PATIENCE: Final = 4
-"""Servers that may be silent before the time to learn the owners is over."""
+"""Number of unresponsive servers that use up the timeout for discovering the owners."""
 
 
 class Router:
-    """The servers of one cache, on one event loop.
+    """Routes the commands of one cache to its servers, on one event loop.
 
     Args:
-        seeds: where servers are; on a cluster, some of them.
-        slots: hash slot of each bucket; None when there is one server.
-        timeout: seconds for each command, waiting and repeating included.
+        seeds: the address of the server, or of some servers of a cluster.
+        slots: the hash slot of each bucket, or None for a single server.
+        timeout: seconds allowed for each command, including waits and retries.
     """
 
     def __init__(
@@ -66,28 +64,28 @@ class Router:
         self._servers: dict[Place, Server] = {}
         self._owners: list[Server | None]
         self._owners = [None] * len(slots) if slots else [self.server(seeds[0])]
-        self._version = 0  # of the owners, to learn them once for all who found them wrong
+        self._version = 0  # Counts updates of `_owners`, so that concurrent callers share one.
         self._learning = asyncio.Lock()
 
     def server(self, place: Place) -> Server:
-        """Return the server at a place."""
+        """Return the connection pool for an address."""
         server = self._servers.get(place)
         if server is None:
             server = self._servers[place] = Server(place, self._access)
         return server
 
     def deadline(self) -> float:
-        """Return when a command that begins now must have ended."""
+        """Return the deadline of a command that starts now."""
         return self._loop.time() + self._timeout
 
     # -- commands --------------------------------------------------------------------------------
 
     async def one(self, bucket: int, command: Command, *, is_read: bool = False) -> Reply:
-        """Return the answer to one command.
+        """Send one command and return its response.
 
         Raises:
-            RejectedError: it was not carried out; for reads also, that nobody answered.
-            IndeterminateError: a write may have been carried out.
+            RejectedError: the command was not applied, or a read got no response.
+            IndeterminateError: a write may have been applied.
             WrongTypeError, ConfigError, RemoteProtocolError: see `failures.py`.
         """
         return await self._repeated(bucket, command, is_read=is_read, deadline=self.deadline())
@@ -114,7 +112,7 @@ class Router:
             except UnavailableError:
                 if has_learned:
                     raise
-                has_learned = True  # The server may have been replaced; if not, it is the answer.
+                has_learned = True  # Check once whether the server was replaced.
                 await self._learn(version, deadline)
                 continue
             if not isinstance(reply, ReplyError):
@@ -127,7 +125,7 @@ class Router:
                 await self._learn(version, deadline)
             elif kind == "ASK" and is_read:
                 asked = self.server(_target(reply, server.place))
-            elif kind in PASSING | {"ASK"} and self._loop.time() + pause < deadline:
+            elif kind in TRANSIENT | {"ASK"} and self._loop.time() + pause < deadline:
                 await asyncio.sleep(pause)
                 pause = min(2 * pause, PAUSE_MAX)
                 if kind == "CLUSTERDOWN":
@@ -136,16 +134,16 @@ class Router:
                 raise failure_of(reply, str(server.place))
 
     async def many(self, calls: Sequence[Call], *, is_read: bool = False) -> list[Reply]:
-        """Return the answers to many commands: one message for each server, all at once.
+        """Send commands concurrently, in one batch per server, and return their responses.
 
         Raises:
-            IndeterminateError: some of the writes may have been carried out.
-            RejectedError: none was.
+            IndeterminateError: some of the writes may have been applied.
+            RejectedError: no write was applied.
         """
         return _checked(await self.outcomes(calls, is_read=is_read), is_read=is_read)
 
     async def outcomes(self, calls: Sequence[Call], *, is_read: bool = False) -> list[Reply]:
-        """Return what came of many commands: answers, and errors of this library."""
+        """Send commands and return a response or a `CacheError` for each."""
         deadline = self.deadline()
         grouped: dict[Server, list[int]] = {}
         try:
@@ -200,30 +198,30 @@ class Router:
                 pause = min(2 * pause, PAUSE_MAX)
 
     async def primaries(self) -> list[Server]:
-        """Return each server that owns something.
+        """Return the owners of all buckets, each once.
 
         Raises:
-            UnavailableError: not all can be told.
+            UnavailableError: the owner of a bucket is unknown.
         """
         deadline = self.deadline()
         owners = [await self._owner(bucket, deadline) for bucket in range(len(self._owners))]
         return list(dict.fromkeys(owners))
 
     async def reachable(self) -> list[Server]:
-        """Return the servers that own something, as far as it is known who does.
+        """Return the known owners of buckets, each once.
 
         Raises:
-            UnavailableError: nobody tells.
+            UnavailableError: no server reports the owners.
         """
         if not any(self._owners):
             await self._learn(self._version, self.deadline())
         return list(dict.fromkeys(owner for owner in self._owners if owner is not None))
 
     async def ask(self, server: Server, commands: Sequence[Command]) -> list[Reply]:
-        """Return what one server answers to commands that change nothing.
+        """Send read-only commands to one server and return the responses.
 
         Raises:
-            UnavailableError: it does not answer.
+            UnavailableError: the server does not respond.
         """
         deadline = self.deadline()
         while True:
@@ -239,10 +237,10 @@ class Router:
             return replies
 
     async def _learn(self, version: int, deadline: float) -> None:
-        """Ask who owns what, unless somebody did since `version`.
+        """Refresh the owners, unless another caller has done so since `version`.
 
         Raises:
-            UnavailableError: no server tells.
+            UnavailableError: no server reports the owners.
         """
         assert self._slots is not None, "one server owns everything"
         try:
@@ -251,7 +249,7 @@ class Router:
                     return
                 await self._learn_now(self._slots, deadline)
         except TimeoutError:
-            raise UnavailableError("no server tells who owns what; not sent") from None
+            raise UnavailableError("no server reported the slot owners in time; not sent") from None
 
     async def _learn_now(self, slots: Sequence[int], deadline: float) -> None:
         failure: Exception | None = None
@@ -267,23 +265,23 @@ class Router:
             self._adopt(_owners(reply, slots, place))
             return
         assert failure is not None, "there is a seed"
-        raise UnavailableError(f"no server of the cluster answers: {failure}") from failure
+        raise UnavailableError(f"no server of the cluster responds: {failure}") from failure
 
     def _adopt(self, owners: list[Place | None]) -> None:
         self._version += 1
         self._owners = [None if place is None else self.server(place) for place in owners]
         for place in [place for place in self._servers if place not in owners]:
-            self._servers.pop(place).retire()  # Nothing of ours is there.
+            self._servers.pop(place).retire()  # It owns no bucket of this cache.
         logger.debug("redis.owners version=%d servers=%d", self._version, len(self._servers))
 
     # -- end -------------------------------------------------------------------------------------
 
-    def sockets(self) -> list[Any]:  # Any: sockets, as event loops show theirs
+    def sockets(self) -> list[Any]:  # Any: the socket type depends on the loop
         """Return all sockets."""
         return [each for server in self._servers.values() for each in server.sockets()]
 
     def close(self) -> None:
-        """End all connections at once; idempotent."""
+        """Close all connections immediately. Idempotent."""
         for server in self._servers.values():
             server.close()
 
@@ -305,7 +303,7 @@ def _checked(outcomes: list[Reply], *, is_read: bool) -> list[Reply]:
 
 def _may_repeat(outcome: Reply, *, is_read: bool, is_cluster: bool) -> bool:
     if isinstance(outcome, ReplyError):
-        return kind_of(outcome) in PASSING | REDIRECTIONS | {NO_SCRIPT}
+        return kind_of(outcome) in TRANSIENT | REDIRECTIONS | {NO_SCRIPT}
     if isinstance(outcome, IndeterminateError):
         return is_read
     return is_cluster and isinstance(outcome, UnavailableError)
@@ -318,7 +316,7 @@ def _target(reply: Exception, sender: Place) -> Place:
 
 
 def _owners(reply: Reply, slots: Sequence[int], sender: Place) -> list[Place | None]:
-    """Return the owner of each slot by the answer to `CLUSTER SLOTS`."""
+    """Return the owner of each slot, from the response to `CLUSTER SLOTS`."""
     ranges = []
     for first, last, primary, *_ in reply:
         host = primary[0].decode() if primary[0] else ""

@@ -1,18 +1,17 @@
-r"""What the server does in one step: Lua, sent as a whole once and by its hash from then on.
+r"""The Lua scripts that the server runs atomically. Each is sent in full once, and then called by its hash.
 
-Each script stays in one hash slot: names of a key's records are made from the base of its bucket,
-`ARGV[1]`. Their layout is in `layout.py`; what they hold:
+A script stays within one hash slot, because it builds record names from the bucket's prefix, `ARGV[1]`.
+`layout.py` defines the names. The records are:
 
-    \0l<name>   hash, while a key is loaded: `t` the token of the load, `w` if somebody waits for it,
-                `k<tag>` each tag that the value will bear, `x<tag>` each tag that was invalidated
-                meanwhile; ends with the lease
-    \0r         sorted set of the names that are loaded in this bucket, by the end of their leases
-    \0o<name>   string, for those who wait: token, one letter, and what the load brought
-    \0t<tag>    sorted set of the names that bear a tag, by the end of their life; ends with the last of them
+    \0l<name>   hash, the lease of a load: `t` its token, `w` set if a caller waits, `k<tag>` each tag of the
+                value, `x<tag>` each tag invalidated during the load
+    \0r         sorted set of the names being loaded in this bucket, by lease expiry
+    \0o<name>   string, the outcome of a load for its waiters: token, one letter, payload
+    \0t<tag>    sorted set of the names that have the tag, by expiry; it expires with the last of them
 
-A value bears its tags in front (`cache.codec`). A value whose tag does not know it counts as absent, so
-that a server that evicted the record of a tag does not bring back what an invalidation could no longer
-find. Likewise a load that is not in the register is not stored.
+A value begins with its tags (`cache.codec`). If a tag's record does not list the value, it counts as absent,
+because the server evicted the record and an invalidation would miss the value. For the same reason, a load
+that is missing from `\0r` is not stored.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from typing import Final
 from cache.adapters.failures import NOT_A_NUMBER
 
 OUTCOME_MS: Final = 2000
-"""How long those who wait can learn how a load ended; they ask at least ten times meanwhile."""
+"""Milliseconds for which the outcome of a load is kept. Waiters poll approximately ten times in that time."""
 
 _PRELUDE: Final = r"""
 local base = ARGV[1]
@@ -316,4 +315,4 @@ TEXTS: Final[Mapping[str, str]] = {
         FORGET_LOADS,
     )
 }
-"""By digest, for a server that has forgotten them."""
+"""Script texts by digest, for a server that has not cached them."""

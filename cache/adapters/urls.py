@@ -1,6 +1,6 @@
 """URLs of caches on servers: `redis://`, `rediss://` (TLS), `redis+unix://`, `redis+cluster://`.
 
-`valkey` may stand wherever `redis` does.
+Each scheme also accepts `valkey` in place of `redis`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from cache.options import (
 
 if TYPE_CHECKING:
     from cache.adapters.connection import Command, Place
-    from cache.adapters.life import Target
+    from cache.adapters.state import Target
 
 REDIS_PORT: Final = 6379
 
@@ -54,25 +54,23 @@ OF_CACHE: Final = ("prefix", "ttl", "serializer")
 OF_ACCESS: Final = ("connections_max", "in_flight_max")
 
 Values = dict[str, Any]
-"""Any: values of options, checked by their receivers."""
+"""Option values by name. Their receivers validate them."""
 
 
 def open_redis(parts: SplitResult, given: Mapping[str, Any]) -> Cache[Any]:
-    """Return the cache of a URL of any kind of Redis; `given` are options as keywords.
-
-    Any: as `cache.open`.
+    """Return the cache for a Redis or Valkey URL and the keyword options `given`.
 
     Raises:
-        ConfigError: see `cache.open`; also when the extra is not installed.
+        ConfigError: see `cache.open`. Also raised if the `redis` extra is not installed.
     """
     _require_extra(parts.scheme)
-    from cache.adapters.redis import RedisCache  # noqa: PLC0415  # as every mode
+    from cache.adapters.redis import RedisCache  # noqa: PLC0415  # It needs the extra.
 
     is_cluster, is_unix = parts.scheme.endswith("+cluster"), parts.scheme.endswith("+unix")
     uses_tls = parts.scheme.partition("+")[0] in ("rediss", "valkeys")
     table = {**REDIS_OPTIONS, **(TLS_OPTIONS if uses_tls else {})}
     if is_cluster:
-        del table["db"]  # A cluster has one.
+        del table["db"]  # A cluster has only one database.
     values = read_options(parts.scheme, parts.query, given, table)
     of_cache = {name: values.pop(name) for name in OF_CACHE if name in values}
     places = _socket(parts) if is_unix else _places(parts)
@@ -102,7 +100,7 @@ def _target(
     is_cluster: bool,
 ) -> Target:
     from cache.adapters.connection import Access  # noqa: PLC0415
-    from cache.adapters.life import Target  # noqa: PLC0415  # as every mode
+    from cache.adapters.state import Target  # noqa: PLC0415  # It needs the extra.
 
     of_access = {name: values.pop(name) for name in OF_ACCESS if name in values}
     access = Access(hello=hello, tls=tls, **of_access)
@@ -110,7 +108,7 @@ def _target(
 
 
 def _places(parts: SplitResult) -> tuple[Place, ...]:
-    from cache.adapters.connection import Place  # noqa: PLC0415  # as every mode
+    from cache.adapters.connection import Place  # noqa: PLC0415  # It needs the extra.
 
     places = []
     for text in parts.netloc.split(","):
@@ -122,7 +120,7 @@ def _places(parts: SplitResult) -> tuple[Place, ...]:
 
 
 def _socket(parts: SplitResult) -> tuple[Place, ...]:
-    from cache.adapters.connection import Place  # noqa: PLC0415  # as every mode
+    from cache.adapters.connection import Place  # noqa: PLC0415  # It needs the extra.
 
     if parts.netloc or len(parts.path) < 2:
         raise ConfigError(f"{parts.scheme}://: write {parts.scheme}:///path/to/redis.sock?db=0")
@@ -135,7 +133,9 @@ def _database(parts: SplitResult, values: Values) -> int:
     if not path:
         return int(values.pop("db", 0))
     if "db" in values:
-        raise ConfigError(f"{parts.scheme}://: db and the path say the same; give one of them")
+        raise ConfigError(
+            f"{parts.scheme}://: db and the path set the same thing; give one of them"
+        )
     if not (path.isascii() and path.isdigit()):
         raise ConfigError(
             f"{parts.scheme}://{parts.netloc}{parts.path}: the path is the number of a database; "
@@ -150,7 +150,7 @@ def _require_no_path(parts: SplitResult) -> None:
 
 
 def _hello(scheme: str, values: Values, database: int) -> tuple[Command, ...]:
-    """Return what is said first on a connection."""
+    """Return the commands to send first on each connection."""
     resolve_secret(scheme, values)
     secret, username = values.pop("secret", None), values.pop("username", None)
     if username is not None and secret is None:
@@ -164,7 +164,7 @@ def _hello(scheme: str, values: Values, database: int) -> tuple[Command, ...]:
 
 
 def _tls(values: Values) -> ssl.SSLContext:
-    """Return how servers prove who they are, and how we do if they ask."""
+    """Return the TLS context, with a client certificate if one is configured."""
     own = {name: values.pop(f"tls.{name}", None) for name in ("ca", "certificate", "key")}
     try:
         context = ssl.create_default_context(cafile=own["ca"])

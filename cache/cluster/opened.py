@@ -1,8 +1,8 @@
-"""`ClusterCache`: a map of the cluster with the node it needs, opened by its first use. And its base.
+"""`ClusterCache` and its base class: a cluster map that starts its own node on first use.
 
-Once open it costs nothing: the methods of the map become its own. They are taken off again when the node ends
-under it, and then the next call opens anew. That happens in a forked child (the node is the parent's),
-and when the event loop ends without `close` (each `asyncio.run` of a test is a loop of its own).
+While the cache is open, the map's bound methods replace its own, so forwarding costs nothing. They are
+removed when the node stops, and the next call opens the cache again. That happens in a forked child, and when
+the event loop ends without `close` (each `asyncio.run` has its own loop).
 """
 
 from __future__ import annotations
@@ -63,10 +63,10 @@ BOUND: Final = (
     "touch",
     "ttl",
 )
-"""Methods that are the map's own while it is open."""
+"""Methods that the map's bound methods replace while the cache is open."""
 
 MEET_INTERVAL: Final = 0.05
-"""Seconds between two looks for the member that has the configured port."""
+"""Seconds between two checks for the member that has the configured port."""
 
 NOTHING: Final = CacheStats(
     hits=0, misses=0, sets=0, deletes=0, evictions=0, expired=0, entries=0, bytes=0
@@ -74,7 +74,7 @@ NOTHING: Final = CacheStats(
 
 
 class ClusterHandle(Protocol):
-    """What reaches the cluster: a node, or a client."""
+    """Access to a cluster: a node or a client."""
 
     def map(
         self,
@@ -88,7 +88,7 @@ class ClusterHandle(Protocol):
         ...
 
     async def close(self) -> None:
-        """Say goodbye and stop."""
+        """Shut down gracefully."""
         ...
 
     async def abort(self) -> None:
@@ -96,15 +96,15 @@ class ClusterHandle(Protocol):
         ...
 
     async def wait_closed(self) -> None:
-        """Return when it has closed."""
+        """Wait until the node or client has closed."""
         ...
 
 
 L = TypeVar("L", bound=ClusterHandle)
 
 
-class _Life(Generic[L]):
-    """One node or client of a cache, from its start to its end or that of its loop."""
+class _Instance(Generic[L]):
+    """One node or client of a cache, from its start until it stops or its event loop ends."""
 
     def __init__(self, name: str) -> None:
         self.loop = asyncio.get_running_loop()
@@ -112,26 +112,26 @@ class _Life(Generic[L]):
         self.scope = Scope(f"cache.{name}")
         self.link: L | None = None
         self.ready: asyncio.Future[DistributedMap[Any]] = self.loop.create_future()  # Any: of V
-        self.ready.add_done_callback(_look_at)  # Every caller may have been cancelled.
+        self.ready.add_done_callback(_retrieve_error)  # Every caller may have been cancelled.
 
 
-def _look_at(ready: asyncio.Future[Any]) -> None:  # Any: the result is not looked at
+def _retrieve_error(ready: asyncio.Future[Any]) -> None:  # Any: the result is not looked at
     if not ready.cancelled():
         ready.exception()
 
 
 class OpenedCache(ForwardingCache[V], Generic[V, L]):
-    """A map of the cluster with what reaches it, opened by the first awaited call or `async with`.
+    """A cluster map with its own node or client, opened by the first awaited call or by `async with`.
 
-    `ClusterCache` opens a node, `ClientCache` a client. Either lives on the event loop of that call: from
-    another thread's loop everything raises `WrongLoopError`, see `cache.SyncCache`. A loop that ends without
-    `close` ends it without a goodbye; the next loop gets a new one, and so does a forked child.
+    The cache is bound to the event loop of that call. Calls from another thread's loop raise
+    `WrongLoopError`; see `cache.SyncCache`. If the loop ends without `close`, the node or client stops
+    without a graceful shutdown. The next loop starts a new one, and so does a forked child.
 
     Args:
-        name: the map's name, the same everywhere.
-        ttl: default for writes.
-        serializer: how values become bytes, see `Node.map`.
-        near_cache: whether to keep copies of what members own, see `NearCache`.
+        name: the map's name, the same in all processes.
+        ttl: default time to live.
+        serializer: converts values to bytes, see `Node.map`.
+        near_cache: settings for caching entries that other members own, see `NearCache`.
     """
 
     def __init__(
@@ -146,12 +146,11 @@ class OpenedCache(ForwardingCache[V], Generic[V, L]):
         self._default_ttl = ttl
         self._serializer = serializer
         self._near_cache = near_cache
-        self._life: _Life[L] | None = None
+        self._instance: _Instance[L] | None = None
         self._open_map: DistributedMap[V] | None = None
         self._closed = False
-        self._parents: list[
-            _Life[L]
-        ] = []  # in a child: kept, lest the end of their tasks be reported
+        # A forked child keeps the inherited state, because asyncio would report its destroyed tasks.
+        self._parents: list[_Instance[L]] = []
         self._is_child = False
         watch(self, OpenedCache._in_child)
 
@@ -161,131 +160,135 @@ class OpenedCache(ForwardingCache[V], Generic[V, L]):
 
     @abstractmethod
     def _where(self) -> str:
-        """Return where it is, for people."""
+        """Return the address to show in `repr`."""
 
     @abstractmethod
     async def _start(self) -> L:
-        """Return what reaches the cluster, started."""
+        """Start a node or client and return it."""
 
-    # -- life ------------------------------------------------------------------------------------
+    # -- opening and closing ---------------------------------------------------------------------
 
     def _link(self) -> L:
-        """Return what reaches the cluster.
+        """Return the running node or client.
 
         Raises:
-            ClosedError: it is not open.
+            ClosedError: the cache is not open.
         """
-        if self._open_map is None or self._life is None or self._life.link is None:
+        if self._open_map is None or self._instance is None or self._instance.link is None:
             raise ClosedError(f"{self!r} is not open; open it, with `async with` or any call")
-        return self._life.link
+        return self._instance.link
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
-        """The event loop it lives on; None while it is not open."""
-        return None if self._life is None or self._life.loop.is_closed() else self._life.loop
+        """The cache's event loop, or None while the cache is not open."""
+        return (
+            None
+            if self._instance is None or self._instance.loop.is_closed()
+            else self._instance.loop
+        )
 
     async def __aenter__(self) -> Self:
         await self.open()
         return self
 
     async def open(self) -> DistributedMap[V]:
-        """Start it unless it runs, and return the map; callers at the same time share the start.
+        """Start the node or client if necessary, and return the map. Concurrent callers share one start.
 
         Raises:
-            ClosedError: it was closed, or its node was drained by an operator.
-            WrongLoopError: it lives on another thread's loop.
-            JoinRefusedError, OSError: as `Node.start`; the next call tries again.
-            UnavailableError: as `ClusterClient.start`.
-            ConfigError: as `Node.map`.
+            ClosedError: the cache was closed, or an operator drained its node.
+            WrongLoopError: the cache runs on another thread's loop.
+            JoinRefusedError, OSError: see `Node.start`. The next call tries again.
+            UnavailableError: see `ClusterClient.start`.
+            ConfigError: see `Node.map`.
         """
         if self._closed:
-            raise ClosedError(f"{self!r}: open another")
-        life = self._life
-        if life is not None and life.loop.is_closed():
-            self._end(life)
-            life = None
-        if life is None:
-            life = self._life = _Life(self.name)
-            life.scope.spawn(self._live(life), name="life")
+            raise ClosedError(f"{self!r}: open a new cache")
+        instance = self._instance
+        if instance is not None and instance.loop.is_closed():
+            self._end(instance)
+            instance = None
+        if instance is None:
+            instance = self._instance = _Instance(self.name)
+            instance.scope.spawn(self._run_instance(instance), name="life")
         else:
-            life.guard.check()
-        return await asyncio.shield(life.ready)
+            instance.guard.check()
+        return await asyncio.shield(instance.ready)
 
-    async def _live(self, life: _Life[L]) -> None:
+    async def _run_instance(self, instance: _Instance[L]) -> None:
         try:
-            link = life.link = await self._start()
+            link = instance.link = await self._start()
             opened = link.map(
                 self.name,
                 ttl=self._default_ttl,
                 serializer=self._serializer,
                 near_cache=self._near_cache,
             )
-        except Exception as error:  # noqa: BLE001  # told to those who wait for the start
-            self._end(life)
-            life.ready.set_exception(error)
-            if life.link is not None:
-                await life.link.close()
+        except Exception as error:  # noqa: BLE001  # The callers of `open` get it.
+            self._end(instance)
+            instance.ready.set_exception(error)
+            if instance.link is not None:
+                await instance.link.close()
             return
         except asyncio.CancelledError:
-            self._give_up(life)
+            self._give_up(instance)
             raise
         self._open_map = opened
         for name in BOUND:
             setattr(self, name, getattr(opened, name))
-        life.ready.set_result(opened)
+        instance.ready.set_result(opened)
         try:
             await link.wait_closed()
-        except asyncio.CancelledError:  # Not `finally`: a child that forgets this task must not.
-            self._end(life)
-            await link.abort()  # The loop ends, and everything that a goodbye needs has ended, too.
+        except asyncio.CancelledError:  # `finally` would also run if a child discards the task.
+            self._end(instance)
+            await link.abort()  # The loop is ending, so a graceful shutdown is impossible.
             raise
-        self._closed = True  # Also when it was drained from outside: it is not to come back.
-        self._end(life)
+        self._closed = True  # A node that an operator drained must not restart either.
+        self._end(instance)
 
-    def _end(self, life: _Life[L]) -> None:
-        """Forget a life that ends; the next call begins another."""
-        if self._life is not life:
+    def _end(self, instance: _Instance[L]) -> None:
+        """Detach a node or client that is stopping. The next call starts a new one."""
+        if self._instance is not instance:
             return
-        self._life = self._open_map = None
+        self._instance = self._open_map = None
         for name in BOUND:
             self.__dict__.pop(name, None)
 
     def _in_child(self) -> None:
         self._is_child = True
-        if self._life is not None:
-            self._parents.append(self._life)
-            self._end(self._life)
+        if self._instance is not None:
+            self._parents.append(self._instance)
+            self._end(self._instance)
 
     async def close(self) -> None:
-        """Close it; a node drains first, within `config.leave_timeout`. Idempotent.
+        """Close the cache. A node drains first, within `config.leave_timeout`. Idempotent.
 
         Raises:
-            WrongLoopError: it lives on another thread's loop.
+            WrongLoopError: the cache runs on another thread's loop.
         """
-        life = self._life
-        if life is not None and not life.loop.is_closed():
-            life.guard.check()
+        instance = self._instance
+        if instance is not None and not instance.loop.is_closed():
+            instance.guard.check()
         self._closed = True
-        if life is None:
+        if instance is None:
             return
-        if not life.loop.is_closed():
-            if life.link is not None:
-                await life.link.close()
-            await life.scope.close()
-        self._give_up(life)
+        if not instance.loop.is_closed():
+            if instance.link is not None:
+                await instance.link.close()
+            await instance.scope.close()
+        self._give_up(instance)
 
-    def _give_up(self, life: _Life[L]) -> None:
-        """End a life that may not have begun, and tell those who wait for it."""
-        self._end(life)
-        if not life.ready.done() and not life.loop.is_closed():
-            life.ready.set_exception(ClosedError(f"{self!r}: closed while it started"))
+    def _give_up(self, instance: _Instance[L]) -> None:
+        """Detach a node or client that may not have started, and fail the callers that wait for it."""
+        self._end(instance)
+        if not instance.ready.done() and not instance.loop.is_closed():
+            instance.ready.set_exception(ClosedError(f"{self!r}: closed while it started"))
 
     # -- from other threads ----------------------------------------------------------------------
 
     def read_here(self, key: Key, missing: object) -> object:
-        """Return the value of `key` if this member has it, as owner or near, else `missing`; for any thread.
+        """Return the value of an owned key or a near cache entry, or else `missing`.
 
-        See `MapAccess.read_here` for why that is safe.
+        Any thread may call this. `MapAccess.read_here` explains why that is safe.
         """
         opened = self._open_map
         return missing if opened is None else opened.read_here(key, missing)
@@ -327,29 +330,30 @@ class OpenedCache(ForwardingCache[V], Generic[V, L]):
             self._open_map._outdate_loads(prefix)
 
     def stats(self) -> CacheStats:
-        """Return what this member did with the map since it opened, and what it holds as owner."""
+        """Return this member's operation counts since the cache opened, and the size of its share."""
         if self._open_map is None:
             return NOTHING
         return self._open_map.stats()
 
 
 class ClusterCache(OpenedCache[V, Node]):
-    """A map of the cluster that owns the node it is reached through.
+    """A cluster map that starts and owns its node.
 
-    As `OpenedCache` says. A forked child starts a node of its own, which joins its parent's.
+    See `OpenedCache` for when the node starts and stops. A forked child starts its own node, which joins the
+    parent's.
 
-    Several processes may have the same configured port, as the workers of a server do. The first one listens
-    there. The others listen on free ports and join through it, and one of them takes the port over when its
-    process ends. Their name, if one is configured, gets the process id added.
+    Several processes may have the same configured port, like the workers of a server. The first one listens
+    there. The others listen on free ports and join through it, and one of them takes the port over when the
+    first exits. They append their process id to the configured name, if there is one.
 
     Args:
         config: the node's settings.
         name, ttl, serializer, near_cache: see `OpenedCache`.
-        environment: where clock, randomness and network come from; the real world by default.
+        environment: provides the clock, randomness and network; the real ones by default.
     """
 
     is_member: Final = True
-    """The process holds entries, so it has to leave in order."""
+    """The process holds entries, so it must shut down gracefully."""
 
     def __init__(
         self,
@@ -366,15 +370,15 @@ class ClusterCache(OpenedCache[V, Node]):
         self._environment = environment
 
     def _where(self) -> str:
-        link = None if self._life is None else self._life.link
+        link = None if self._instance is None else self._instance.link
         return self.config.bind if link is None else link.address
 
     @property
     def node(self) -> Node:
-        """The node.
+        """The running node.
 
         Raises:
-            ClosedError: it is not open.
+            ClosedError: the cache is not open.
         """
         return self._link()
 
@@ -403,7 +407,7 @@ class ClusterCache(OpenedCache[V, Node]):
         """Start a node beside the process that has the configured port, and wait to take the port over.
 
         Raises:
-            OSError: that process is no member of this cluster.
+            OSError: that process is not a member of this cluster.
         """
         taken = config.advertise or config.bind
         node = Node(
@@ -427,8 +431,8 @@ class ClusterCache(OpenedCache[V, Node]):
         config = self.config.with_changes(tags={PROCESS_TAG: process, **self.config.tags})
         if not self._is_child:
             return config
-        met = [life.link.address for life in self._parents if life.link is not None]
-        if isinstance(config.discovery, Siblings):  # Their `peers` are hosts.
+        met = [instance.link.address for instance in self._parents if instance.link is not None]
+        if isinstance(config.discovery, Siblings):  # With siblings, `peers` lists hosts.
             met = []
         peers = tuple(dict.fromkeys((*config.peers, *met)))
         return config.with_changes(peers=peers, name=_own_name(config))
@@ -441,7 +445,7 @@ def _own_name(config: ClusterConfig) -> str | None:
 
 
 def _elsewhere(config: ClusterConfig) -> ClusterConfig:
-    """Return the settings of a node beside the one that has this address, which it joins through."""
+    """Return settings for a node on a free port that joins through the configured address."""
     host, _ = parse_address(config.bind)
     taken = config.advertise or config.bind
     peers = tuple(dict.fromkeys((*config.peers, taken)))

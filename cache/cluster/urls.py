@@ -1,7 +1,7 @@
-"""`cluster://` and `client://` URLs: every setting that can be written down, by the names of `ClusterConfig`.
+"""Parses `cluster://` and `client://` URLs, whose options are the fields of `ClusterConfig`.
 
-The options follow from the fields, so that a new field is an option at once. Those of a part have its name
-in front: `limits.memory_bytes_max=1GiB`, `gossip.probe_interval=1s`, `tls.certificate=member.pem`.
+A new field becomes an option automatically. Fields of nested settings have a prefix:
+`limits.memory_bytes_max=1GiB`, `gossip.probe_interval=1s`, `tls.certificate=member.pem`.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ from cache.options import (
 )
 
 SIBLINGS: Final = "siblings"
-"""The host part that stands for the other processes of one application on this host."""
+"""The host name that selects the worker processes of one application on this host."""
 
 PARTS: Final[Mapping[str, type]] = {
     "consistent": ConsistentConfig,
@@ -59,16 +59,16 @@ DISCOVERIES: Final[Mapping[str, type]] = {
     "etcd": EtcdPeers,
     "file": PeersFile,
 }
-"""What `discovery=` may name; the fields of each are options with that name in front."""
+"""The values of `discovery=`. Each is also the prefix of the options for its class."""
 
 SECRETS: Final = ("secret", "etcd.password")
-"""What may be named by `…_env` or `…_file` instead."""
+"""Options that may also be given as `…_env` or `…_file`."""
 
 ALIASES: Final[Mapping[str, str]] = {"replicas": "replica_count", "partitions": "partition_count"}
 OF_MAP: Final = ("ttl", "serializer", "near_cache")
 """Options of the map, as `ClusterCache` takes them."""
 FROM_PLACE: Final = ("bind", "discovery")
-"""Fields that are said by host and port, or by more than one option."""
+"""Fields that come from the host and port, or from several options."""
 
 
 def _voters(text: str) -> str | int:
@@ -78,7 +78,7 @@ def _voters(text: str) -> str | int:
 VOTERS: Final = Option(_voters, "auto, 1, 3, 5 or 7")
 
 Values = dict[str, Any]
-"""Any: values of options, checked by their receivers."""
+"""Option values by name. Their receivers validate them."""
 
 
 def _option(field: Field[Any]) -> Option:  # Any: of any type
@@ -123,7 +123,7 @@ def _options() -> dict[str, Option]:
 
 
 def from_url(parts: SplitResult, given: Mapping[str, Any]) -> ClusterCache[Any]:
-    """Return the cache of a `cluster://` URL; `given` are options as keywords. Any: as `cache.open`.
+    """Return the cache for a `cluster://` URL and the keyword options `given`.
 
     Raises:
         ConfigError: see `cache.open`.
@@ -141,7 +141,7 @@ def from_url(parts: SplitResult, given: Mapping[str, Any]) -> ClusterCache[Any]:
 
 
 def client_from_url(parts: SplitResult, given: Mapping[str, Any]) -> ClientCache[Any]:
-    """Return the cache of a `client://` URL; `given` are options as keywords. Any: as `cache.open`.
+    """Return the cache for a `client://` URL and the keyword options `given`.
 
     Raises:
         ConfigError: see `cache.open`.
@@ -162,7 +162,7 @@ def client_from_url(parts: SplitResult, given: Mapping[str, Any]) -> ClientCache
 
 
 def client_options() -> dict[str, Option]:
-    """Return the options of a client: those that are not about being a member."""
+    """Return the options that apply to a client."""
     roots = (*CLIENT_SETTINGS, *SECRETS, *OF_MAP, *DISCOVERIES)
     known = {*roots, "discovery", *(f"{name}_{how}" for name in SECRETS for how in ("env", "file"))}
     return {
@@ -173,7 +173,7 @@ def client_options() -> dict[str, Option]:
 
 
 def _resolve_parts(values: Values, place: Values) -> Values:
-    """Put secrets and discovery in their place; take out what is the map's, and return it."""
+    """Resolve secrets and discovery. Remove the map's options from `values` and return them."""
     of_map: Values = {name: values.pop(name) for name in OF_MAP if name in values}
     if near := _take(values, "near_cache"):
         held = of_map.get("near_cache")
@@ -185,10 +185,10 @@ def _resolve_parts(values: Values, place: Values) -> Values:
 
 
 def from_config(config: object, given: Mapping[str, Any]) -> ClusterCache[Any]:
-    """Return the cache of a map named by `given["map"]`, on a node with these settings. Any: as above.
+    """Return a cache for the map `given["map"]`, on a node with `config`.
 
     Raises:
-        ConfigError: it is no configuration, or the map is not named.
+        ConfigError: `config` is not a `ClusterConfig`, or the map's name is missing.
     """
     if not isinstance(config, ClusterConfig):
         raise ConfigError(
@@ -206,7 +206,7 @@ def from_config(config: object, given: Mapping[str, Any]) -> ClusterCache[Any]:
 
 
 def _place(parts: SplitResult) -> tuple[Values, str]:
-    """Return the fields that host and port stand for, and the name of the map."""
+    """Return the configuration fields that the host and port determine, and the name of the map."""
     form = "write cluster://HOST:PORT/MAP, or cluster://siblings/APP"
     names = [unquote(name) for name in parts.path.split("/")[1:]]
     if "," in parts.netloc:
@@ -232,7 +232,7 @@ def _check_map_name(name: str) -> None:
 
 
 def _resolve_discovery(values: Values, place: Values) -> None:
-    """Put the discovery that `discovery=` names, with its options, or that is given, into `place`."""
+    """Build the discovery from its options in `values`, and store it in `place`."""
     given = values.pop("discovery", None)
     own = {name: _take(values, name) for name in DISCOVERIES}
     for name, options in own.items():
@@ -252,13 +252,13 @@ def _resolve_discovery(values: Values, place: Values) -> None:
 
 
 def _take(values: Values, prefix: str) -> Values:
-    """Take out the options with this prefix and a dot; return them without it."""
+    """Remove the options that begin with `prefix` and a dot, and return them without the prefix."""
     names = [name for name in values if name.startswith(f"{prefix}.")]
     return {name.removeprefix(f"{prefix}."): values.pop(name) for name in names}
 
 
 def _config(preset: str, values: Values) -> ClusterConfig:
-    """Return the preset with these values; those with a dot change a part of it."""
+    """Return the preset with `values` applied. Dotted names change nested settings."""
     base = getattr(ClusterConfig, preset)()
     for prefix, part in PARTS.items():
         if own := _take(values, prefix):

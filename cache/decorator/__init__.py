@@ -1,4 +1,4 @@
-"""`cached`: a decorator that keeps what functions return in a cache."""
+"""`cached`: a decorator that stores function results in a cache."""
 
 from cache.decorator.blocking import BlockingCache
 from cache.decorator.cached import (

@@ -1,8 +1,8 @@
-"""Arguments of a call, bound to the parameters of a function, and as one canonical text.
+"""Binds the arguments of a call to a function's parameters, and converts them to canonical text.
 
-Calls that are one call to Python, by position, by name or by default, bind to the same values. The text
-tells types apart ('7', 7, 7.0 and True are four keys), is the same in every process, and comes from
-nothing but values whose text is exact: an arbitrary object is refused, its `repr` is never used.
+An argument binds to the same value whether it is passed by position, by name or by default. The text
+distinguishes types ('7', 7, 7.0 and True are four keys) and is the same in every process. Objects without an
+exact text are rejected; their `repr` is never used.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from uuid import UUID
 from cache.errors import CodecError
 
 DEPTH_MAX: Final = 20
-"""Levels of containers inside one argument."""
+"""Maximum nesting of containers in one argument."""
 TEXT_LENGTH_MAX: Final = 256
-"""Characters of arguments in a default key; more become a digest."""
+"""Maximum characters of the arguments in a default key. A digest replaces longer text."""
 DIGEST_BYTES: Final = 16
 
 POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
@@ -36,7 +36,7 @@ class Arguments:
         self.function_name = name
         parameters = list(self.signature.parameters.values())
         self.names = tuple(parameter.name for parameter in parameters)
-        """Of all parameters, in the order of the values that `bind` returns."""
+        """Names of all parameters, in the order of the values that `bind` returns."""
         kinds = [parameter.kind for parameter in parameters]
         self._required_count = sum(
             [p.default is p.empty for p in parameters if p.kind in POSITIONAL]
@@ -48,13 +48,13 @@ class Arguments:
             for p in parameters
         )
         if needs_names:
-            self._position_count = -1  # No call is plain.
+            self._position_count = -1  # Disables the fast path of `bind`.
 
     def bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[Any, ...]:
         """Return the value of each parameter.
 
         Raises:
-            TypeError: the function cannot be called so.
+            TypeError: the arguments do not match the signature.
         """
         if not kwargs and self._required_count <= len(args) <= self._position_count:
             return args + self._defaults[len(args) :] if len(args) < len(self.names) else args
@@ -64,7 +64,7 @@ class Arguments:
     def spread(
         self, args: tuple[Any, ...], kwargs: Mapping[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Return the call in one form: whatever may be, by position, and defaults filled in."""
+        """Return the arguments with defaults filled in, positional wherever possible."""
         bound = self._bind(args, kwargs)
         return bound.args, bound.kwargs
 
@@ -78,7 +78,7 @@ class Arguments:
 
 
 def canonical_text(value: object, depth: int = 0) -> str:
-    """Return the one text of a value; different values have different texts, whatever their types.
+    """Return the canonical text of a value. Values of different content or type have different texts.
 
     Raises:
         CodecError: the value, or something inside it, has no exact text.
@@ -115,12 +115,12 @@ def _joined(values: Iterable[object], depth: int) -> str:
 
 def _datetime_text(value: dt.datetime) -> str:
     if value.tzinfo is not None and type(value.tzinfo) is not dt.timezone:
-        # Its text has the offset, not the zone: what the function makes of it may differ.
-        raise CodecError("is a datetime with a zone that is no datetime.timezone")
+        # The text has only the offset, but the function's result may depend on the zone.
+        raise CodecError("is a datetime with a zone that is not a datetime.timezone")
     return f"datetime({value.isoformat()},{value.fold},{value.tzname() or ''!a})"
 
 
-ATOMS: Final[Mapping[type, Callable[[Any], str]]] = {  # Any: each takes the type it stands beside
+ATOMS: Final[Mapping[type, Callable[[Any], str]]] = {  # Any: the type in the key
     # `ascii`, not `repr`: which characters are printable depends on the version of Python.
     str: ascii,
     bytes: ascii,
@@ -133,7 +133,7 @@ ATOMS: Final[Mapping[type, Callable[[Any], str]]] = {  # Any: each takes the typ
     dt.date: lambda value: f"date({value.isoformat()})",
     dt.datetime: _datetime_text,
 }
-"""Values that are their text; exact types only, a subclass may mean something else."""
+"""Converters to text, by exact type. Subclasses are excluded because they may behave differently."""
 
 
 def shorten(text: str) -> str:
@@ -144,7 +144,7 @@ def shorten(text: str) -> str:
 
 
 def copy_containers(value: Any, depth: int = 0) -> Any:  # Any: the same type comes out
-    """Return `value` with its lists, dicts, sets and tuples copied, and what they hold left as it is."""
+    """Return `value` with its lists, dicts, sets and tuples copied. Other objects stay shared."""
     kind = type(value)
     if depth == DEPTH_MAX:
         return value

@@ -1,7 +1,7 @@
-"""`BlockingCalls`: serves the calls of a sync function from a cache that blocks, for any number of threads.
+"""`BlockingCalls`: serves the calls of a sync function from a blocking cache, for any number of threads.
 
-The same decisions as in `calls.py`. What differs: reloads run in a few threads of their own, the wait for
-the cache is bounded by the cache, and while that fails each thread calls the function for itself.
+Reloads run in a small thread pool. The cache applies its own timeouts. While the cache fails, each thread
+calls the function itself.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ from cache.flights import Loaded
 from cache.keys import Key, Ttl
 
 REFRESH_THREADS: Final = 4
-"""Reloads of one function at once; others wait for a thread."""
+"""Maximum concurrent reloads of one function. Further reloads wait for a thread."""
 
 
 @runtime_checkable
 class BlockingCache(Protocol):
-    """What the decorator needs of a cache whose methods block: those of `Cache`, without `await`."""
+    """The methods of `SyncCache` that the decorator needs."""
 
     def get(self, key: Key, default: Any, /) -> Any:  # Any: values of any type
         """Return the value of `key`, or `default`."""
         ...
 
-    def get_entry(self, key: Key) -> CacheEntry[Any] | None:  # Any: as above
+    def get_entry(self, key: Key) -> CacheEntry[Any] | None:
         """Return the value of `key` with the seconds it has left."""
         ...
 
@@ -41,7 +41,7 @@ class BlockingCache(Protocol):
         ...
 
     def invalidate_tags(self, *tags: str) -> int:
-        """Remove every key that bears one of `tags`."""
+        """Remove every key that has one of `tags`."""
         ...
 
     def get_or_set(
@@ -52,23 +52,23 @@ class BlockingCache(Protocol):
         ttl: Ttl = DEFAULT,
         tags: Iterable[str] = (),
         min_ttl: float = 0.0,
-    ) -> Any:  # Any: as above
-        """Return the value of `key`; if it is absent, what `factory` makes, and store that."""
+    ) -> Any:
+        """Return the value of `key`. If it is absent, call `factory` and store the result."""
         ...
 
 
 class BlockingCalls(Decisions[Future[Any]]):
-    """Serves the calls of one sync function; `close` waits for what runs in the background."""
+    """Serves the calls of one sync function. Its coroutines block instead of suspending."""
 
     def __init__(self, cache: BlockingCache, plan: Plan) -> None:
         super().__init__(plan, RLock())  # The lock also guards `_refreshes`.
         self.cache = cache
-        self._refreshes: dict[Key, Future[Any]] = {}  # Any: values, as everywhere here
+        self._refreshes: dict[Key, Future[Any]] = {}
         self._threads: ThreadPoolExecutor | None = None
         self._process = 0
 
-    def value(self, args: Args, kwargs: Kwargs) -> Any:  # Any: as above
-        """Return the value of a call, from wherever."""
+    def value(self, args: Args, kwargs: Kwargs) -> Any:
+        """Return the value of a call, from the cache or from the function."""
         plan = self.plan
         values = plan.bind(args, kwargs)
         call = Call(args, kwargs, values, plan.key(args, kwargs, values))
@@ -123,7 +123,7 @@ class BlockingCalls(Decisions[Future[Any]]):
 
     # -- in the background -------------------------------------------------------------------
 
-    def _refresh_soon(self, call: Call, min_ttl: float) -> Future[Any] | None:  # Any: as above
+    def _refresh_soon(self, call: Call, min_ttl: float) -> Future[Any] | None:
         with self._lock:
             if self._process != os.getpid():  # A forked child has none of its parent's threads.
                 self._process = os.getpid()
@@ -147,20 +147,20 @@ class BlockingCalls(Decisions[Future[Any]]):
         except (TimeoutError, CancelledError):  # `close` cancels reloads.
             return MISSING
 
-    def _forget(self, key: Key, refresh: Future[Any]) -> None:  # Any: as above
+    def _forget(self, key: Key, refresh: Future[Any]) -> None:
         with self._lock:
             if self._refreshes.get(key) is refresh:
                 del self._refreshes[key]
 
     def close(self) -> None:
-        """Drop reloads that wait for a thread, and wait for the others; calls may follow."""
+        """Cancel queued reloads and wait for running ones. The function stays usable."""
         with self._lock:
             threads, self._threads = self._threads, None
             process = self._process
         if threads is not None and process == os.getpid():
             threads.shutdown(cancel_futures=True)
 
-    # -- what the application asks for -------------------------------------------------------
+    # -- explicit requests -------------------------------------------------------------------
 
     def invalidate(self, args: Args, kwargs: Kwargs) -> bool:
         """Remove the value of a call; return whether it was there."""
@@ -170,8 +170,8 @@ class BlockingCalls(Decisions[Future[Any]]):
         """Remove the values of all calls; return how many."""
         return self.cache.invalidate_tags(*self.plan.group_tags())
 
-    def refresh(self, args: Args, kwargs: Kwargs) -> Any:  # Any: as above
-        """Load the value of a call anew and return it."""
+    def refresh(self, args: Args, kwargs: Kwargs) -> Any:
+        """Reload the value of a call and return it."""
         call = self.plan.call(args, kwargs)
         return _finish(self._reload(call, float("inf")))
 

@@ -1,7 +1,7 @@
-"""`cached`, and what it makes of functions: `Cached` over a `Cache`, `BlockingCached` over one that blocks.
+"""The `cached` decorator and its results: `Cached` for async caches, `BlockingCached` for blocking ones.
 
-Both are callables with the signature of the function, and descriptors: in a class they bind as the function
-would. What is bound shares everything with what it was bound from.
+Both are callables with the signature of the function. In a class they bind like the function would, and all
+bound copies share one state.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ AnyFunction = Callable[..., Any]  # Any: decorators take functions of any kind
 
 
 class Decorated(Generic[Calls]):
-    """What `Cached` and `BlockingCached` share: the function's identity, and how it binds in a class."""
+    """Base of `Cached` and `BlockingCached`: copies the function's metadata and binds like a method."""
 
     def __init__(self, calls: Calls, wrapper: type | None) -> None:
         self._calls: Calls = calls
-        self._wrapper = wrapper  # classmethod or staticmethod, if that stood below
+        self._wrapper = wrapper  # classmethod or staticmethod, if the function had one
         self._bound: tuple[Any, ...] = ()  # Any: the `self` or `cls` this is bound to
         function = calls.plan.function
         for name in functools.WRAPPER_ASSIGNMENTS:  # Not `__dict__`: it would replace ours.
@@ -64,7 +64,7 @@ class Decorated(Generic[Calls]):
         plan = self._calls.plan
         place = f"{owner.__module__}.{owner.__qualname__}."
         function_place = f"{plan.function.__module__}.{plan.name}"
-        # A function of elsewhere that a class merely gives another name keeps its keys.
+        # A function that is defined elsewhere and only assigned in the class keeps its keys.
         if self._wrapper is None and not plan.is_method and function_place.startswith(place):
             self._calls.use_plan(Plan(plan.function, plan.settings, is_method=True))
 
@@ -84,7 +84,7 @@ class Decorated(Generic[Calls]):
 
 
 class Cached(Decorated[AsyncCalls], Generic[P, R]):
-    """A function whose values are kept in a `Cache`; calling it is awaiting it."""
+    """A function whose results are stored in a `Cache`. Its calls must be awaited."""
 
     def __init__(self, calls: AsyncCalls, wrapper: type | None = None) -> None:
         super().__init__(calls, wrapper)
@@ -98,9 +98,9 @@ class Cached(Decorated[AsyncCalls], Generic[P, R]):
         """Return the value for these arguments, from the cache or from the function.
 
         Raises:
-            CodecError: an argument makes no key, or the value cannot be stored.
+            CodecError: an argument cannot be part of a key, or the value cannot be stored.
             ClosedError: the cache was closed.
-            Exception: what the function raised, where there is no old value to give.
+            Exception: the function's own error, if there is no stale value to return.
         """
         calls, plan = self._calls, self._calls.plan
         full = self._bound + args if self._bound else args
@@ -122,26 +122,26 @@ class Cached(Decorated[AsyncCalls], Generic[P, R]):
         self: Cached[Concatenate[S, Q], R], instance: S, owner: type | None = None
     ) -> Cached[Q, R]: ...
     def __get__(self, instance: object, owner: type | None = None) -> Cached[..., Any]:
-        """Bind as a function of a class does."""
+        """Bind to an instance or class, like a method."""
         return self._bind(instance, owner)
 
     @property
     def __wrapped__(self) -> Callable[P, Coroutine[Any, Any, R]]:  # Any: as asyncio has it
-        """The function itself; a sync one stays sync."""
+        """The undecorated function. A sync function stays sync."""
         return self._function()
 
     async def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> bool:
-        """Remove the value for these arguments; return whether it was there.
+        """Remove the value for these arguments; return whether it was present.
 
-        A load that runs is not stored: what is read afterwards was loaded afterwards.
+        A running load is not stored, so later calls get a value that was loaded after this call.
 
         Raises:
-            CacheError: the cache failed; the value may still be there.
+            CacheError: the cache failed, and the value may still be present.
         """
         return await self._calls.invalidate(self._bound + args, kwargs)
 
     async def invalidate_all(self) -> int:
-        """Remove all values that bear the tags without fields among `tags`; return how many.
+        """Remove all values that have one of the decorator's tags without fields; return how many.
 
         Raises:
             ConfigError: there is no such tag.
@@ -149,10 +149,10 @@ class Cached(Decorated[AsyncCalls], Generic[P, R]):
         return await self._calls.invalidate_all()
 
     async def refresh(self, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Load the value for these arguments anew, store and return it; others get the old one meanwhile.
+        """Reload, store and return the value for these arguments. Until then, other calls get the old one.
 
-        A load that runs already is joined. It may have begun before what you know of: after a change
-        of the source use `invalidate`.
+        If a load is already running, this call shares it. That load may have read old data, so use
+        `invalidate` after changing the source.
         """
         value: R = await self._calls.refresh(self._bound + args, kwargs)
         return value
@@ -162,19 +162,19 @@ class Cached(Decorated[AsyncCalls], Generic[P, R]):
         return self._calls.plan.call(self._bound + args, kwargs).key
 
     def cache_info(self) -> CacheInfo:
-        """Return what was counted in this process; all instances of a class together."""
+        """Return the counts of this process. For a method, they cover all instances."""
         return self._calls.info()
 
     async def close(self) -> None:
-        """End reloads in the background; idempotent, calls may follow. Closing the cache ends them too."""
+        """Cancel background reloads, as closing the cache does. Idempotent. The function stays usable."""
         await self._calls.close()
 
 
 class BlockingCached(Decorated[BlockingCalls], Generic[P, R]):
-    """A sync function whose values are kept in a cache that blocks; for any thread."""
+    """A sync function whose results are stored in a blocking cache. Thread-safe."""
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Return the value for these arguments; errors as `Cached`."""
+        """Return the value for these arguments. Raises the same errors as a call of `Cached`."""
         value: R = self._calls.value(self._bound + args, kwargs)
         return value
 
@@ -185,12 +185,12 @@ class BlockingCached(Decorated[BlockingCalls], Generic[P, R]):
         self: BlockingCached[Concatenate[S, Q], R], instance: S, owner: type | None = None
     ) -> BlockingCached[Q, R]: ...
     def __get__(self, instance: object, owner: type | None = None) -> BlockingCached[..., Any]:
-        """Bind as a function of a class does."""
+        """Bind to an instance or class, like a method."""
         return self._bind(instance, owner)
 
     @property
     def __wrapped__(self) -> Callable[P, R]:
-        """The function itself."""
+        """The undecorated function."""
         return self._function()
 
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> bool:
@@ -198,11 +198,11 @@ class BlockingCached(Decorated[BlockingCalls], Generic[P, R]):
         return self._calls.invalidate(self._bound + args, kwargs)
 
     def invalidate_all(self) -> int:
-        """Remove all values that bear the tags without fields among `tags`; return how many."""
+        """Remove all values that have one of the decorator's tags without fields; return how many."""
         return self._calls.invalidate_all()
 
     def refresh(self, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Load the value for these arguments anew, store and return it."""
+        """Reload, store and return the value for these arguments."""
         value: R = self._calls.refresh(self._bound + args, kwargs)
         return value
 
@@ -211,30 +211,30 @@ class BlockingCached(Decorated[BlockingCalls], Generic[P, R]):
         return self._calls.plan.call(self._bound + args, kwargs).key
 
     def cache_info(self) -> CacheInfo:
-        """Return what was counted in this process; all instances of a class together."""
+        """Return the counts of this process. For a method, they cover all instances."""
         return self._calls.info()
 
     def close(self) -> None:
-        """Wait for reloads in the background; those that did not begin are dropped. Calls may follow."""
+        """Cancel queued reloads and wait for running ones. The function stays usable."""
         self._calls.close()
 
 
 if TYPE_CHECKING:
-    # Type checkers do not tell a descriptor that it is a class method. One whose first parameter is a class
-    # is taken for it: also from its class, such a function is bound.
+    # Type checkers do not show a descriptor that it wraps a class method. These types treat a function whose
+    # first parameter is a class as a class method, which also binds when it is accessed on the class.
     class _OfClass(Cached[Concatenate[type[S], P], R], Generic[S, P, R]):
-        def __get__(  # type: ignore[override]  # binds where the others do not
+        def __get__(  # type: ignore[override]  # Also binds on the class.
             self, instance: object, owner: type | None = None
         ) -> Cached[P, R]: ...
 
     class _BlockingOfClass(BlockingCached[Concatenate[type[S], P], R], Generic[S, P, R]):
-        def __get__(  # type: ignore[override]  # as above
+        def __get__(  # type: ignore[override]  # Also binds on the class.
             self, instance: object, owner: type | None = None
         ) -> BlockingCached[P, R]: ...
 
 
 class AsyncDecorator:
-    """Makes `Cached` of functions, with the options `cached` was given."""
+    """Wraps functions in `Cached`, with the options given to `cached`."""
 
     def __init__(self, cache: AsyncCache, settings: Settings) -> None:
         self._cache = cache
@@ -253,11 +253,11 @@ class AsyncDecorator:
     @overload
     def __call__(self, function: Callable[P, R]) -> Cached[P, R]: ...
     def __call__(self, function: AnyFunction) -> Cached[..., Any]:
-        """Return the function with a cache before it.
+        """Return the cached version of `function`.
 
         Raises:
-            ConfigError: key or tags do not fit the function.
-            TypeError: it is a generator, a class, or nothing that can be called.
+            ConfigError: the key or the tags do not fit the function.
+            TypeError: `function` is a generator, a class, or not callable.
         """
         plan, wrapper = _planned(function, self._settings)
         calls = AsyncCalls(self._cache, plan, is_async=_is_async(plan.function))
@@ -265,7 +265,7 @@ class AsyncDecorator:
 
 
 class BlockingDecorator:
-    """Makes `BlockingCached` of sync functions, with the options `cached` was given."""
+    """Wraps sync functions in `BlockingCached`, with the options given to `cached`."""
 
     def __init__(self, cache: BlockingCache, settings: Settings) -> None:
         self._cache = cache
@@ -280,11 +280,11 @@ class BlockingDecorator:
     @overload
     def __call__(self, function: Callable[P, R]) -> BlockingCached[P, R]: ...
     def __call__(self, function: AnyFunction) -> BlockingCached[..., Any]:
-        """Return the function with a cache before it.
+        """Return the cached version of `function`.
 
         Raises:
-            ConfigError: key or tags do not fit the function.
-            TypeError: as `AsyncDecorator`; also for an async function.
+            ConfigError: the key or the tags do not fit the function.
+            TypeError: `function` is async, a generator, a class, or not callable.
         """
         plan, wrapper = _planned(function, self._settings)
         if _is_async(plan.function):
@@ -305,24 +305,25 @@ def cached(
     cache: AsyncCache | BlockingCache,
     **options: Unpack[CachedOptions],
 ) -> AsyncDecorator | BlockingDecorator:
-    """Return a decorator that keeps what functions return in `cache`.
+    """Return a decorator that stores function results in `cache`.
 
-    Over a `Cache` the result is async, and a sync function runs in a thread. Over a cache that blocks, the
-    function must be sync, and stays so. `CachedOptions` describes the options.
+    With a `Cache`, the decorated function is async, and a sync function runs in a thread. With a blocking
+    cache, the function must be sync and stays sync. `CachedOptions` describes the options.
 
     Guarantees:
-        Consistency: eventual; as old as `ttl` and `stale` allow, and after `invalidate`, or invalidation
-        of a tag, nothing that was loaded before.
-        One load: of callers that miss the same key at once, one calls the function, in as many processes
-        as the cache spans. A caller that is cancelled leaves the others waiting. An error of the function
-        reaches those that wait, and is not stored.
-        Under failure: where the cache rejects, or does not answer within `timeout`, the function is called
-        without it, once per key for those in this process that wait; counted, and logged once a minute.
+        Consistency: eventual. A value is at most as old as `ttl` and `stale` allow. After `invalidate` or the
+        invalidation of a tag, no call returns a value that was loaded before.
+        One load: concurrent callers that miss the same key share one call of the function, across all
+        processes that share the cache. Cancelling one caller does not affect the others. An error of the
+        function reaches all waiting callers and is not stored.
+        Under failure: if the cache rejects a request or does not respond within `timeout`, the function is
+        called without it. Async callers in one process share that call. Failures are counted, and logged
+        once a minute.
         Tested by: tests/unit/decorator.
 
     Raises:
-        ConfigError: an option is out of range; names it.
-        TypeError: `cache` is no cache, or there is no such option.
+        ConfigError: an option is out of range.
+        TypeError: `cache` is not a cache, or an option is unknown.
     """
     settings = check_options(options)
     if isinstance(cache, AsyncCache) and not isinstance(cache, type):
@@ -333,7 +334,7 @@ def cached(
             f"cached() takes a cache first, as in @cached(users, ttl='5m'); got {cache!r}"
         )
     if "timeout" in options:
-        raise ConfigError("timeout: a cache that blocks bounds its waits itself")
+        raise ConfigError("timeout: a blocking cache applies its own timeout; remove this option")
     return BlockingDecorator(cache, settings)
 
 
@@ -342,7 +343,7 @@ def _planned(function: Any, settings: Settings) -> tuple[Plan, type | None]:  # 
     if wrapper is not None:
         function = function.__func__
     if not callable(function) or isinstance(function, type):
-        raise TypeError(f"{function!r} is no function; decorate functions and methods")
+        raise TypeError(f"{function!r} is not a function; decorate functions and methods")
     inner = inspect.unwrap(function)
     if inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner):
         raise TypeError(
@@ -354,9 +355,9 @@ def _planned(function: Any, settings: Settings) -> tuple[Plan, type | None]:  # 
 
 
 def _looks_like_method(function: AnyFunction) -> bool:
-    """Return whether a function takes `self` or `cls` in a class that is being made.
+    """Return whether a function is defined in a class and takes `self` or `cls`.
 
-    `__set_name__` knows better, but is not called for what `@classmethod` hides.
+    `__set_name__` is more reliable, but Python does not call it through `@classmethod`.
     """
     place = getattr(function, "__qualname__", "").rpartition(".")[0]
     if not place or place.endswith("<locals>"):

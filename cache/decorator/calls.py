@@ -1,9 +1,4 @@
-"""`Plan`: what the calls of one function have in common. `AsyncCalls`: serves them from a `Cache`.
-
-A call, in order: bind the arguments, make the key, ask the cache. Found and fresh: done. Found and stale:
-give it, and reload in a task of this object. Not found: `get_or_set`, whose single flight spans the cluster
-if the cache does. The cache failed: the function, once for all in this process that wait for the key.
-"""
+"""`AsyncCalls`: serves the calls of a function from an async cache, and runs reloads in tasks."""
 
 from __future__ import annotations
 
@@ -56,10 +51,9 @@ class AsyncCache(Protocol):
 
 
 class AsyncCalls(Decisions[asyncio.Task[Any]]):
-    """Serves the calls of one function from a cache; `close` ends what runs in the background.
+    """Serves the calls of one function from an async cache.
 
-    Nothing here needs an event loop before the first call. Another loop than before (a test's, say) starts
-    with nothing in the background.
+    It needs no event loop before the first call. On a new loop it discards the reloads of the previous one.
     """
 
     def __init__(self, cache: AsyncCache, plan: Plan, *, is_async: bool) -> None:
@@ -71,7 +65,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
         entry_nowait = getattr(cache, "get_entry_nowait", None)
         self._get_entry_nowait: Callable[[Key], CacheEntry[Any] | None] | None = entry_nowait
         self._timeout = plan.settings.timeout
-        # A function that blocks would block the loop, and a member whose loop stands still counts as dead.
+        # A sync function would block the loop, and other members consider a stalled member dead.
         function = plan.function
         self._run: Callable[..., Any] = (
             function if is_async else partial(asyncio.to_thread, _run_blocking, function)
@@ -81,10 +75,10 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
         self._flights: SingleFlight[Any] = SingleFlight()
 
     async def value(self, call: Call) -> Any:
-        """Return the value of a call, from wherever."""
+        """Return the value of a call, from the cache or from the function."""
         try:
             if self.get_nowait is not None:
-                entry = None  # Whoever calls this has looked.
+                entry = None  # `Cached.__call__` has already missed.
             elif not self._needs_entry:
                 found = await within(self.cache.get(call.key, MISSING), self._timeout)
                 if found is not MISSING:
@@ -160,7 +154,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
             self._flights = SingleFlight()
 
     async def close(self) -> None:
-        """Cancel what runs in the background and wait until it has ended; calls may follow."""
+        """Cancel background reloads and wait until they have stopped. The function stays usable."""
         if self._loop is not asyncio.get_running_loop():
             return
         flights, self._flights = self._flights, SingleFlight()
@@ -171,7 +165,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
             await asyncio.wait(tasks)
         await flights.close()
 
-    # -- what the application asks for -------------------------------------------------------
+    # -- explicit requests -------------------------------------------------------------------
 
     async def invalidate(self, args: Args, kwargs: Kwargs) -> bool:
         """Remove the value of a call; return whether it was there."""
@@ -184,7 +178,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
         return await self.cache.invalidate_tags(*self.plan.group_tags())
 
     async def refresh(self, args: Args, kwargs: Kwargs) -> Any:
-        """Load the value of a call anew and return it."""
+        """Reload the value of a call and return it."""
         call = self.plan.call(args, kwargs)
         return await self._reload(call, float("inf"))
 
@@ -192,12 +186,12 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
 def _run_blocking(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     try:
         return function(*args, **kwargs)
-    except StopIteration as error:  # No future can carry it: whoever waited would wait for ever.
+    except StopIteration as error:  # A future cannot carry it, so its waiters would hang.
         raise RuntimeError("the function raised StopIteration") from error
 
 
 def _keep_nothing(loaded: Loaded[Any], flight: Flight[Any]) -> None:
-    """Drop what was loaded without the cache."""
+    """Discard a value that was loaded without the cache."""
 
 
 def _forget(refreshes: dict[Key, asyncio.Task[Any]], key: Key, task: asyncio.Task[Any]) -> None:

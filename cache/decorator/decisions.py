@@ -35,7 +35,7 @@ Refresh = TypeVar("Refresh")
 
 
 class Call(NamedTuple):
-    """One call, from its arguments to what the cache calls it."""
+    """One call of the function: its arguments and its cache key."""
 
     args: Args
     kwargs: Kwargs
@@ -45,12 +45,12 @@ class Call(NamedTuple):
 
 
 class Plan:
-    """Names, keys and tags of the calls of one function, and how their values are kept.
+    """Builds the keys and tags for the calls of one function, and holds its policy.
 
     Args:
-        function: what is decorated.
-        settings: the checked options.
-        is_method: the first parameter is `self` or `cls`, and no part of a default key.
+        function: the decorated function.
+        settings: the validated options.
+        is_method: whether the first parameter is `self` or `cls`, which a default key omits.
     """
 
     def __init__(
@@ -71,8 +71,8 @@ class Plan:
         """Return a call with its key.
 
         Raises:
-            CodecError: an argument makes no key.
-            TypeError: the function cannot be called so.
+            CodecError: an argument cannot be part of a key.
+            TypeError: the arguments do not match the signature.
         """
         values = self.bind(args, kwargs)
         return Call(args, kwargs, values, self.key(args, kwargs, values))
@@ -82,10 +82,10 @@ class Plan:
         return [template.fill(call.values) for template in self._tags]
 
     def group_tags(self) -> list[str]:
-        """Return the tags that every value bears.
+        """Return the tags that all values of the function have.
 
         Raises:
-            ConfigError: there is none.
+            ConfigError: there is no such tag.
         """
         tags = [template.fill(()) for template in self._tags if not template.names]
         if not tags:
@@ -96,7 +96,7 @@ class Plan:
         return tags
 
     def count_error(self, error: Exception) -> None:
-        """Count an error of the function, and remember that it is one of the cache's only in kind."""
+        """Count an error of the function, and record it so that `is_fault` does not blame the cache."""
         self.policy.counts.errors += 1
         if isinstance(error, FAULTS):
             self._function_errors.add(error)

@@ -1,12 +1,11 @@
-"""What a decorated call is called in the cache: `Template` for keys and tags, `KeyMaker` for keys.
+"""Builds the cache keys and tags of decorated calls.
 
-A template is text with fields: `{user_id}`, or `{user.id}` for an attribute. Nothing else is evaluated: no
-calls, no indexing, no formats. A text value stands in the key as it reads, anything else as in a default
-key; so 7 and "7" give one key (for a default key they are two).
+A template is text with fields: `{user_id}`, or `{user.id}` for an attribute. Calls, indexing and format
+specifications are not supported. A text value is inserted unchanged, and any other value as in a default key.
+So 7 and "7" give the same key in a template, but different default keys.
 
-Where a template has several fields, what is between two of them must not occur inside their values, or two
-calls could share a key: `{a}:{b}` with ("x:y", "z") and ("x", "y:z"). The first character between is
-therefore written as %XX inside values.
+A separator inside a value could give two calls the same key: `{a}:{b}` with ("x:y", "z") and ("x", "y:z").
+The first character of each separator is therefore escaped as %XX inside values.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ class Field:
         self._escapes = escapes
 
     def text(self, values: Values) -> str:
-        """Return what stands in the place of the field, and before it.
+        """Return the text before the field, followed by the field's value.
 
         Raises:
             CodecError: the value has no exact text.
@@ -55,10 +54,10 @@ class Field:
 
 
 class Template:
-    """Text with fields that are parameters of a function.
+    """Text whose fields are parameters of a function.
 
     Raises:
-        ConfigError: a field is no parameter or not of the form above; names template and remedy.
+        ConfigError: a field is neither a parameter nor an attribute of one.
     """
 
     def __init__(self, what: str, text: str, arguments: Arguments) -> None:
@@ -76,7 +75,7 @@ class Template:
         except ValueError as error:
             raise ConfigError(f"{self._title}: {error}") from None
         self.names = tuple(names)
-        """What stands between the braces."""
+        """The field names, without braces."""
         escapes = self._escapes(literals[1:-1])
         parameters = [name.partition(".")[0] for name in names]
         self._fields = tuple(
@@ -96,13 +95,13 @@ class Template:
         if parameter not in arguments.names:
             known = ", ".join(arguments.names) or "none"
             raise ConfigError(
-                f"{self._title}: {parameter!r} is no parameter of the function; it has: {known}"
+                f"{self._title}: {parameter!r} is not a parameter of the function; it has: {known}"
             )
         return name
 
     def _escapes(self, separators: Sequence[str]) -> Mapping[int, str]:
         if not separators:
-            return {}  # One field: what is around it is always the same.
+            return {}  # A single field cannot be ambiguous.
         for separator in separators:
             if not separator or separator[0].isalnum() or separator[0] == ESCAPE:
                 raise ConfigError(
@@ -116,7 +115,7 @@ class Template:
         """Return the text for the bound values of one call.
 
         Raises:
-            CodecError: a value has no exact text; names function, field and remedy.
+            CodecError: a value has no exact text.
         """
         try:
             if self._is_single:
@@ -135,7 +134,7 @@ class Template:
 
 
 def unfit(function_name: str, what: str, name: str, error: Exception) -> CodecError:
-    """Return the error for an argument that makes no key."""
+    """Return the error for an argument that cannot be part of a key."""
     return CodecError(
         f"{function_name}(): {what} cannot be part of a key: it {error}; name what identifies it, "
         f"as in key='...:{{{name}.id}}', or pass a function as key="
@@ -143,14 +142,14 @@ def unfit(function_name: str, what: str, name: str, error: Exception) -> CodecEr
 
 
 class KeyMaker:
-    """Makes the keys of one function.
+    """Builds the keys of one function.
 
     Args:
-        function: what is decorated.
+        function: the decorated function.
         arguments: binds its calls.
-        key: a template, a function that takes the same arguments and returns the key, or None for
+        key: a template, a function that takes the same arguments and returns the key, or None to use the
             module, qualified name and arguments.
-        skips_first: the first parameter (`self`, `cls`) is no part of a default key.
+        skips_first: whether a default key omits the first parameter (`self` or `cls`).
     """
 
     def __init__(
@@ -181,14 +180,14 @@ class KeyMaker:
             self._prefix = _default_prefix(function, arguments.function_name)
 
     def make(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], values: Values) -> Key:
-        """Return the key of a call, `values` being its bound arguments.
+        """Return the key of a call whose bound arguments are `values`.
 
         Raises:
-            CodecError: an argument makes no key; names function, argument and remedy.
+            CodecError: an argument cannot be part of a key.
         """
         if self._checks_class and not inspect.isclass(values[0]):
             raise TypeError(
-                f"{self._arguments.function_name}(): its first argument {MAKES_CLASS!r} is no class; "
+                f"{self._arguments.function_name}(): its first argument {MAKES_CLASS!r} is not a class; "
                 "put the cache's decorator above @classmethod"
             )
         if self._template is not None:
@@ -225,10 +224,10 @@ class KeyMaker:
 
 
 def _default_prefix(function: Callable[..., object], name: str) -> str:
-    """Return module and qualified name.
+    """Return the function's module and qualified name.
 
     Raises:
-        ConfigError: other functions may have the same.
+        ConfigError: the name does not identify the function, as with a lambda or a closure.
     """
     module, qualname = (
         getattr(function, "__module__", None),
@@ -239,9 +238,9 @@ def _default_prefix(function: Callable[..., object], name: str) -> str:
     code = getattr(inspect.unwrap(function), "__code__", None)
     outer = [free for free in getattr(code, "co_freevars", ()) if free != "__class__"]
     if outer:
-        # Made twice with other values of them, it would be two functions with the same keys.
+        # Two closures over different values would share their keys.
         raise ConfigError(
-            f"{name}: it uses {', '.join(outer)} of the function around it, which would be no part "
+            f"{name}: it uses {', '.join(outer)} of the function around it, which would not be part "
             f"of its keys; pass key=, such as key='{function.__name__}:...'"
         )
     return f"{module}.{qualname}"

@@ -1,4 +1,4 @@
-"""Options of the decorator: as users write them (`CachedOptions`), and checked (`Settings`)."""
+"""The decorator's options, as users write them (`CachedOptions`) and after validation (`Settings`)."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from cache.errors import ConfigError
 from cache.keys import TAGS_MAX, Key, Ttl
 
 TIMEOUT: Final = 1.0
-"""Seconds: far over what a healthy cluster takes, far under what a person waits for."""
+"""Default timeout in seconds: far above a healthy cluster's latency, and short for a waiting person."""
 
 
 class CachedOptions(TypedDict, total=False):
-    """What `cached` takes beside the cache."""
+    """The keyword arguments of `cached`."""
 
     ttl: Ttl
     """How long a value is fresh; by default, the cache's own time to live."""
@@ -26,41 +26,43 @@ class CachedOptions(TypedDict, total=False):
     """Template such as "profile:{user_id}", or a function of the same arguments that returns the key. By
     default module, qualified name and all arguments."""
     tags: Sequence[str]
-    """Templates; see `Cache.invalidate_tags`."""
+    """Templates for the tags of each value; see `Cache.invalidate_tags`."""
     stale: Ttl
-    """How long after `ttl` the old value is still given, while one task loads a new one."""
+    """How long after `ttl` calls still return the old value, while one task reloads it."""
     stale_if_error: Ttl
-    """How long after `ttl` the old value is given if the function raises; at least `stale`."""
+    """How long after `ttl` calls return the old value if the function raises; at least `stale`."""
     soft_timeout: Ttl
-    """Where the value is stale: wait so long for the new one before giving the old one."""
+    """How long a call waits for the reload of a stale value before it returns the old one."""
     early: float
-    """XFetch's beta: above 0, a fresh value is loaded anew shortly before it ends, at random, the sooner the
-    longer the function takes. 1 is a good value, more is earlier."""
+    """XFetch's beta. Above 0, a value is reloaded at a random time shortly before it expires; slower
+    functions reload earlier. 1 is a good choice, and higher values reload earlier.
+    """
     skip_none: bool
     """Do not store None."""
     none_ttl: Ttl
-    """How long None is fresh; it is not given as stale value then."""
+    """How long a result of None is fresh. With this option, `stale` does not apply to None."""
     jitter: float
-    """Share of `ttl`, 0 to 1, by which it is cut at random."""
+    """Largest fraction, from 0 to 1, by which `ttl` is shortened at random."""
     timeout: Ttl
-    """How long to wait for the cache's answer (not for the function) before going on without it; 1 second
-    by default, None for as long as the cache itself waits."""
+    """How long to wait for the cache (not for the function) before continuing without it. The default is
+    1 second. None leaves only the cache's own timeout.
+    """
     clock: Clock
-    """Where durations of loads, and pauses, are measured; for tests."""
+    """Measures load durations and pauses; for tests."""
     rng: Random
-    """Where `early` and `jitter` come from; for tests."""
+    """The randomness for `early` and `jitter`; for tests."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """Checked options; durations in seconds."""
+    """Validated options. Durations are in seconds."""
 
     ttl: float | Default | None
     key: str | Callable[..., Key] | None
     tags: tuple[str, ...]
     stale: float
     grace: float
-    """How long after its time a value is kept: for `stale` and for `stale_if_error`."""
+    """How long a value is kept after `ttl`: the larger of `stale` and `stale_if_error`."""
     soft_timeout: float
     early: float
     skip_none: bool
@@ -72,16 +74,16 @@ class Settings:
 
     @property
     def needs_entry(self) -> bool:
-        """Whether a hit is judged by the seconds it has left."""
+        """Whether serving a hit requires its remaining time to live."""
         return self.grace > 0 or self.early > 0
 
 
 def check_options(options: CachedOptions) -> Settings:
-    """Return the options, checked.
+    """Validate the options.
 
     Raises:
-        ConfigError: one is out of range or contradicts another; names it.
-        TypeError: there is no such option.
+        ConfigError: an option is out of range or contradicts another.
+        TypeError: an option is unknown.
     """
     unknown = sorted(options.keys() - CachedOptions.__annotations__.keys())
     if unknown:
@@ -140,7 +142,7 @@ def _check_together(settings: Settings) -> None:
     if settings.skip_none and settings.none_ttl is not None:
         raise ConfigError("none_ttl: with skip_none, None is not stored at all")
     if settings.soft_timeout and not settings.stale:
-        raise ConfigError("soft_timeout: it chooses when to give a stale value; stale= is missing")
+        raise ConfigError("soft_timeout: applies only to stale values; stale= is missing")
     if isinstance(settings.ttl, float):
         return
     for name, needs_ttl in (

@@ -1,6 +1,6 @@
-"""How values of one function are kept and judged: lifetimes, freshness, early reloads, counts.
+"""The caching policy of one function: times to live, freshness, early reloads and counts.
 
-A value is stored for `ttl` and the grace that follows it; the seconds it has left tell where it stands:
+A value is stored for `ttl` plus a grace period. Its remaining seconds determine its state:
 
     stored                          ttl                    stale            stale_if_error
       |------------- fresh ----------|-------- stale --------|------- spare -------|  absent
@@ -28,17 +28,17 @@ from cache.keys import Key, Ttl
 logger = logging.getLogger(__name__)
 
 FAULTS: Final = (RejectedError, IndeterminateError)
-"""What a cache raises that could not do its work; the function is called without it then."""
+"""Errors that mean the cache failed. The decorator then calls the function without the cache."""
 
 MISSING: Final[Any] = object()  # Any: stands in for a value
 LOG_INTERVAL: Final = 60.0
 """Seconds between two warnings of one function: its calls may fail thousands of times a second."""
 RETRY_PAUSE: Final = 1.0
-"""Seconds without a reload of a key after a failed one: old values keep callers calm, and so the source."""
+"""Seconds between a failed reload of a key and the next attempt, to protect the source."""
 PAUSES_MAX: Final = 1_000
-"""Keys with such a pause; of more, the oldest is forgotten, and its key reloaded sooner."""
+"""Maximum number of paused keys. Beyond it, the oldest pause ends early."""
 REFRESHES_MAX: Final = 1_000
-"""Background reloads of one function at once; beyond, stale values are given without one."""
+"""Maximum background reloads of one function. Beyond it, stale values are returned without a reload."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,17 +50,17 @@ class CacheInfo:
     misses: int
     """Calls that waited for a load, their own or another caller's, or found the cache failing."""
     stale: int
-    """Calls that got a value whose time was over."""
+    """Calls that got a stale value."""
     loads: int
     """Calls of the function itself, those in the background included."""
     errors: int
     """Loads that raised."""
     failures: int
-    """Times the cache failed and the function was called without it, or a reload was given up."""
+    """Cache failures that caused a call without the cache or aborted a reload."""
 
 
 class Counts:
-    """The numbers of `CacheInfo` as they grow."""
+    """The mutable counters behind `CacheInfo`."""
 
     __slots__ = ("errors", "failures", "hits", "loads", "misses", "stale")
 
@@ -68,21 +68,21 @@ class Counts:
         self.hits = self.misses = self.stale = self.loads = self.errors = self.failures = 0
 
     def snapshot(self) -> CacheInfo:
-        """Return them as they are now."""
+        """Return the current counts."""
         return CacheInfo(**{name: getattr(self, name) for name in self.__slots__})
 
 
 class Freshness(enum.Enum):
-    """What to do with a value that was found."""
+    """The state of a cached value, which determines how a call is served."""
 
-    FRESH = "give it"
-    EARLY = "give it, and load a new one meanwhile"
-    STALE = "give it although its time is over, and load a new one meanwhile"
-    SPARE = "load a new one, and give it only if that fails"
+    FRESH = "return it"
+    EARLY = "return it, and reload in the background"
+    STALE = "return it although it is stale, and reload in the background"
+    SPARE = "load a new one, and return it only if that fails"
 
 
 class Policy:
-    """The decisions for one function; knows no cache."""
+    """Decides freshness, times to live and reload pauses for one function. It does no I/O."""
 
     def __init__(self, settings: Settings, function_name: str) -> None:
         self.settings = settings
@@ -95,7 +95,7 @@ class Policy:
         self._paused_until: dict[Key, float] = {}
 
     def judge(self, entry: CacheEntry[Any]) -> Freshness:  # Any: of any function
-        """Return where an entry stands; asks the dice if early reloads are on."""
+        """Return the freshness of an entry. With `early`, the result is partly random."""
         fresh_seconds = entry.ttl - self._grace
         if fresh_seconds >= 0:
             if self._early > 0 and fresh_seconds <= self._early_seconds():
@@ -111,10 +111,10 @@ class Policy:
         luck = 1.0 - self.settings.rng.random()  # above 0
         return self.load_seconds * self._early * -math.log(luck)
 
-    def min_ttl(self, entry: CacheEntry[Any], freshness: Freshness) -> float:  # Any: as above
-        """Return the seconds below which what the cache holds is to be replaced by now.
+    def min_ttl(self, entry: CacheEntry[Any], freshness: Freshness) -> float:
+        """Return the `min_ttl` for reloading `entry`.
 
-        What somebody else loaded meanwhile has more, so it is not loaded once more.
+        A value that another caller has just reloaded has more time left, so it is not loaded again.
         """
         if freshness is not Freshness.EARLY:
             return self.settings.grace
@@ -123,7 +123,7 @@ class Policy:
         return entry.ttl + max(full_ttl - entry.ttl, 0.0) / 10 + 0.001
 
     def loaded(self, made: Any, seconds: float) -> Loaded[Any]:  # Any: of any function
-        """Return what the function made with how long to keep it; `seconds` is how long it took."""
+        """Return the function's result with its time to live. `seconds` is the duration of the call."""
         self.load_seconds = seconds
         result = made if isinstance(made, Loaded) else Loaded(made)
         settings = self.settings
@@ -141,7 +141,7 @@ class Policy:
         if ttl is None:
             return None
         if self.settings.jitter > 0:
-            # Not down to nothing: a share of 1 may cut all of it.
+            # Keep the result positive even with a jitter of 1.
             ttl = max(ttl * (1 - self.settings.jitter * self.settings.rng.random()), ttl / 1_000)
         return ttl + self.settings.grace
 
@@ -159,14 +159,14 @@ class Policy:
             )
 
     def reload_failed(self, key: Key, error: Exception) -> None:
-        """Let a key rest whose reload failed while there is an old value."""
+        """Pause reloads of `key` for `RETRY_PAUSE` seconds."""
         logger.debug("decorator.reload_failed function=%s", self._function_name, exc_info=error)
         while len(self._paused_until) >= PAUSES_MAX:
             self._paused_until.pop(next(iter(self._paused_until)), None)
         self._paused_until[key] = self.settings.clock.monotonic() + RETRY_PAUSE
 
     def may_reload(self, key: Key) -> bool:
-        """Return whether a key with an old value may be loaded: not just after that failed."""
+        """Return whether `key` may be reloaded, and discard its pause if that is over."""
         until = self._paused_until.get(key)
         if until is None:
             return True

@@ -1,7 +1,7 @@
-"""`within`: a bounded wait that costs nothing where there is nothing to wait for.
+"""`within`: a timeout that costs nothing if the coroutine does not suspend.
 
-`asyncio.timeout` costs about as much as a whole hit of a local cache. So the coroutine is run up to its
-first pause before any timer is set; a local hit has none.
+`asyncio.timeout` costs about as much as a hit of a local cache. So the timer is set only when the coroutine
+first suspends, which a local hit never does.
 """
 
 from __future__ import annotations
@@ -17,13 +17,11 @@ from cache.errors import UnavailableError
 T = TypeVar("T")
 
 
-async def within(
-    work: Coroutine[Any, Any, T], seconds: float | None
-) -> T:  # Any: as asyncio has it
-    """Return what `work` returns.
+async def within(work: Coroutine[Any, Any, T], seconds: float | None) -> T:
+    """Await `work` and return its result.
 
     Raises:
-        UnavailableError: it took longer than `seconds` (None: no limit), and was cancelled.
+        UnavailableError: `work` took longer than `seconds` (None for no limit) and was cancelled.
     """
     if seconds is None:
         return await work
@@ -38,16 +36,16 @@ async def within(
     except TimeoutError as error:
         if not timeout.expired():
             raise
-        raise UnavailableError(f"no answer from the cache within {seconds:g} s") from error
+        raise UnavailableError(f"no response from the cache within {seconds:g} s") from error
 
 
 @coroutine
 def _resume(work: Coroutine[Any, Any, T], paused_on: Any) -> Generator[Any, Any, T]:
-    """Go on with a coroutine that was begun: wait for what it waits for, until it returns."""
+    """Drive a started coroutine, which is suspended on `paused_on`, until it returns."""
     while True:
         try:
             sent = yield paused_on
-        except BaseException as error:  # noqa: BLE001  # handed on to where the coroutine waits
+        except BaseException as error:  # noqa: BLE001  # It is thrown into the coroutine.
             go_on = partial(work.throw, error)
         else:
             go_on = partial(work.send, sent)

@@ -1,4 +1,4 @@
-"""A cache in this process: `LocalCache`, and `NullCache` that forgets everything."""
+"""In-process caches: `LocalCache`, and `NullCache`, which stores nothing."""
 
 from cache.local.cache import LocalCache
 from cache.local.null import NullCache

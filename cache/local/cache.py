@@ -1,8 +1,7 @@
-"""`LocalCache`: a cache in this process, the asyncio shell around `Store`.
+"""`LocalCache`: an in-process cache, the asyncio shell around `Store`.
 
-It adds what the store must not know: the clock, the loop, and loads that several callers share. The clock is
-read once per turn of the loop (an instant is as fine as that); outside a loop, at every call. One
-loop, or one thread, at a time: there are no locks.
+It adds the clock, timers and shared loads. It reads the clock once per iteration of the event loop, or on
+every call outside a loop. It has no locks, so only one loop or thread may use it at a time.
 """
 
 from __future__ import annotations
@@ -40,37 +39,36 @@ D = TypeVar("D")
 PolicyName = Literal["s3fifo", "lru", "wtinylfu"]
 
 SWEEP_INTERVAL: Final = 1.0
-"""Seconds between two looks at the wheel while nobody uses the cache: the width of its buckets."""
+"""Seconds between two sweeps of an idle cache. Equals the width of the timing wheel's buckets."""
 
 
 class LocalCache(Cache[V]):
     """A bounded cache of Python objects in this process.
 
-    Values are kept as they are, not encoded: who changes a list after storing it changes what others get.
-    `copy=True` makes deep copies on the way in and out, for about 5 µs per small dict. Where DistributedMap
-    would refuse a value, this does not.
+    Values are stored by reference, so changing a stored list changes what other callers get. Any object is
+    accepted, even one that `DistributedMap` cannot encode.
 
     Guarantees:
-        Bounds hold after every call: at most `max_entries` keys and `max_bytes` bytes (see `store.py` for
-        what is counted). A value over `max_bytes` alone is not kept; that is no error.
-        Expiry: an ended key is never returned; its memory is freed within about a second.
+        Bounds: after every call, the cache holds at most `max_entries` keys and `max_bytes` bytes (`store.py`
+        defines the bytes). A value larger than `max_bytes` is discarded without an error.
+        Expiry: an expired key is never returned. Its memory is freed within approximately one second.
 
     Args:
-        max_entries: keys held at most; None for no bound, then `max_bytes` is needed.
-        max_bytes: bytes held at most.
+        max_entries: maximum number of keys. None means no limit, and requires `max_bytes`.
+        max_bytes: maximum total size.
         ttl: default time to live.
-        max_idle: a key not read or written for so long ends.
-        policy: what goes when there is no room: "s3fifo" follows change and is cheap; "wtinylfu" is better
-            where scans repeat; "lru" is what everybody knows.
-        jitter: share of each time to live, 0 to 1, by which it is cut at random, so that keys
-            stored together do not end together.
-        weigh: bytes of a value; `sys.getsizeof` by default, which does not look into containers.
-        clock: where instants come from.
-        rng: where `jitter` comes from.
-        copy: see above.
+        max_idle: a key expires after this time without a read or write.
+        policy: the eviction policy. "s3fifo" is cheap and adapts quickly, "wtinylfu" is better with repeated
+            scans, and "lru" evicts the least recently used key.
+        jitter: largest fraction, from 0 to 1, by which each time to live is shortened at random, so that
+            keys stored together do not expire together.
+        weigh: returns the bytes of a value. The default, `sys.getsizeof`, ignores the contents of containers.
+        clock: the source of time.
+        rng: the randomness for `jitter`.
+        copy: deep-copy values on writes and reads. Costs approximately 5 µs per small dict.
 
     Raises:
-        ConfigError: an argument is out of range; names it.
+        ConfigError: an argument is out of range.
     """
 
     def __init__(
@@ -108,13 +106,13 @@ class LocalCache(Cache[V]):
         self.copies_values = copy
         self.flights: SingleFlight[V] = SingleFlight()
         self._closed = False
-        self._reading: float | None = None  # of the clock, in this turn of the loop
+        self._reading: float | None = None  # The time of this iteration of the loop.
         self._timer: asyncio.TimerHandle | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
-        # The fast path of reading. `_fast_now` is the reading where it may be used, else infinity:
-        # then every entry looks ended, and the slow path finds out what is the matter.
         if isinstance(self._clock, FrozenClock):
             self._clock.on_advance(self.discard_clock_reading)
+        # The fast path of reads. `_fast_now` is the clock reading while the path may be used. Otherwise it
+        # is infinity, so every entry looks expired and the read takes the slow path.
         self._is_fast = idle is None and not copy
         self._fast_now = math.inf
         self._fast_hits = 0
@@ -128,23 +126,23 @@ class LocalCache(Cache[V]):
     # -- time --------------------------------------------------------------------------------
 
     def _now(self) -> float:
-        """Return the instant of this turn of the loop; the first call in a turn sweeps a slice.
+        """Return the time of this loop iteration. The first call in each removes some expired keys.
 
         Raises:
             ClosedError: the cache was closed.
         """
         if self._reading is not None:
-            assert self._loop is not None, "a reading belongs to a turn of a loop"
+            assert self._loop is not None, "a reading belongs to an iteration of a loop"
             if not self._loop.is_closed():
                 return self._reading
-            self.discard_clock_reading()  # The loop was torn down before it could say so.
+            self.discard_clock_reading()  # The loop closed before it ran this callback.
         if self._closed:
             raise ClosedError("this cache was closed")
         now = self._clock.monotonic()
         self._store.sweep(now)
         loop = asyncio._get_running_loop()  # `get_running_loop` raises: 0.5 µs for sync code
         if loop is None:
-            return now  # No turns, no timers.
+            return now  # Without a loop, no callback could discard the reading.
         if self._loop is not loop:
             self._loop, self._timer = loop, None
         self._reading = now
@@ -153,7 +151,7 @@ class LocalCache(Cache[V]):
         loop.call_soon(self.discard_clock_reading)
         if self._timer is None and self._store.is_expiring:
             delay = 0.0 if self._store.is_due(now) else SWEEP_INTERVAL
-            # Weak: a cache that is dropped without `close` does not live on in its timer.
+            # The reference is weak, so that the timer does not keep an unclosed cache alive.
             self._timer = loop.call_later(delay, _sweep, weakref.ref(self))
         return now
 
@@ -175,9 +173,9 @@ class LocalCache(Cache[V]):
     @overload
     def get_nowait(self, key: Key, default: D) -> V | D: ...
     def get_nowait(self, key: Key, default: object = None) -> object:
-        """Return the value of `key`, or `default`, without a coroutine: `get` is this."""
+        """Return the value of `key`, or `default`. The same as `get`, without a coroutine."""
         entry = self._lookup(key)
-        # Only text is fast: 1, 1.0 and True find the same entry, but two of them are no keys.
+        # Only text takes the fast path: 1.0 and True would find the entry of 1, but are invalid keys.
         if entry is None or entry[1] <= self._fast_now or type(key) is not str:
             return self._get(key, default)
         if entry[3] != USES_MAX:
@@ -238,23 +236,23 @@ class LocalCache(Cache[V]):
     def _get_entry(self, key: Key) -> CacheEntry[V] | None:
         now = self._now()
         key = check_plain_key(key)
-        ends_at = self._store.ends_at(key, now)  # Before the use moves it.
+        ends_at = self._store.ends_at(key, now)  # Before `get` resets the idle time.
         entry = self._store.get(key, now)
         if entry is None or ends_at is None:
             return None
         return CacheEntry(self._out(entry), ends_at - now)
 
     async def get_entry(self, key: Key) -> CacheEntry[V] | None:
-        """Return the value of `key` with the seconds it has left; a use of it."""
+        """Return the value of `key` with the seconds it has left. Counts as a use of the key."""
         return self.get_entry_nowait(key)
 
     async def exists(self, key: Key) -> bool:
-        """Return whether `key` is present; not a use of it."""
+        """Return whether `key` is present. Does not count as a use of the key."""
         now = self._now()
         return self._store.peek(check_plain_key(key), now) is not None
 
     async def ttl(self, key: Key) -> float | None:
-        """Return the seconds `key` has left, by its time to live and its idle time."""
+        """Return the seconds until `key` expires, by its time to live or by `max_idle`."""
         now = self._now()
         ends_at = self._store.ends_at(check_plain_key(key), now)
         return None if ends_at is None else ends_at - now
@@ -268,7 +266,7 @@ class LocalCache(Cache[V]):
     def _put(
         self, key: Key, value: V, expires_at: float, now: float, tags: tuple[str, ...] = ()
     ) -> None:
-        """Store under a plain key; every value comes in through here."""
+        """Store a value under a validated key. Every write uses this method."""
         if self.flights.loading:
             self.flights.outdate(key)
         kept = deepcopy(value) if self.copies_values else value
@@ -277,10 +275,10 @@ class LocalCache(Cache[V]):
     async def set(
         self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
     ) -> bool:
-        """Store `value`, replacing what was there, its time to live and its tags included; return True."""
+        """Store `value` and return True. Replaces the previous value, time to live and tags."""
         now = self._now()
-        bears = check_tags(tags) if tags else ()
-        self._put(check_plain_key(key), value, self._expires_at(ttl, now), now, bears)
+        checked_tags = check_tags(tags) if tags else ()
+        self._put(check_plain_key(key), value, self._expires_at(ttl, now), now, checked_tags)
         return True
 
     async def add(
@@ -297,12 +295,12 @@ class LocalCache(Cache[V]):
 
     def _put_if(self, key: Key, value: V, ttl: Ttl, tags: Iterable[str], *, present: bool) -> bool:
         now = self._now()
-        bears = check_tags(tags)
+        checked_tags = check_tags(tags)
         key = check_plain_key(key)
         expires_at = self._expires_at(ttl, now)
         if (self._store.peek(key, now) is not None) is not present:
             return False
-        self._put(key, value, expires_at, now, bears)
+        self._put(key, value, expires_at, now, checked_tags)
         return True
 
     async def delete(self, key: Key) -> bool:
@@ -331,18 +329,18 @@ class LocalCache(Cache[V]):
         return self._store.touch(check_plain_key(key), expires_at=expires_at, now=now)
 
     async def persist(self, key: Key) -> bool:
-        """Let `key` never expire; return whether it is present. `max_idle` still holds."""
+        """Remove the time to live of `key`; return whether it is present. `max_idle` still applies."""
         return await self.touch(key, None)
 
     async def incr(self, key: Key, delta: int = 1, *, initial: int = 0, ttl: Ttl = DEFAULT) -> int:
-        """Add `delta` to a whole number and return the sum; an absent key starts at `initial`."""
+        """Add `delta` to an integer and return the sum. An absent key starts at `initial`."""
         now = self._now()
         key = check_plain_key(key)
         fresh_expires_at = self._expires_at(ttl, now)
         entry = self._store.peek(key, now)
         total = add_whole(initial if entry is None else entry[0], delta)
         expires_at = fresh_expires_at if entry is None else entry[1]
-        # V of a cache of counters has int.
+        # In a cache of counters, V includes int.
         self._put(key, cast(V, total), expires_at, now, self._store.tags(key))
         return total
 
@@ -355,10 +353,10 @@ class LocalCache(Cache[V]):
         tags: Iterable[str] = (),
         min_ttl: float = 0.0,
     ) -> V:
-        """Return the value of `key`; if it is absent, what `factory` makes, and store that."""
+        """Return the value of `key`. If it is absent, call `factory` and store the result."""
         now = self._now()
         key = check_plain_key(key)
-        bears = check_tags(tags)
+        checked_tags = check_tags(tags)
         seconds = self._ttl if isinstance(ttl, Default) else parse_ttl(ttl)
         if min_ttl <= 0 or self._lasts(key, min_ttl, now):
             entry = self._store.get(key, now)
@@ -368,15 +366,15 @@ class LocalCache(Cache[V]):
         def keep(loaded: Loaded[V], flight: Flight[V]) -> None:
             now = self._now()  # The load took a while.
             own = seconds if isinstance(loaded.ttl, Default) else parse_ttl(loaded.ttl)
-            all_tags = check_tags((*bears, *loaded.tags))
+            all_tags = check_tags((*checked_tags, *loaded.tags))
             if loaded.store and flight.may_keep(all_tags):
                 self._put(key, loaded.value, self._store.expires_at(own, now), now, all_tags)
 
-        value = await self.flights.run(key, factory, keep, bears)
+        value = await self.flights.run(key, factory, keep, checked_tags)
         return deepcopy(value) if self.copies_values else value
 
     def _lasts(self, key: Key, min_ttl: float, now: float) -> bool:
-        """Whether a key need not be loaded anew; for `math.inf` no end is late enough."""
+        """Return whether `key` has at least `min_ttl` seconds left. Always False for `math.inf`."""
         ends_at = self._store.ends_at(key, now)
         return ends_at is not None and ends_at - now >= min_ttl and min_ttl != math.inf
 
@@ -391,29 +389,29 @@ class LocalCache(Cache[V]):
     async def set_many(
         self, items: Mapping[K, V], *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
     ) -> None:
-        """Store all `items`, or none if a key or the time to live is refused."""
+        """Store all `items`, or none of them if a key or the time to live is invalid."""
         now = self._now()
         plain = [(check_plain_key(key), value) for key, value in items.items()]
         seconds = self._ttl if isinstance(ttl, Default) else parse_ttl(ttl)
-        bears = check_tags(tags)
+        checked_tags = check_tags(tags)
         for key, value in plain:
-            self._put(key, value, self._store.expires_at(seconds, now), now, bears)
+            self._put(key, value, self._store.expires_at(seconds, now), now, checked_tags)
 
     async def delete_many(self, keys: Iterable[K]) -> int:
         """Remove `keys`; return how many were present."""
         return sum([self._delete(key) is not None for key in check_keys(keys)])
 
-    # -- all of it ---------------------------------------------------------------------------
+    # -- the whole cache ---------------------------------------------------------------------
 
     async def scan(self, prefix: str = "") -> AsyncIterator[Key]:
-        """Yield the keys that begin with `prefix`: those of the first step that are still there."""
+        """Yield the keys with `prefix` that were present at the start of the scan and still are."""
         self._now()
         for key in self._store.snapshot():
             if has_prefix(key, prefix) and self._store.peek(key, self._now()) is not None:
                 yield key
 
     async def size(self) -> int:
-        """Return the number of keys, ended ones not included."""
+        """Return the number of keys that have not expired."""
         self._store.purge(self._now())
         return len(self._store.entries)
 
@@ -424,18 +422,18 @@ class LocalCache(Cache[V]):
         return self._store.clear(now)
 
     async def invalidate_tags(self, *tags: str) -> int:
-        """Remove every key that bears one of `tags`; return how many."""
+        """Remove every key that has one of `tags`; return how many."""
         now = self._now()
-        bears = check_tags(tags)
-        self.flights.invalidate(bears)
-        keys = [key for tag in bears for key in self._store.tagged(tag)]
+        checked_tags = check_tags(tags)
+        self.flights.invalidate(checked_tags)
+        keys = [key for tag in checked_tags for key in self._store.tagged(tag)]
         return sum([self._store.delete(key, now) is not None for key in keys])
 
     def _outdate_loads(self, prefix: str) -> None:
         self.flights.outdate_all(prefix)
 
     def stats(self) -> CacheStats:
-        """Return counts since the cache was made, and what it holds now."""
+        """Return the operation counts since the cache was created, and its current size."""
         store = self._store
         return CacheStats(
             hits=store.hits + self._fast_hits,
@@ -449,7 +447,7 @@ class LocalCache(Cache[V]):
         )
 
     async def close(self) -> None:
-        """End loads and forget everything; idempotent. Later calls raise `ClosedError`."""
+        """Cancel loads and discard all entries. Idempotent. Later calls raise `ClosedError`."""
         if not self._closed:
             self._store.clear(self._now())
         self._closed = True

@@ -1,12 +1,11 @@
-"""Which key goes when there is no room: S3-FIFO, LRU and W-TinyLFU. Pure.
+"""Eviction policies: S3-FIFO, LRU and W-TinyLFU. Pure.
 
-A policy knows neither values nor bounds: the store says what happens to a key and asks for a victim until
-it is back within its bounds. Shares of queues are shares of the keys held at that moment, so that one policy
-serves bounds in entries and in bytes. Every operation is O(1), amortised.
+A policy knows neither values nor limits. The store reports what happens to each key, and requests victims
+until it is within its limits. Queue sizes are fractions of the current number of keys, so one policy serves
+limits in entries and in bytes. Every operation is O(1), amortised.
 
-Hits are what a cache has most of, so a policy does next to nothing for them. S3-FIFO counts them in the
-entry itself, up to 3, after which a reader need not come here at all. The others write them down, and
-look at what was written when they have to choose.
+Hits are the most frequent operation, so they do very little. S3-FIFO counts up to 3 of them in the entry, and
+further reads skip the policy. The other policies buffer hits and process them on the next write.
 """
 
 from __future__ import annotations
@@ -20,71 +19,72 @@ from cache.keys import Key
 V = TypeVar("V")
 
 Entry = tuple[V, float, int, int, bool]
-"""(value, instant at which it ends or `math.inf`, weight in bytes, uses, whether it is in the main queue).
+"""(value, expiry instant or `math.inf`, weight in bytes, uses, whether the key is in the main queue).
 
-The last two belong to the policy. A tuple of atoms: CPython's collector leaves it alone."""
+The last two fields belong to the policy. CPython's garbage collector does not track a tuple of atoms.
+"""
 
 Entries = dict[Key, Entry[Any]]
-"""Any: policies carry values from one tuple to the next, and do not look at them."""
+"""Entries by key. Policies never inspect the values."""
 
 USES_MAX: Final = 3
-"""Uses that are counted in an entry; a policy that does not count leaves them at 0."""
+"""Maximum use count of an entry. Policies that do not count leave it at 0."""
 SHARE_MIN: Final = 0.01
 SHARE_MAX: Final = 0.9
 """Bounds of the small queue's share of all keys."""
 SHARE_GROWTH: Final = 80
 """Keys by which the small queue may grow when one of its keys is promoted; less under 1,000 keys."""
 SHARE_DECAY: Final = 0.75
-"""Promotions per eviction at which a small queue of all keys would stay as large as it is."""
+"""Promotions per eviction at which a small queue that holds all keys would keep its size."""
 GONE_MIN: Final = 64
-"""Places of removed keys that are always tolerated."""
+"""Number of queue slots of removed keys up to which no cleanup starts."""
 SIFT_STEP: Final = 8
-"""Places of each queue that one removal looks at while there are too many."""
+"""Slots of each queue that one removal examines during a cleanup."""
 RECENT_MAX: Final = 4096
-"""Hits written down between two writes: looking at them takes about 1 ms."""
+"""Maximum hits buffered between two writes. Processing them takes approximately 1 ms."""
 
 
 class Policy(Protocol):
-    """What the store tells a policy, and asks it."""
+    """An eviction policy: tracks the use of a store's keys and chooses victims."""
 
     @property
     def entries(self) -> Entries:
-        """The keys held, which the store puts in and takes out; always the same object."""
+        """The entries, which the store adds and removes. Always the same object."""
         ...
 
     def record(self, key: Key) -> None:
-        """A held key was read or overwritten; may be left out if its entry has `USES_MAX` uses."""
+        """Record a read or overwrite of `key`. Optional if its entry has `USES_MAX` uses."""
         ...
 
     def added(self, key: Key) -> None:
-        """A key that was not held is held now, with no uses and not in the main queue."""
+        """Record a new key. Its entry has no uses and is not in the main queue."""
         ...
 
     def removed(self, key: Key) -> None:
-        """A held key was deleted or has expired; it is taken out next."""
+        """Record that `key` was deleted or has expired. The store removes its entry next."""
         ...
 
     def evict(self) -> Key:
-        """Choose a held key and forget it; there is at least one. It is taken out next."""
+        """Choose a victim and stop tracking it. The store is not empty, and removes the entry next."""
         ...
 
     def clear(self) -> None:
-        """Take out all keys and forget them."""
+        """Remove all entries and reset the policy."""
         ...
 
 
 class Lru:
-    """The key unused for longest goes first; the entries themselves are in that order.
+    """Evicts the least recently used key. `entries` is kept in order of use.
 
-    Hits are written down, and looked at by the next write. Of more than `RECENT_MAX` between two writes the
-    oldest are lost, and the order is wrong by those.
+    Hits are buffered until the next write. Beyond `RECENT_MAX`, the oldest hits are lost and do not affect
+    the order.
     """
 
     __slots__ = ("_recent", "entries", "record")
 
     def __init__(self) -> None:
         self.entries: OrderedDict[Key, Entry[Any]] = OrderedDict()  # Any: as in `Entries`
-        self._recent: deque[Key] = deque(maxlen=RECENT_MAX)  # all of them held
+        self._recent: deque[Key] = deque(maxlen=RECENT_MAX)  # Contains only present keys.
         self.record: Callable[[Key], None] = self._recent.append
 
     def _settle(self) -> None:
@@ -93,42 +93,41 @@ class Lru:
         self._recent.clear()
 
     def added(self, key: Key) -> None:
-        """Those read before are older."""
+        """Apply the buffered hits, and make `key` the most recent."""
         if self._recent:
             self._settle()
             self.entries.move_to_end(key)
 
     def removed(self, key: Key) -> None:
-        """Have nothing left to say about the key."""
+        """Apply the buffered hits, so that none refers to the removed key."""
         self._settle()
 
     def evict(self) -> Key:
-        """Take the oldest."""
+        """Return the least recently used key."""
         self._settle()
         oldest: Key = next(iter(self.entries))
         return oldest
 
     def clear(self) -> None:
-        """Forget all keys."""
+        """Remove all keys."""
         self._recent.clear()
         self.entries.clear()
 
 
 class S3Fifo:
-    """New keys pass a small queue; those read there, or wanted again soon after, enter the main queue.
+    """S3-FIFO: new keys enter a small queue, and move to the main queue if they are used again.
 
-    A hit only counts (up to 3), so reading is cheap. The head of the small queue moves to the main queue if
-    it was read, else it goes and is remembered as a ghost. The head of the main queue goes round again,
-    one count lower, until a count of 0 is found.
+    A hit only increments a count (up to 3), so reading is cheap. The head of the small queue moves to the
+    main queue if it was read. Otherwise it is evicted and remembered as a ghost; a returning ghost enters the
+    main queue. The head of the main queue is requeued with a lower count, or evicted if its count is 0.
 
-    Two things are not the paper's. One read is enough for the main queue. And the small queue is no fixed
-    tenth: promotions make it grow, evictions from it let it shrink in proportion to its size. While the
-    keys in demand stay the same, few newcomers are read, and it shrinks to a few percent; when demand
-    moves elsewhere, many are, and it takes the room of keys that were wanted once. The share s settles
-    where promotions / evictions = SHARE_DECAY · s.
+    Two things differ from the paper. One read is enough for promotion. And the small queue is not a fixed
+    tenth: promotions grow it, and evictions from it shrink it in proportion to its size. With a stable
+    working set, few new keys are read and it shrinks to a few percent. When the working set changes, it grows
+    at the expense of formerly popular keys. Its share s settles at promotions / evictions = SHARE_DECAY · s.
 
-    A key that is deleted leaves its place in the queue; coming back, it takes that place again.
-    Invariant: each held or gone key has one place: len(entries) + len(gone) = len(small) + len(main).
+    A deleted ("gone") key keeps its queue slot, and reuses it if it returns.
+    Invariant: len(entries) + len(gone) = len(small) + len(main).
 
     Source: Yang et al., "FIFO queues are all you need for cache eviction", SOSP 2023, §4.
     """
@@ -142,13 +141,13 @@ class S3Fifo:
     def _reset(self) -> None:
         self._small = _Queue()
         self._main = _Queue()
-        self._gone: dict[Key, bool] = {}  # to whether the place is in the main queue
+        self._gone: dict[Key, bool] = {}  # True if the slot is in the main queue.
         self._gone_main = 0
-        self._share = 0.1  # the paper's
+        self._share = 0.1  # The paper's value.
         self._ghosts = _Ghosts()
 
     def record(self, key: Key) -> None:
-        """Count up to `USES_MAX`."""
+        """Count a use, up to `USES_MAX`."""
         entry = self.entries[key]
         if entry[3] != USES_MAX:
             self._mark(key, entry, entry[3] + 1, in_main=entry[4])
@@ -157,7 +156,7 @@ class S3Fifo:
         self.entries[key] = (entry[0], entry[1], entry[2], uses, in_main)
 
     def added(self, key: Key) -> None:
-        """Queue the key: ghosts into the main queue, strangers into the small one."""
+        """Add a ghost to the main queue, and an unknown key to the small one."""
         in_main = self._gone.pop(key, None)
         if in_main is None:
             in_main = self._ghosts.remove(key)
@@ -168,7 +167,7 @@ class S3Fifo:
             self._mark(key, self.entries[key], 0, in_main=True)
 
     def removed(self, key: Key) -> None:
-        """Remember that the place is empty; while many are, sift a few."""
+        """Mark the key's slot as empty. If many are empty, clean up a few."""
         in_main = self.entries[key][4]
         self._gone[key] = in_main
         self._gone_main += in_main
@@ -177,7 +176,7 @@ class S3Fifo:
             self._gone_main -= self._main.sift(self._gone)
 
     def evict(self) -> Key:
-        """Take the first of the small queue that nobody read, or of the main queue."""
+        """Return the first key without uses, from the small queue or the main queue."""
         while True:
             main = len(self._main) - self._gone_main
             small = len(self.entries) - main
@@ -199,25 +198,25 @@ class S3Fifo:
             self._main.append(key)
 
     def _adapt(self, small: int, room: int, *, promoted: bool) -> None:
-        """Learn from what the head of the small queue came to."""
+        """Adjust the small queue's share after its head was promoted or evicted."""
         if small > 1.1 * room + 1:
-            return  # It is far longer than it should be, after filling up, say: its keys had more time.
+            return  # The queue is far too long (after the first fill), so its keys had extra time.
         held = len(self.entries)
         step = SHARE_GROWTH / max(held, 1_000)
         self._share += step if promoted else -step * SHARE_DECAY * small / held
         self._share = min(max(self._share, SHARE_MIN), SHARE_MAX)
 
     def clear(self) -> None:
-        """Forget all keys, ghosts included."""
+        """Remove all keys and ghosts."""
         self.entries.clear()
         self._reset()
 
 
 class _Queue:
-    """Keys in the order they came, of which some are gone.
+    """A FIFO queue of keys, some of which have been deleted from the store.
 
-    It is sifted in many small steps, because all at once would stop the loop for long. What was sifted in
-    this round waits in front, and is older than everything at the back.
+    Cleanup runs in small steps, so that it does not stall the event loop. `_front` holds the keys examined in
+    this round. They are older than all keys in `_back`.
     """
 
     __slots__ = ("_back", "_front")
@@ -234,11 +233,11 @@ class _Queue:
         self._back.append(key)
 
     def popleft(self) -> Key:
-        """Take out the oldest."""
+        """Remove and return the oldest key."""
         return (self._front or self._back).popleft()
 
     def sift(self, gone: dict[Key, bool]) -> int:
-        """Drop the places of keys that are `gone` among the next few, there too; return how many."""
+        """Examine the next few slots. Remove deleted keys from the queue and `gone`; return how many."""
         size = len(gone)
         for _ in range(min(SIFT_STEP, len(self._back))):
             key = self._back.popleft()
@@ -250,7 +249,7 @@ class _Queue:
 
 
 class _Ghosts:
-    """Keys evicted lately, in two generations: no order is kept inside one, and none has to be."""
+    """Recently evicted keys, in two unordered generations."""
 
     __slots__ = ("_old", "_young")
 
@@ -259,13 +258,13 @@ class _Ghosts:
         self._old: dict[Key, None] = {}
 
     def add(self, key: Key, *, limit: int) -> None:
-        """Remember a key, and between 2/3 and 4/3 of `limit` in all."""
+        """Remember a key. Both generations together hold between 2/3 and 4/3 of `limit` keys."""
         self._young[key] = None
         if 3 * len(self._young) > 2 * limit:
             self._old, self._young = self._young, {}
 
     def remove(self, key: Key) -> bool:
-        """Forget a key; return whether it was remembered."""
+        """Remove a key; return whether it was present."""
         if key in self._young:
             del self._young[key]
             return True
@@ -276,14 +275,12 @@ class _Ghosts:
 
 
 class TinyLfu:
-    """W-TinyLFU: a key leaves the window for the main part only if it is wanted more often than its victim.
+    """W-TinyLFU: a key moves from the window to the main part only if it is used more than the victim.
 
-    The window is LRU and holds a hundredth of the keys. The main part is a segmented LRU: one hit moves
-    a key from probation to the protected part, which holds four fifths. How often keys are wanted is counted
-    exactly, also for keys not held, in two generations: frequency = this one + half of the last. A
-    generation ends after 10 requests per held key, or with 2 counters per held key, which bounds the memory.
-
-    Hits are written down, and looked at by the next write, as in `Lru`.
+    The window is an LRU with 1% of the keys. The main part is a segmented LRU: one hit moves a key from
+    probation to the protected segment, which holds 80%. Uses are counted exactly, also for evicted keys, in
+    two generations: frequency = current + previous / 2. A generation ends after 10 requests or 2 counters per
+    stored key, which bounds the memory. Hits are buffered until the next write, as in `Lru`.
 
     Source: Einziger, Friedman, Manes, "TinyLFU: a highly efficient cache admission policy", ACM TOS 2017.
     """
@@ -303,7 +300,7 @@ class TinyLfu:
 
     def __init__(self) -> None:
         self.entries: Entries = {}
-        self._recent: deque[Key] = deque(maxlen=RECENT_MAX)  # all of them held
+        self._recent: deque[Key] = deque(maxlen=RECENT_MAX)  # Contains only present keys.
         self.record: Callable[[Key], None] = self._recent.append
         self._reset()
 
@@ -335,7 +332,7 @@ class TinyLfu:
     def _settle(self) -> None:
         if self._recent:
             self._count(self._recent)
-            # Each key once, where it was used last.
+            # Process each key once, in the order of last use.
             for key in reversed(dict.fromkeys(reversed(self._recent))):
                 self._use(key)
             self._recent.clear()
@@ -353,7 +350,7 @@ class TinyLfu:
                 self._probation[self._protected.popitem(last=False)[0]] = None
 
     def added(self, key: Key) -> None:
-        """Count; the key enters the window, the oldest of which moves on."""
+        """Count a use and add the key to the window. A full window moves its oldest key to probation."""
         self._settle()
         self._count((key,))
         self._window[key] = None
@@ -362,7 +359,7 @@ class TinyLfu:
             self._probation[self._candidate] = None
 
     def removed(self, key: Key) -> None:
-        """Forget the key, not its count."""
+        """Stop tracking the key, but keep its count."""
         self._settle()
         self._forget(key)
 
@@ -373,7 +370,7 @@ class TinyLfu:
                 return
 
     def evict(self) -> Key:
-        """Take the oldest on probation or the newest from the window, whichever is wanted less."""
+        """Return the less used of two keys: the oldest on probation, and the last to leave the window."""
         self._settle()
         candidate, self._candidate = self._candidate, None
         victim = self._oldest(candidate)
@@ -384,7 +381,7 @@ class TinyLfu:
         return victim
 
     def _oldest(self, candidate: Key | None) -> Key:
-        """Return who has to defend its place; a candidate alone on probation challenges the next part."""
+        """Return the candidate's rival: the oldest other key on probation, or else in the next segment."""
         parts = [part for part in (self._probation, self._protected, self._window) if part]
         head = next(iter(parts[0]))
         if head == candidate and len(parts[0]) == 1 and self._protected:
@@ -392,7 +389,7 @@ class TinyLfu:
         return head
 
     def clear(self) -> None:
-        """Forget all keys and counts."""
+        """Remove all keys and counts."""
         self.entries.clear()
         self._recent.clear()
         self._reset()
@@ -403,4 +400,4 @@ POLICIES: Final[Mapping[str, Callable[[], Policy]]] = {
     "lru": Lru,
     "wtinylfu": TinyLfu,
 }
-"""By the names `LocalCache` takes."""
+"""The policies, by the names that `LocalCache` accepts."""

@@ -1,4 +1,4 @@
-"""`NullCache`: forgets everything at once. Switches caching off without touching the code that uses it."""
+"""`NullCache` stores nothing. It switches caching off without changes to the calling code."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ D = TypeVar("D")
 
 
 class NullCache(Cache[V]):
-    """A cache in which every key is absent, always.
+    """A cache in which every key is always absent.
 
-    Writes are counted and forgotten; keys and times to live are checked, so that code which works here works
-    elsewhere. `get_or_set` still lets concurrent callers share one load.
+    It counts and discards writes. It validates keys and times to live, so that code which works here works
+    with other caches. Concurrent callers of `get_or_set` still share one load.
     """
 
     def __init__(self) -> None:
@@ -67,14 +67,14 @@ class NullCache(Cache[V]):
     async def set(
         self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
     ) -> bool:
-        """Forget `value`; return True."""
+        """Discard `value` and return True."""
         await self.set_many({key: value}, ttl=ttl, tags=tags)
         return True
 
     async def add(
         self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
     ) -> bool:
-        """Forget `value`; return True, as the key was absent."""
+        """Discard `value` and return True, because the key was absent."""
         await self.set(key, value, ttl=ttl, tags=tags)
         return True
 
@@ -123,16 +123,16 @@ class NullCache(Cache[V]):
         tags: Iterable[str] = (),
         min_ttl: float = 0.0,
     ) -> V:
-        """Return what `factory` makes; callers at the same time share one load."""
+        """Return the result of `factory`. Concurrent callers share one load."""
         self._check(key, ttl, tags)
         self._misses += 1
-        return await self.flights.run(check_plain_key(key), factory, self._forget)
+        return await self.flights.run(check_plain_key(key), factory, self._discard)
 
-    def _forget(self, loaded: Loaded[V], flight: Flight[V]) -> None:
+    def _discard(self, loaded: Loaded[V], flight: Flight[V]) -> None:
         self._sets += 1
 
     async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
-        """Return nothing."""
+        """Return an empty dict."""
         for key in check_keys(keys):
             self._check(key)
             self._misses += 1
@@ -141,7 +141,7 @@ class NullCache(Cache[V]):
     async def set_many(
         self, items: Mapping[K, V], *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
     ) -> None:
-        """Forget all `items`."""
+        """Discard all `items`."""
         for key in items:
             self._check(key, ttl, tags)
             self.flights.outdate(check_plain_key(key))
@@ -182,7 +182,7 @@ class NullCache(Cache[V]):
         self.flights.outdate_all(prefix)
 
     def stats(self) -> CacheStats:
-        """Return what was asked for and forgotten."""
+        """Return the counts of misses and discarded writes."""
         return CacheStats(
             hits=0,
             misses=self._misses,
@@ -195,6 +195,6 @@ class NullCache(Cache[V]):
         )
 
     async def close(self) -> None:
-        """End loads; idempotent."""
+        """Cancel running loads. Idempotent."""
         self._closed = True
         await self.flights.close()

@@ -1,17 +1,16 @@
-"""Entries of one cache: bounded, expiring, weighed. Pure: every method takes `now`.
+"""The entries of one cache, with size limits and expiry. Pure: every method takes `now`.
 
-Entries are tuples (`eviction.Entry`) in a dict that the policy made, because the policy's own notes on a key
-are part of its entry. Invariants, between two calls: len(entries) <= max_entries; size_bytes = Σ weight <=
-max_bytes; the policy knows of exactly the keys of `entries`.
+Entries are tuples (`eviction.Entry`) in a dict that the policy creates, because each entry includes the
+policy's data. Invariants between calls: len(entries) <= max_entries; size_bytes = Σ weight <= max_bytes; the
+policy tracks exactly the keys of `entries`.
 
-Accounting: the weight of an entry is the bytes of its key (UTF-8 for text, decimal digits for a number) plus
-what the caller passes as `value_bytes`, or what `weigh(value)` returns when the value is stored. It is
-not looked at again: a list that grows later still weighs what it did. The default `weigh` is
-`sys.getsizeof`, which is shallow. What the store itself needs per entry is not part of it.
+Accounting: an entry weighs the bytes of its key (UTF-8 for text, decimal digits for an integer) plus
+`value_bytes` or `weigh(value)`. The weight is fixed at the write, even if the value grows later. The default
+`weigh` is `sys.getsizeof`, which is shallow. The store's own overhead is not counted.
 
-Expiry: a key ends when it is looked at after its time, or when the sweep comes to it. The sweep takes a
-bounded number of keys at a time from a wheel of one-second buckets; places of overwritten keys are skipped
-there, and thrown out once they are the majority.
+Expiry: an access or the sweep removes an expired key. The sweep takes a bounded number of keys at a time from
+a timing wheel with one-second buckets. It skips the slots of overwritten keys, and the wheel is rebuilt when
+those are the majority.
 """
 
 from __future__ import annotations
@@ -30,11 +29,11 @@ from cache.local.eviction import Entry, Policy
 V = TypeVar("V")
 
 SWEEP_MAX: Final = 256
-"""Keys looked at in one slice of the sweep: about 0.1 ms."""
+"""Maximum keys examined in one sweep, which takes approximately 0.1 ms."""
 SHARED_WEIGHTS_MAX: Final = 1024
-"""Different weights whose `int` is shared between entries; saves 32 bytes an entry."""
+"""Maximum distinct weights whose `int` object entries share. Sharing saves 32 bytes per entry."""
 STALE_MIN: Final = 1024
-"""Places of overwritten keys in the wheel that are always tolerated."""
+"""Number of outdated slots in the wheel up to which it is never rebuilt."""
 
 
 def key_bytes(key: Key) -> int:
@@ -49,7 +48,7 @@ def key_bytes(key: Key) -> int:
 
 
 class Wheel:
-    """Keys by the second in which they are due."""
+    """A timing wheel: groups keys by the second in which they are due."""
 
     __slots__ = ("_buckets", "_seconds", "count")
 
@@ -59,7 +58,7 @@ class Wheel:
         self.count = 0
 
     def push(self, key: Key, second: int) -> None:
-        """Remember a key until `second`."""
+        """Schedule a key for `second`."""
         bucket = self._buckets.get(second)
         if bucket is None:
             bucket = self._buckets[second] = []
@@ -68,7 +67,7 @@ class Wheel:
         self.count += 1
 
     def pop(self, now: float) -> tuple[Key, int] | None:
-        """Take out one key whose second has come, with that second."""
+        """Remove one key that is due and return it with its second, or return None."""
         if not self.is_due(now):
             return None
         second = self._seconds[0]
@@ -85,7 +84,7 @@ class Wheel:
         return bool(self._seconds) and self._seconds[0] <= now
 
     def within(self, second: int) -> tuple[Key, ...]:
-        """Return the keys of one bucket; they stay there."""
+        """Return the keys of one bucket without removing them."""
         return tuple(self._buckets.get(second, ()))
 
 
@@ -139,21 +138,21 @@ class Store(Generic[V]):
         self._deadline = (-math.inf, math.inf, math.inf)  # (now, ttl, their sum) of the last call
         self.hits = self.misses = self.sets = self.deletes = self.evictions = self.expired = 0
         self.entries: dict[Key, Entry[V]] = policy.entries
-        self._forget()
+        self._reset()
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self._policy.clear()
         self.size_bytes = 0
         self._wheel = Wheel()
-        self._tags: dict[Key, tuple[str, ...]] = {}  # of the keys that have some
-        self._tagged: dict[str, dict[Key, None]] = {}  # the other way round
+        self._tags: dict[Key, tuple[str, ...]] = {}  # Tags by key, for keys that have any.
+        self._tagged: dict[str, dict[Key, None]] = {}  # Keys by tag.
         self._used_at: dict[Key, float] = {}  # only with max_idle
-        self._armed: dict[Key, int] = {}  # only with max_idle: the bucket that counts
+        self._armed: dict[Key, int] = {}  # only with max_idle: each key's current bucket
 
     # -- reading -----------------------------------------------------------------------------
 
     def peek(self, key: Key, now: float) -> Entry[V] | None:
-        """Return the entry of a key, or None; not a use, and not counted."""
+        """Return the entry of a key, or None, without recording a use, hit or miss."""
         entry = self.entries.get(key)
         if entry is None or self._ends_at(key, entry) > now:
             return entry
@@ -161,7 +160,7 @@ class Store(Generic[V]):
         return None
 
     def get(self, key: Key, now: float) -> Entry[V] | None:
-        """Return the entry of a key, or None; a use, and counted."""
+        """Return the entry of a key, or None. Records the use, and a hit or miss."""
         entry = self.peek(key, now)
         if entry is None:
             self.misses += 1
@@ -173,7 +172,7 @@ class Store(Generic[V]):
         return entry
 
     def ends_at(self, key: Key, now: float) -> float | None:
-        """Return the instant at which a key ends if nobody uses it, None if it is absent."""
+        """Return the instant at which a key expires unless it is used, or None if it is absent."""
         entry = self.peek(key, now)
         return None if entry is None else self._ends_at(key, entry)
 
@@ -185,13 +184,13 @@ class Store(Generic[V]):
     # -- writing -----------------------------------------------------------------------------
 
     def expires_at(self, ttl: float | None, now: float) -> float:
-        """Return the instant at which `ttl` seconds end: up to `jitter` of them sooner; None is never."""
+        """Return the expiry instant for `ttl` seconds, shortened by the jitter; `math.inf` for None."""
         if ttl is None:
             return math.inf
         if self._jitter:
             return now + ttl * (1 - self._jitter * self._rng.random())
         if self._deadline[0] != now or self._deadline[1] != ttl:
-            self._deadline = (now, ttl, now + ttl)  # One object for all that is stored in a tick.
+            self._deadline = (now, ttl, now + ttl)  # Entries stored together share one float.
         return self._deadline[2]
 
     def put(
@@ -204,10 +203,10 @@ class Store(Generic[V]):
         tags: tuple[str, ...] = (),
         value_bytes: int | None = None,
     ) -> None:
-        """Store a value, making room for it; one that is over `max_bytes` alone is not kept.
+        """Store a value and evict keys as needed. A value larger than `max_bytes` is discarded.
 
         Raises:
-            CodecError: the key has no bytes, see `key_bytes`.
+            CodecError: the key cannot be encoded, see `key_bytes`.
         """
         weight = key_bytes(key) + (self._weigh(value) if value_bytes is None else value_bytes)
         entries = self.entries
@@ -234,21 +233,21 @@ class Store(Generic[V]):
         if expires_at != math.inf or self._max_idle is not None:
             self._arm(key, expires_at, None if old is None else old[1], now)
         if len(entries) > self._max_entries or self.size_bytes > self._max_bytes:
-            self._make_room()
+            self._evict()
 
     def _shared(self, weight: int) -> int:
         if len(self._shared_weights) < SHARED_WEIGHTS_MAX:
             self._shared_weights[weight] = weight
         return weight
 
-    def _make_room(self) -> None:
+    def _evict(self) -> None:
         while len(self.entries) > self._max_entries or self.size_bytes > self._max_bytes:
             key = self._policy.evict()
             self._drop(key, self.entries[key])
             self.evictions += 1
 
     def touch(self, key: Key, *, expires_at: float, now: float) -> bool:
-        """Let a key end at `expires_at`; return whether it is present. A use for `max_idle`."""
+        """Set the expiry of a key and reset its idle time; return whether it is present."""
         entry = self.peek(key, now)
         if entry is None:
             return False
@@ -257,7 +256,7 @@ class Store(Generic[V]):
         return True
 
     def _tag(self, key: Key, tags: tuple[str, ...]) -> None:
-        """Give a key these tags instead of those it had."""
+        """Replace the tags of a key."""
         for tag in self._tags.pop(key, ()):
             keys = self._tagged[tag]
             del keys[key]
@@ -273,11 +272,11 @@ class Store(Generic[V]):
         return self._tags.get(key, ())
 
     def tagged(self, tag: str) -> tuple[Key, ...]:
-        """Return the keys that bear a tag, ended ones included."""
+        """Return the keys that have `tag`, including expired ones."""
         return tuple(self._tagged.get(tag, ()))
 
     def delete(self, key: Key, now: float) -> Entry[V] | None:
-        """Remove a key; return what it held, or None."""
+        """Remove a key and return its entry, or None."""
         entry = self.peek(key, now)
         if entry is not None:
             self._remove(key, entry)
@@ -289,7 +288,7 @@ class Store(Generic[V]):
         self.purge(now)
         count = len(self.entries)
         self.deletes += count
-        self._forget()
+        self._reset()
         return count
 
     def _expire(self, key: Key, entry: Entry[V]) -> None:
@@ -346,11 +345,11 @@ class Store(Generic[V]):
 
     @property
     def is_expiring(self) -> bool:
-        """Whether some key may end by time alone."""
+        """Whether any key is scheduled to expire."""
         return self._wheel.count > 0
 
     def sweep(self, now: float, limit: float = SWEEP_MAX) -> None:
-        """Remove keys that have ended; looks at no more than `limit`."""
+        """Remove expired keys, examining at most `limit`."""
         while limit > 0 and (due := self._wheel.pop(now)) is not None:
             limit -= 1
             key, second = due
@@ -361,14 +360,14 @@ class Store(Generic[V]):
             if ends_at <= now:
                 self._expire(key, entry)
             elif self._max_idle is not None and self._armed[key] == second:
-                self._push_armed(key, ends_at)  # It was used meanwhile.
+                self._push_armed(key, ends_at)  # The key was used since it was scheduled.
 
     def purge(self, now: float) -> None:
-        """Remove every key that has ended, also those of the second that runs; for exact counts."""
+        """Remove all expired keys, including those of the current second, so that counts are exact."""
         self.sweep(now, math.inf)
         for key in self._wheel.within(int(now) + 1):
             self.peek(key, now)
 
     def snapshot(self) -> Iterator[Key]:
-        """Iterate over the keys as they are now, ended ones included; writes may go on meanwhile."""
+        """Iterate over a copy of the keys, including expired ones. Writes during the iteration are safe."""
         return iter(tuple(self.entries))

@@ -167,8 +167,8 @@ async def test_a_write_whose_server_is_killed_may_have_been_carried_out(
         own_server.signal(signal.SIGSTOP)  # So that it is under way for sure.
         writing = asyncio.ensure_future(calls_on(cache)[write]())
         reading = asyncio.ensure_future(cache.get("k"))
-        assert cache._life is not None
-        router = cache._life.router
+        assert cache._state is not None
+        router = cache._state.router
         await eventually(lambda: under_way(router) >= 2)
 
         own_server.kill()
@@ -212,8 +212,8 @@ async def test_a_cancelled_caller_gets_nobody_elses_answer(own_server: RedisServ
         await cache.set_many({"a": "a", "b": "b"})
         own_server.signal(signal.SIGSTOP)
         first, second = (asyncio.ensure_future(cache.get(key)) for key in ("a", "b"))
-        assert cache._life is not None
-        router = cache._life.router
+        assert cache._state is not None
+        router = cache._state.router
         await eventually(lambda: under_way(router) == 2)
 
         first.cancel()
@@ -267,7 +267,7 @@ async def test_a_password_is_needed_and_never_shown(monkeypatch: pytest.MonkeyPa
     monkeypatch.setenv("REDIS_SECRET", SECRET)
     server = RedisServer("--requirepass", SECRET)
     try:
-        for options, said in (({}, "secret_env"), ({"secret": SECRET + "!"}, "refuses")):
+        for options, said in (({}, "secret_env"), ({"secret": SECRET + "!"}, "rejects")):
             async with lazily(opened(server.url, **options)) as cache:
                 with pytest.raises(ConfigError, match=said) as caught:
                     await cache.get("k")
@@ -526,12 +526,12 @@ async def test_one_load_serves_all_processes(
 
 async def has_waiter(cache: RedisCache[Any], key: str) -> None:
     """Wait until somebody waits for the load of a key."""
-    assert cache._life is not None
+    assert cache._state is not None
     bucket, base, data = cache._place(key)
     lease = base + b"\x00l" + data[len(base) :]
     command = ("HEXISTS", lease, "w")
     async with asyncio.timeout(10):
-        while not await cache._life.router.one(bucket, command):
+        while not await cache._state.router.one(bucket, command):
             pass
 
 

@@ -101,7 +101,7 @@ def test_another_source_under_the_name_of_this_one_does_not_load(
     [module] = modules.iterdir()
     module.rename(modules / f"{compiled_name(SOURCES[0], source.read_bytes())}{SUFFIX}")
 
-    assert ask(compiled).startswith("False what was compiled does not load")
+    assert ask(compiled).startswith("False the compiled module does not load")
 
 
 @compiler
@@ -110,7 +110,7 @@ def test_a_file_that_is_no_module_is_as_none(compiled: Path, modules: Path) -> N
     [module] = modules.iterdir()
     module.write_bytes(b"no module")
 
-    assert ask(compiled).startswith("False what was compiled does not load")
+    assert ask(compiled).startswith("False the compiled module does not load")
 
 
 @compiler
@@ -146,7 +146,7 @@ def test_compiling_again_leaves_one_module(compiled: Path, modules: Path) -> Non
 @pytest.mark.parametrize(
     ("variables", "remedy"),
     [
-        ({"CC": "/nowhere/cc"}, "it takes a C compiler and the headers of Python"),
+        ({"CC": "/nowhere/cc"}, "install a C compiler and the headers of Python"),
         ({"PYTHONPATH": "without"}, "install mypy[mypyc]>=2.4, setuptools>=65"),
     ],
 )

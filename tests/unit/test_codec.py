@@ -152,7 +152,7 @@ def test_what_cannot_be_stored_is_named_by_its_path(value: object, where: str) -
 
 def test_what_is_no_plain_data_is_refused_with_the_remedy() -> None:
     """Dates are what newcomers store first."""
-    remedy = r"datetime is no MessagePack type; store plain data.*isoformat.*SignedPickle\(key\)"
+    remedy = r"datetime is not a MessagePack type; store plain data.*isoformat.*SignedPickle\(key\)"
     with pytest.raises(CodecError, match=remedy):
         encode_value({"x": [datetime.now(UTC)]})
 

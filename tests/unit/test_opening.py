@@ -125,7 +125,7 @@ def test_a_secret_may_be_kept_elsewhere(tmp_path: Path, monkeypatch: pytest.Monk
         cache.open(f"{CLUSTER}?secret_env=NONE_SUCH")
     with pytest.raises(ConfigError, match="secret_file='/none/such'"):
         cache.open(f"{CLUSTER}?secret_file=/none/such")
-    with pytest.raises(ConfigError, match="secret and secret_env say the same"):
+    with pytest.raises(ConfigError, match="secret and secret_env set the same thing"):
         cache.open(f"{CLUSTER}?secret={SECRET}&secret_env=APP_SECRET")
 
 
@@ -192,7 +192,7 @@ def test_a_client_may_know_a_discovery_only() -> None:
         ("client://a:1", "needs one map"),
         ("client:///users", "needs seeds"),
         ("client://a/users", "peers='a'"),
-        ("client://a:1,b:x/users", "its port is no number"),
+        ("client://a:1,b:x/users", "its port is not a number"),
         ("client://a:1/users?replicas=2", "no option 'replicas'"),
         ("client://a:1/users?bind=b:1", "no option 'bind'"),
         ("cluster://a:1,b:2/users", "the others are peers="),
@@ -260,9 +260,9 @@ def refusals() -> Iterator[tuple[str, str]]:
     yield "local://?jitter=2", "jitter='2': must be a share"
     yield "local://?copy=maybe", "copy='maybe': must be true or false"
     yield "local://?weigh=len", "weigh='len': must be a Python object, given as a keyword"
-    yield "local://?ttl=1&ttl=2", "option 'ttl' is there twice"
+    yield "local://?ttl=1&ttl=2", "option 'ttl' is given twice"
     yield "local://?ttl", "options must be name=value"
-    yield "local://users", "local://users: such a cache has no place"
+    yield "local://users", "local://users: this scheme takes no host or path"
     yield "null://?ttk=5", "no option 'ttk'; did you mean 'ttl'?"
     yield "cluster://127.0.0.1/users", "needs host and port"
     yield "cluster:///users", "needs host and port"
@@ -270,7 +270,7 @@ def refusals() -> Iterator[tuple[str, str]]:
     yield "cluster://127.0.0.1:7400/a/b", "needs one map"
     yield "cluster://siblings", "write cluster://siblings/APP"
     yield f"{CLUSTER}?replica=2", "no option 'replica'; did you mean 'replicas'?"
-    yield f"{CLUSTER}?replicas=2&replica_count=2", "replicas and replica_count say the same"
+    yield f"{CLUSTER}?replicas=2&replica_count=2", "replicas and replica_count set the same thing"
     yield f"{CLUSTER}?preset=moon", "preset='moon': must be one of local, lan, wan"
     yield f"{CLUSTER}?peers=nowhere", "peers='nowhere'"
     yield f"{CLUSTER}?gossip=fast", "gossip='fast': must be a Python object"

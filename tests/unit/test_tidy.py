@@ -25,7 +25,7 @@ PURE: Final = (
     "cache.adapters.batches",
     "cache.adapters.failures",
     "cache.adapters.layout",
-    "cache.adapters.looks",
+    "cache.adapters.info",
     "cache.adapters.scripts",
     "cache.codec",
     "cache.durations",

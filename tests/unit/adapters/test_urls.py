@@ -58,11 +58,11 @@ def test_tls_is_a_matter_of_the_scheme() -> None:
     [
         ("redis://h?prefx=a", "did you mean 'prefix'"),
         ("redis://h/users", "the path is the number of a database"),
-        ("redis://h/1?db=2", "say the same"),
+        ("redis://h/1?db=2", "set the same thing"),
         ("redis://a,b", r"several are redis\+cluster://"),
         ("redis+cluster://a/1", "a cluster has one database"),
         ("redis+cluster://a?db=1", "no option 'db'"),
-        ("redis+cluster://a:1,b:x", "port is no number"),
+        ("redis+cluster://a:1,b:x", "port is not a number"),
         ("redis+cluster://a?prefix={a}", "braces"),
         ("redis://", "needs a host"),
         ("redis+unix://h/p", "write redis"),

@@ -49,7 +49,7 @@ def test_generators_are_refused_with_the_remedy() -> None:
 @pytest.mark.parametrize("thing", [3, None, int, "profile"])
 def test_what_is_no_function_is_refused(thing: Any) -> None:
     """A class too: its instances would be shared."""
-    with pytest.raises(TypeError, match="is no function"):
+    with pytest.raises(TypeError, match="is not a function"):
         cached(NullCache())(thing)
 
 

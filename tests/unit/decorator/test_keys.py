@@ -263,7 +263,7 @@ def test_different_arguments_fill_a_template_differently(calls: list[tuple[str, 
 @pytest.mark.parametrize(
     ("key", "problem"),
     [
-        ("p:{user}", "'user' is no parameter of the function; it has: user_id, part, full"),
+        ("p:{user}", "'user' is not a parameter of the function; it has: user_id, part, full"),
         ("p:{}", "is not a parameter"),
         ("p:{0}", "is not a parameter"),
         ("p:{user_id!r}", "is not a parameter"),

@@ -1,4 +1,4 @@
-"""`Target`: where the servers of a cache are. `Life`: what a cache has on one event loop."""
+"""`Target` describes the servers of a cache. `LoopState` holds its resources on one event loop."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ OPERATION_TIMEOUT: Final = 5.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Target:
-    """Servers and how they are spoken to; `cache.open` makes it from a URL.
+    """Server addresses and connection settings. `cache.open` builds them from a URL.
 
     Raises:
-        ConfigError: a field has a bad value.
+        ConfigError: a field has an invalid value.
     """
 
     places: tuple[Place, ...]
@@ -29,7 +29,7 @@ class Target:
     is_cluster: bool = False
     access: Access = field(default_factory=Access)
     operation_timeout: float = OPERATION_TIMEOUT
-    """Seconds for each request, connecting and repeating included."""
+    """Seconds allowed for each request, including connecting and retries."""
 
     def __post_init__(self) -> None:
         if not self.operation_timeout > 0:
@@ -43,8 +43,8 @@ class Target:
         return ",".join(map(str, self.places))
 
 
-class Life(Scope):
-    """What a cache has on one event loop."""
+class LoopState(Scope):
+    """The connections, loads and tasks of a cache on one event loop."""
 
     def __init__(self, name: str, make_router: Callable[[], Router]) -> None:
         super().__init__(name)
@@ -52,11 +52,11 @@ class Life(Scope):
         self.flights: SingleFlight[Any] = SingleFlight()  # Any: values of the cache
         self.router = make_router()
         self.is_begun = False
-        self.beginning = asyncio.Lock()  # what must be known first is asked for once
+        self.beginning = asyncio.Lock()  # Only one caller sends the initial INFO requests.
         self.spawn(self._live(), name="life")
 
     async def _live(self) -> None:
-        """Let go of the connections when the loop ends without `close`."""
+        """Close the connections when the scope closes, or when the loop ends without `close`."""
         try:
             await self.loop.create_future()
         finally:
