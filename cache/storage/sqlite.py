@@ -221,7 +221,7 @@ class SqliteStorage(RecordedStorage):
 
         try:
             connection = self._connect()
-        except (sqlite3.Error, OSError, StorageError) as error:
+        except Exception as error:  # noqa: BLE001  # The root of the thread: the caller must not hang.
             on_loop(self._done, [(opened, _translated(error, self.directory)), (ended, None)])
             return
         on_loop(self._done, [(opened, None)])
@@ -264,7 +264,7 @@ class SqliteStorage(RecordedStorage):
                         group.append(works[position])
                         position += 1
                     self._transact(connection, group)
-            except (sqlite3.Error, StorageError) as error:
+            except Exception as error:  # noqa: BLE001  # Each job must get a result.
                 result = _translated(error, self.directory)
                 if isinstance(work, _Commit) or not isinstance(result, CorruptStorageError):
                     failure = result
@@ -400,6 +400,8 @@ def _translated(error: Exception, directory: Path) -> Exception:
         return error
     text = f"{directory}: {error}"
     code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # The higher bits are the extended code.
+    if isinstance(error, UnicodeDecodeError) or "no such " in str(error):  # The schema is damaged.
+        code = sqlite3.SQLITE_CORRUPT
     match code:
         case sqlite3.SQLITE_FULL:
             translated: StorageError = StorageFullError(

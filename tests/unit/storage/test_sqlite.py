@@ -437,3 +437,16 @@ async def test_other_users_cannot_read_the_records(tmp_path: Path) -> None:
     await storage.close()
 
     assert [0o600, 0o600] == modes
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [(b"CREATE TABLE", b"CREATE T\xc1BLE"), (b"sealed", b"sealee")]
+)
+async def test_a_damaged_schema_is_reported(tmp_path: Path, old: bytes, new: bytes) -> None:
+    storage, path = SqliteStorage(tmp_path, IDENTITY), tmp_path / "records.sqlite"
+    await storage.open()
+    await storage.close()
+    path.write_bytes(path.read_bytes().replace(old, new))
+
+    with pytest.raises(CorruptStorageError, match="empty data_dir"):
+        await storage.open()
