@@ -948,3 +948,23 @@ def test_a_refused_row_does_not_keep_a_drain_from_flushing_other_maps() -> None:
         name: StoreConfig(store=one, write="behind", delay=60) for name, one in stores.items()
     }
     run_cluster(scene, size=1, partition_count=8, stores=configs)
+
+
+@pytest.mark.sim
+def test_a_stream_of_refused_rows_starves_no_key_that_is_set_aside() -> None:
+    rows = Picky()
+
+    async def scene(cluster: TestCluster) -> None:
+        users, rows.is_down = cluster.member(0).map("users"), True
+        await users.set("met an outage", "good")
+        await cluster.sleep(20)
+        rows.is_down = False
+        for number in range(200):
+            await users.set(number, "refused")
+            if number == 150:
+                await users.set(0, "corrected")
+            await cluster.sleep(0.1)
+        assert {"met an outage": "good", 0: "corrected"} == rows.rows
+
+    config = StoreConfig(store=rows, write="behind", backoff_max=2.0)
+    run_cluster(scene, size=1, partition_count=8, stores={"users": config})

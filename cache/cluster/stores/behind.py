@@ -141,15 +141,17 @@ class WriteBehind:
             CacheError: the store accepted nothing, and failed for keys that were not set aside.
         """
         replication, retries = self._replication, self._retries[store.map]
-        clock, is_any, has_retried = replication.clock, False, False
+        clock, is_any, retry_count = replication.clock, False, 0
         outage: CacheError | None = None
         async with self._flushing[store.map]:
             patient_until = clock.monotonic() + CONFIRM_TIMEOUT
+            for ownership, key, entry in self._find(store.map, list(retries.aside)):
+                retries.note_version((ownership.partition, key), entry.hlc)
             for places in retries.round(list(self._places(store.map)), due_at):
                 found, is_retry = self._find(store.map, places), places[0] in retries.aside
-                if is_retry and has_retried and clock.monotonic() > due_at + store.config.delay:
+                if retry_count >= 2 and clock.monotonic() > due_at + store.config.delay:
                     break  # Rows on which the store hangs must not delay new writes.
-                has_retried = is_retry
+                retry_count += is_retry
                 batch = await self._confirmed(found, store.map, patient_until - clock.monotonic())
                 if replication.stalled or replication.awaits_dumps:
                     break
@@ -170,7 +172,7 @@ class WriteBehind:
         try:
             await store.write({key: _unpacked(entry) for _, key, entry in batch})
         except CacheError as error:
-            if retries.fail(places, self._replication.clock.monotonic()):
+            if retries.fail(places, self._replication.clock.monotonic(), batch[0][2].hlc):
                 logger.warning(
                     "store.set_aside map=%s key=%.80r error=%s: it is retried alone. If the store rejects"
                     " the value, write another one or delete the key",

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from random import Random
 from typing import Final, NamedTuple
 
@@ -22,7 +23,10 @@ SPLIT: Final = 4
 
 FAILURES_MAX: Final = 2
 FAILURES_AFTER_SUCCESS_MAX: Final = 32
-"""Consecutive single-key failures that end a round: before, and after, the round's first success."""
+"""Consecutive single-key failures that end the turn of a queue: before and after its first success."""
+
+RETRY_FAILURES_MAX: Final = 8
+"""Consecutive failures that end the turn of the keys that are set aside."""
 
 
 class _Retry(NamedTuple):
@@ -30,6 +34,7 @@ class _Retry(NamedTuple):
 
     backoff: float
     due_at: float
+    version: int
 
 
 class Retries:
@@ -53,13 +58,28 @@ class Retries:
         suspects = [one for one in others if one in self._suspects]
         self._suspects = dict.fromkeys(suspects)
         self._rng.shuffle(suspects)  # A run of bad rows must not end every round.
-        due = sorted((one for one in aside if aside[one].due_at <= now), key=aside.__getitem__)
-        self._batches, self._failures_left = [], FAILURES_MAX
-        self._push(due, 1)
-        self._push(suspects, self._config.batch_max)
-        self._push(fresh, self._config.batch_max)
+        due = [one for one in aside if aside[one].due_at <= now]
+        hopeful, oldest = (
+            sorted(due, key=aside.__getitem__),
+            sorted(due, key=lambda one: aside[one].due_at),
+        )
+        # Each queue and each order gets a turn, so that a stream of bad rows starves none.
+        self._failures_left = 0
+        yield from self._run(fresh, self._config.batch_max, FAILURES_MAX)
+        yield from self._run(suspects, self._config.batch_max, FAILURES_MAX)
+        in_turns = dict.fromkeys(chain.from_iterable(zip(hopeful, oldest, strict=True)))
+        yield from self._run(list(in_turns), 1, RETRY_FAILURES_MAX)
+
+    def _run(self, places: Sequence[Place], size: int, failures: int) -> Iterator[Sequence[Place]]:
+        self._batches, self._failures_left = [], max(self._failures_left, failures)
+        self._push(places, size)
         while self._batches and self._failures_left:
             yield self._batches.pop()
+
+    def note_version(self, place: Place, version: int) -> None:
+        """Record the version of a key that is set aside. A key with a new value is retried first."""
+        if self.aside[place].version != version:
+            self.aside[place] = _Retry(0.0, -math.inf, version)
 
     def succeed(self, batch: Sequence[Place]) -> None:
         """Record that the store accepted a batch."""
@@ -68,15 +88,15 @@ class Retries:
         for place in batch:
             self._suspects.pop(place, None)
 
-    def fail(self, batch: Sequence[Place], now: float) -> bool:
-        """Record that a call failed; return whether that sets a key aside."""
+    def fail(self, batch: Sequence[Place], now: float, version: int) -> bool:
+        """Record a failed call, whose first key had `version`; return whether that sets a key aside."""
         if len(batch) > 1:
             self._suspects.update(dict.fromkeys(batch))
             self._push(batch, math.ceil(len(batch) / SPLIT))
             return False
         config, before = self._config, self.aside.get(batch[0])
-        backoff = min(config.backoff_max, config.delay if before is None else 2 * before.backoff)
-        self.aside[batch[0]] = _Retry(backoff, now + backoff)
+        backoff = min(config.backoff_max, max(config.delay, 2 * before.backoff if before else 0.0))
+        self.aside[batch[0]] = _Retry(backoff, now + backoff, version)
         self._failures_left -= 1
         return before is None
 
