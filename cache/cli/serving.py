@@ -101,7 +101,7 @@ def _map_ttls(_: object, __: object, texts: tuple[str, ...]) -> dict[str, Any]:
     "--leave-timeout",
     type=float,
     metavar="SECONDS",
-    help="Limit for migrating the data.  [default: 30]",
+    help="Limit for migrating the data.  [default: 20]",
 )
 @click.option(
     "--preset",

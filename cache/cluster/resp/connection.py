@@ -135,7 +135,7 @@ class RespConnection(asyncio.Protocol):
     def drop(self, reason: str) -> None:
         """Disconnect a client that does not read."""
         self._counts.slow_clients.add()
-        logger.info("resp.client_dropped client=%s: %s", self.client.address, reason)
+        logger.warning("resp.client_dropped client=%s: %s", self.client.address, reason)
         self.abort()
 
     def resume_writing(self) -> None:
