@@ -65,23 +65,23 @@ tasks:
 
   test-cluster:
     desc: Whole clusters, simulated and over real processes - formation, copies, crashes, leaves, joins; arguments after -- go to pytest
-    cmds: ["{{.PYTHON}} -m pytest tests/integration -m 'not servers and not faults and not consensus and not structures' -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m pytest tests/integration/cluster -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-structures:
     desc: What stands on the maps of whole clusters - locks, queries, topics, events, stores, clients; arguments after -- go to pytest
-    cmds: ["{{.PYTHON}} -m pytest tests/integration -m structures -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m pytest tests/integration/structures -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-consensus:
     desc: Groups of consensus on nodes - founding, elections, partitions, restarts; arguments after -- go to pytest
-    cmds: ["{{.PYTHON}} -m pytest tests/integration -m consensus -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m pytest tests/integration/consensus -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-faults:
     desc: The fault campaigns in short, a crash at every step, membership at scale; arguments after -- go to pytest
-    cmds: ["{{.PYTHON}} -m pytest tests/integration -m faults -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m pytest tests/integration/faults -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-servers:
     desc: Against servers and clients of other projects (Redis, etcd, Node.js, uvicorn); arguments after -- go to pytest
-    cmds: ["{{.PYTHON}} -m pytest tests/integration -m servers -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m pytest tests/integration/servers -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   sim:
     desc: Random clusters under faults in virtual time (SEEDS=300); a failing seed is shrunk to a file that replays it

@@ -23,8 +23,8 @@ ROOT: Final = Path(__file__).resolve().parents[1]
 
 PATHS: Final = (
     "tests/unit/cluster/replication/test_owned_reads.py",
-    "tests/integration/test_recent_reads.py",
-    "tests/integration/test_pipelines.py",
+    "tests/integration/cluster/test_recent_reads.py",
+    "tests/integration/structures/test_pipelines.py",
     "tests/contract/test_contract.py",
 )
 CHOSEN: Final = ("-k", "not contract or two or opened")

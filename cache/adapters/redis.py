@@ -79,7 +79,7 @@ class RedisCache(Cache[V]):
             script reads tagged values and checks that their tag records still list them.
         Clocks: only the server's clock is used.
         Loss is reported by: nothing. Evicted or lost keys are absent.
-        Tested by: tests/contract, tests/integration/test_redis.py.
+        Tested by: tests/contract, tests/integration/servers/test_redis.py.
 
     Values may be MessagePack types, None, `bytes`, or anything that the serializer accepts. Integers are
     always stored as digits, so that the server can increment them.

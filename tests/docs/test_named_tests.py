@@ -39,7 +39,7 @@ def named(text: str) -> list[tuple[str, str]]:
 
 def path_of(file: str) -> Path:
     """Return where a file is; without a folder it is one of the integration tests."""
-    return ROOT / file if "/" in file else ROOT / "tests" / "integration" / file
+    return ROOT / file if "/" in file else next(ROOT.glob(f"tests/integration/*/{file}"))
 
 
 def test_every_test_that_any_page_names_exists() -> None:

@@ -13,9 +13,9 @@ FORWARDING: Final = "cluster/routing/forwarding.py"
 CLIENT: Final = "cluster/client/site.py"
 HOSTED: Final = "cluster/raft/group_replica.py"
 
-SILENT_OWNER: Final = "tests/integration/test_silent_owner.py"
-LOAD_TESTS: Final = "tests/integration/test_loads.py"
-DETOURS: Final = "tests/integration/test_detours.py"
+SILENT_OWNER: Final = "tests/integration/cluster/test_silent_owner.py"
+LOAD_TESTS: Final = "tests/integration/structures/test_loads.py"
+DETOURS: Final = "tests/integration/cluster/test_detours.py"
 
 CALL_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(

@@ -32,8 +32,8 @@ class Mutation:
 SERVICE: Final = "cluster/replication/service.py"
 SENDING: Final = "cluster/replication/sending.py"
 HOLDER: Final = "cluster/replication/holder.py"
-GATHERED: Final = "tests/integration/test_gathered_writes.py"
-GATHERED_READS: Final = "tests/integration/test_gathered_reads.py"
+GATHERED: Final = "tests/integration/cluster/test_gathered_writes.py"
+GATHERED_READS: Final = "tests/integration/cluster/test_gathered_reads.py"
 RESP_CONNECTION: Final = "cluster/resp/connection.py"
 RESP_PARSER: Final = "cluster/resp/parser.py"
 REPLICA: Final = "cluster/replication/replica.py"
@@ -52,35 +52,35 @@ COPIES: Final = "cluster/near/copies.py"
 NEAR_OWNER: Final = "cluster/near/owner.py"
 NEAR_READER: Final = "cluster/near/caller.py"
 REDIS_SCRIPTS: Final = "adapters/scripts.py"
-REDIS: Final = "tests/integration/test_redis.py"
-NEAR: Final = "tests/integration/test_near_cache.py"
+REDIS: Final = "tests/integration/servers/test_redis.py"
+NEAR: Final = "tests/integration/structures/test_near_cache.py"
 NEAR_COPIES: Final = "tests/unit/cluster/near/test_copies.py"
 LOCKS: Final = "cluster/locks/owner.py"
-LOCK_TESTS: Final = "tests/integration/test_locks.py"
+LOCK_TESTS: Final = "tests/integration/structures/test_locks.py"
 QUERIES: Final = "cluster/queries/owner.py"
-QUERY_TESTS: Final = "tests/integration/test_queries.py"
+QUERY_TESTS: Final = "tests/integration/structures/test_queries.py"
 INDEX: Final = "cluster/queries/index.py"
 INDEX_TESTS: Final = "tests/unit/cluster/queries/test_index.py"
-RELIABLE: Final = "tests/integration/test_reliable_topics.py"
-ENTRY_EVENTS: Final = "tests/integration/test_entry_events.py"
+RELIABLE: Final = "tests/integration/structures/test_reliable_topics.py"
+ENTRY_EVENTS: Final = "tests/integration/structures/test_entry_events.py"
 STORES: Final = "cluster/stores/stores.py"
-STORES_TEST: Final = "tests/integration/test_stores.py"
-REPEATED_TEST: Final = "tests/integration/test_repeated_writes.py"
+STORES_TEST: Final = "tests/integration/structures/test_stores.py"
+REPEATED_TEST: Final = "tests/integration/cluster/test_repeated_writes.py"
 SEARCH: Final = "testing/search.py"
 SQLITE: Final = "storage/sqlite.py"
 CHECKER: Final = "tests/unit/testing/test_linearizability.py"
 STORE: Final = "tests/unit/storage"
 LAG: Final = "tests/unit/cluster/membership/test_lag.py"
 
-DISCOVERY: Final = "tests/integration/test_discovery_kinds.py"
+DISCOVERY: Final = "tests/integration/cluster/test_discovery_kinds.py"
 RECENT: Final = "cluster/replication/recent.py"
 RECENT_TESTS: Final = "tests/unit/cluster/replication/test_recent.py"
-RECENT_READS: Final = "tests/integration/test_recent_reads.py"
+RECENT_READS: Final = "tests/integration/cluster/test_recent_reads.py"
 ACCELERATOR: Final = "accelerator.py"
 ACCELERATOR_TESTS: Final = "tests/unit/test_accelerator.py"
 OWNED_READS: Final = "cluster/replication/owned_reads.py"
 ACCESS: Final = "cluster/routing/access.py"
-CLIENT: Final = "tests/integration/test_client.py"
+CLIENT: Final = "tests/integration/structures/test_client.py"
 LINKS: Final = "testing/proxy/links.py"
 LINK_TESTS: Final = "tests/unit/testing/proxy/test_links.py"
 
@@ -90,21 +90,21 @@ MUTATIONS: Final = (
         "cluster/replication/commits.py",
         "        self._sender.send(pending, plain=plain)\n        return pending\n",
         "        self._sender.send(pending, plain=plain)\n        return None\n",
-        "tests/integration/test_safeguards.py",
+        "tests/integration/faults/test_safeguards.py",
     ),
     Mutation(
         "a write that was forgotten never ends",
         "cluster/replication/upkeep.py",
         "            self._commits.end_overdue(now)\n",
         "",
-        "tests/integration/test_safeguards.py",
+        "tests/integration/faults/test_safeguards.py",
     ),
     Mutation(
         "sleep through the table that names the next owner",
         ROUTER,
         "        await asyncio.wait([self.next_table()], timeout=seconds)\n",
         "        await asyncio.sleep(seconds)\n",
-        "tests/integration/test_crash.py",
+        "tests/integration/cluster/test_crash.py",
     ),
     Mutation(
         "gathered reads: an owner that is silent is the end of them",
@@ -198,7 +198,7 @@ MUTATIONS: Final = (
         SENDING,
         "            return  # The ownership keeps the write until no other holder is awaited.\n",
         "            ownership.pending.pop(pending, None)\n            return\n",
-        "tests/integration/test_safeguards.py",
+        "tests/integration/faults/test_safeguards.py",
     ),
     Mutation(
         "send writes to no copy",
@@ -211,7 +211,7 @@ MUTATIONS: Final = (
         "cluster/replication/holder.py",
         "        if stale or usurper:\n",
         "        if stale and usurper and False:\n",
-        "tests/integration/test_safeguards.py",
+        "tests/integration/faults/test_safeguards.py",
     ),
     Mutation(
         "serve while not the owner any more",
@@ -224,28 +224,28 @@ MUTATIONS: Final = (
         "cluster/replication/handover.py",
         "            if any(pending.waiting for pending in ownership.pending):\n",
         "            if False:\n",
-        "tests/integration/test_safeguards.py",
+        "tests/integration/faults/test_safeguards.py",
     ),
     Mutation(
         "keep what a fenced owner wrote",
         OWNERSHIP,
         "                self._undo(pending)\n",
         "                pass\n",
-        "tests/integration/test_safeguards.py",
+        "tests/integration/faults/test_safeguards.py",
     ),
     Mutation(
         "remember an operation that was undone",
         OWNERSHIP,
         "            self.replica.operations.forget(number)\n",
         "            pass\n",
-        "tests/integration/test_safeguards.py",
+        "tests/integration/faults/test_safeguards.py",
     ),
     Mutation(
         "count a joining copy that missed a write",
         OWNERSHIP,
         "        if holder in self.row.replicas or holder in self.joined:\n            return\n",
         "        if holder:\n            return\n",
-        "tests/integration/test_safeguards.py",
+        "tests/integration/faults/test_safeguards.py",
     ),
     Mutation(
         "apply an older version",
@@ -287,7 +287,7 @@ MUTATIONS: Final = (
         "cluster/replication/service.py",
         "        return self._origins.setdefault(origin, origin)\n",
         "        return origin\n",
-        "tests/integration/test_gathered_writes.py",
+        "tests/integration/cluster/test_gathered_writes.py",
     ),
     Mutation(
         "start a time to live anew on every copy",
@@ -379,7 +379,7 @@ MUTATIONS: Final = (
         COORDINATOR,
         "            self._struck[partition, replica] = None\n",
         "",
-        "tests/integration/test_safeguards.py",
+        "tests/integration/faults/test_safeguards.py",
     ),
     Mutation(
         "drop stray data instead of offering it",
@@ -394,21 +394,21 @@ MUTATIONS: Final = (
         SENDING,
         "        if pending.merging:\n",
         "        if False:\n",
-        "tests/integration/test_safeguards.py",
+        "tests/integration/faults/test_safeguards.py",
     ),
     Mutation(
         "ignore that a copy has a later version",
         SENDING,
         "            if outcome.newer and self._is_owned(pending.ownership):\n",
         "            if False:\n",
-        "tests/integration/test_safeguards.py",
+        "tests/integration/faults/test_safeguards.py",
     ),
     Mutation(
         "forget operation ids",
         STRUCTURES,
         "        if done is None:\n",
         "        if True:\n",
-        "tests/integration/test_safeguards.py",
+        "tests/integration/faults/test_safeguards.py",
     ),
     Mutation(
         "say rejected although an attempt was sent",
@@ -422,56 +422,56 @@ MUTATIONS: Final = (
         "cluster/owner/builtin.py",
         "        return entry.version is not None and list(entry.version) == expected\n",
         "        return True\n",
-        "tests/integration/test_processors.py",
+        "tests/integration/structures/test_processors.py",
     ),
     Mutation(
         "keep what a function changed before it raised",
         "cluster/owner/processors.py",
         "            raise ExecutionError(pack_error(error)) from error\n",
         "            return entry.take(), encode_value(None)\n",
-        "tests/integration/test_processors.py",
+        "tests/integration/structures/test_processors.py",
     ),
     Mutation(
         "run a function again for a retry",
         STRUCTURES,
         "        if done is None:\n",
         "        if done is None or isinstance(message, Execute):\n",
-        "tests/integration/test_processors.py",
+        "tests/integration/structures/test_processors.py",
     ),
     Mutation(
         "let an operation of a pipeline overtake a refused one",
         STRUCTURES,
         "                broken[place] = None\n",
         "                pass\n",
-        "tests/integration/test_pipelines.py",
+        "tests/integration/structures/test_pipelines.py",
     ),
     Mutation(
         "send a copy later writes than one that it missed",
         SENDING,
         "            self._backlog[holder][pending] = None\n            return\n",
         "            pass\n",
-        "tests/integration/test_repeated_writes.py",
+        "tests/integration/cluster/test_repeated_writes.py",
     ),
     Mutation(
         "let the next message of a pipeline overtake a refused operation",
         PIPELINE,
         "                waiting.update((one.place, None) for one in batch if not one.is_settled)\n",
         "",
-        "tests/integration/test_pipelines.py",
+        "tests/integration/structures/test_pipelines.py",
     ),
     Mutation(
         "go on with a key of a pipeline after an operation that may yet arrive",
         PIPELINE,
         "                    before = error if isinstance(error, RETRIED) else None\n",
         "                    before = None\n",
-        "tests/integration/test_pipelines.py",
+        "tests/integration/structures/test_pipelines.py",
     ),
     Mutation(
         "call a key of a pipeline rejected that was written",
         PIPELINE,
         "        if operation.error is None and operation.is_write and operation.key in errors:\n",
         "        if False:\n",
-        "tests/integration/test_pipelines.py",
+        "tests/integration/structures/test_pipelines.py",
     ),
     Mutation(
         "do a key of a batch again by another id",
@@ -485,28 +485,28 @@ MUTATIONS: Final = (
         ROUTER,
         "                and not self.site.stalled\n",
         "",
-        "tests/integration/test_campaign.py",
+        "tests/integration/faults/test_campaign.py",
     ),
     Mutation(
         "believe the table after a stall",
         "cluster/routing/access.py",
         "            if now <= self.validity.until:\n",
         "            if True:\n",
-        "tests/integration/test_safeguards.py",
+        "tests/integration/faults/test_safeguards.py",
     ),
     Mutation(
         "compare doubtful copies only at the next round",
         REPAIR,
         "            if self._replication.needs_repair:\n",
         "            if False:\n",
-        "tests/integration/test_safeguards.py",
+        "tests/integration/faults/test_safeguards.py",
     ),
     Mutation(
         "look for stray data only after a new table",
         REPAIR,
         "            await _event_or_timeout(self._offers_due, OFFER_INTERVAL)\n",
         "            await self._offers_due.wait()\n",
-        "tests/integration/test_safeguards.py",
+        "tests/integration/faults/test_safeguards.py",
     ),
     Mutation(
         "never compare copies in the background",
@@ -520,28 +520,28 @@ MUTATIONS: Final = (
         "cluster/leaving.py",
         "        while clock.monotonic() < deadline:\n",
         "        while False:\n",
-        "tests/integration/test_leave.py",
+        "tests/integration/cluster/test_leave.py",
     ),
     Mutation(
         "leave without asking whether the heir lives",
         "cluster/leaving.py",
         "                if await self._is_answered():\n",
         "                if True:\n",
-        "tests/integration/test_leave.py",
+        "tests/integration/cluster/test_leave.py",
     ),
     Mutation(
         "forget copies on leaving members while too few stay",
         COORDINATOR,
         "                replicas = [*target, *spare[: self._replica_count - len(target)]]\n",
         "                replicas = list(target)\n",
-        "tests/integration/test_leave.py",
+        "tests/integration/cluster/test_leave.py",
     ),
     Mutation(
         "lose a refutation",
         "cluster/membership/gossip.py",
         "        self.broadcast(self.members.set_local(incarnation=news.incarnation + 1), local.id, now)\n",
         "        return\n",
-        "tests/integration/test_split.py",
+        "tests/integration/cluster/test_split.py",
     ),
     Mutation(
         "wait no longer for a member that says that it stalls",
@@ -569,21 +569,21 @@ MUTATIONS: Final = (
         "cluster/membership/service.py",
         "equal=self._swim.view.agrees(message.digest)",
         "equal=True",
-        "tests/integration/test_split.py",
+        "tests/integration/cluster/test_split.py",
     ),
     Mutation(
         "serve below the member quorum",
         SERVICE,
         "        if not self._has_quorum:\n",
         "        if False:\n",
-        "tests/integration/test_quorum.py",
+        "tests/integration/cluster/test_quorum.py",
     ),
     Mutation(
         "serve below the write quorum",
         SERVICE,
         "        if quorum is not None and len(ownership.row.replicas) < quorum:\n",
         "        if False:\n",
-        "tests/integration/test_quorum.py",
+        "tests/integration/cluster/test_quorum.py",
     ),
     Mutation(
         "accept packets without their authentication code",
@@ -597,63 +597,63 @@ MUTATIONS: Final = (
         LOADS,
         "        elif lease.token != message.token:\n            return _wait(lease)\n",
         "",
-        "tests/integration/test_loads.py",
+        "tests/integration/structures/test_loads.py",
     ),
     Mutation(
         "store a load that a write overtook",
         LOADS,
         "        is_overtaken = held is not None and held.version != lease.version\n",
         "        is_overtaken = False\n",
-        "tests/integration/test_loads.py",
+        "tests/integration/structures/test_loads.py",
     ),
     Mutation(
         "forget that a key was deleted while it was loaded",
         STRUCTURES,
         "        removes = message.name in (MODIFY_DELETE, MODIFY_POP)\n",
         "        removes = False\n",
-        "tests/integration/test_loads.py",
+        "tests/integration/structures/test_loads.py",
     ),
     Mutation(
         "store a load whose tag was invalidated",
         LOADS,
         " or any(tag in lease.invalidated for tag in tags_of(message.value)):",
         ":",
-        "tests/integration/test_loads.py",
+        "tests/integration/structures/test_loads.py",
     ),
     Mutation(
         "let a lease outlive its holder",
         LEASES,
         " and is_alive(lease.holder):",
         ":",
-        "tests/integration/test_loads.py",
+        "tests/integration/structures/test_loads.py",
     ),
     Mutation(
         "never renew a lease",
         LOADS,
         "        lease.renewed_at = self._clock.monotonic()\n",
         "",
-        "tests/integration/test_loads.py",
+        "tests/integration/structures/test_loads.py",
     ),
     Mutation(
         "begin a half listed partition again",
         "cluster/routing/fan_out.py",
         "                cursors[reply.halfway] = reply.after\n",
         "                pass\n",
-        "tests/integration/test_loads.py",
+        "tests/integration/structures/test_loads.py",
     ),
     Mutation(
         "read a backup by a table that may be old",
         ROUTER,
         "                and await self._tables.confirm(min(remaining, READ_PATIENCE))\n",
         "",
-        "tests/integration/test_safeguards.py",
+        "tests/integration/faults/test_safeguards.py",
     ),
     Mutation(
         "never ask for a later epoch",
         "cluster/replication/handover.py",
         "                await self._replication.partitions.report_fenced(fenced)\n",
         "",
-        "tests/integration/test_safeguards.py",
+        "tests/integration/faults/test_safeguards.py",
     ),
     Mutation(
         "let a suspect find out by itself",
@@ -667,14 +667,14 @@ MUTATIONS: Final = (
         "cluster/replication/copying.py",
         "cutter.cut(ownership.partition, ownership.epoch, now + round_trip)",
         "cutter.cut(ownership.partition, ownership.epoch, now)",
-        "tests/integration/test_ttl_in_transit.py",
+        "tests/integration/cluster/test_ttl_in_transit.py",
     ),
     Mutation(
         "forget that times to live were long on the way",
         REPAIR,
         "            or self._delayed_ttls.has(owned.partition, address)\n",
         "",
-        "tests/integration/test_ttl_in_transit.py",
+        "tests/integration/cluster/test_ttl_in_transit.py",
     ),
     Mutation(
         "take a poll's answer for as fresh as its arrival",
@@ -760,7 +760,7 @@ MUTATIONS: Final = (
         "cluster/replication/holder.py",
         "            self._raise_fence(partition, epoch)\n        held = [",
         "            pass\n        held = [",
-        "tests/integration/test_safeguards.py::test_a_comparison_by_a_later_owner_ends_an_earlier_one[simulated]",
+        "tests/integration/faults/test_safeguards.py::test_a_comparison_by_a_later_owner_ends_an_earlier_one[simulated]",
     ),
     Mutation(
         "forget what came near during a write",
@@ -867,14 +867,14 @@ MUTATIONS: Final = (
         "cluster/partitions/service.py",
         "            self._absorb(table, yielding=len(forks) > len(like_mine) + mine)\n",
         "            self._absorb(table)\n",
-        "tests/integration/test_safeguards.py",
+        "tests/integration/faults/test_safeguards.py",
     ),
     Mutation(
         "drop a stray copy that an owner counts on",
         REPAIR,
         " and self._replication.comparisons[partition] == comparisons:",
         ":",
-        "tests/integration/test_safeguards.py",
+        "tests/integration/faults/test_safeguards.py",
     ),
     Mutation(
         "on redis, store over a load without outdating it",
@@ -994,7 +994,7 @@ MUTATIONS: Final = (
         COORDINATOR,
         "    return next(iter(holding or staying or members), None)\n",
         "    return next(iter(staying or members), None)\n",
-        "tests/integration/test_lite.py",
+        "tests/integration/structures/test_lite.py",
     ),
     Mutation(
         "give a lock that another holds",
@@ -1114,14 +1114,14 @@ MUTATIONS: Final = (
         RESP_CONNECTION,
         "if len(self._shared.clients) >= within_descriptors(self._limits.resp_clients_max):",
         "if False:",
-        "tests/integration/test_resp_limits.py::test_a_thousand_idle_connections_do_not_hinder_the_next",
+        "tests/integration/servers/test_resp_limits.py::test_a_thousand_idle_connections_do_not_hinder_the_next",
     ),
     Mutation(
         "on the RESP port, ask for no password",
         "cluster/resp/dispatch.py",
         "if not client.authenticated and not command.before_login:",
         "if False:",
-        "tests/integration/test_resp_cluster.py::test_the_command_line_serves_redis_clients",
+        "tests/integration/servers/test_resp_cluster.py::test_the_command_line_serves_redis_clients",
     ),
     Mutation(
         "on the RESP port, let a scan skip what follows",
@@ -1142,7 +1142,7 @@ MUTATIONS: Final = (
         "cluster/discovery/etcd_gateway.py",
         "            self._ssl = ssl.create_default_context(cafile=ca)\n",
         "            self._ssl = ssl._create_unverified_context(cafile=ca)\n",
-        "tests/integration/test_etcd.py::test_over_tls_without_trust_nothing_is_registered",
+        "tests/integration/servers/test_etcd.py::test_over_tls_without_trust_nothing_is_registered",
     ),
     Mutation(
         "keep few postings as many are kept",
@@ -1206,7 +1206,7 @@ MUTATIONS: Final = (
         "        entry = self._writes.stamper(map_name).loaded(*loaded, held)\n",
         "        stamper = self._writes.stamper(map_name)\n"
         "        entry = stamper.live(loaded[0], stamper.expires_at(loaded[1]))\n",
-        "tests/integration/test_campaign.py",
+        "tests/integration/faults/test_campaign.py",
     ),
     Mutation(
         "take what get_or_set loads before a store as a write of that moment",
@@ -1283,28 +1283,28 @@ MUTATIONS: Final = (
         "cluster/replication/bookkeeping.py",
         "            self._used = dict.fromkeys(live, now)\n",
         "            self._used = dict.fromkeys(live, now - self.rules.max_idle / 2)\n",
-        "tests/integration/test_policies.py",
+        "tests/integration/structures/test_policies.py",
     ),
     Mutation(
         "never end idle entries of a partition that was taken over",
         SERVICE,
         "        ownership.replica.take_over(self.clock.monotonic())\n",
         "",
-        "tests/integration/test_policies.py",
+        "tests/integration/structures/test_policies.py",
     ),
     Mutation(
         "let near copies hide that an entry is read",
         REPLICA,
         "        return math.inf if books is None else books.rules.max_idle * NEAR_SHARE\n",
         "        return math.inf\n",
-        "tests/integration/test_policies.py",
+        "tests/integration/structures/test_policies.py",
     ),
     Mutation(
         "end idle entries on the owner only",
         "cluster/replication/upkeep.py",
         "            self._commits.commit(ownership, ended, merging=True)\n",
         "        for name, key, entry in ended:\n            replica.apply(name, key, entry)\n",
-        "tests/integration/test_policies.py",
+        "tests/integration/structures/test_policies.py",
     ),
     Mutation(
         "checker: accept any answer",
@@ -1500,28 +1500,28 @@ MUTATIONS: Final = (
         "testing/proxy/relay.py",
         "            self.source.pause_reading()\n",
         "            pass\n",
-        "tests/integration/test_proxy.py",
+        "tests/integration/faults/test_proxy.py",
     ),
     Mutation(
         "proxy: tell the end before it is due",
         "testing/proxy/relay.py",
         "        self._inward.feed(End.EOF)\n        return True",
         "        self._connection.close(reset=False)\n        return True",
-        "tests/integration/test_proxy.py",
+        "tests/integration/faults/test_proxy.py",
     ),
     Mutation(
         "proxy: a slow link that slowed nothing is no error",
         "testing/cluster.py",
         "        assert affected != 0 or may_be_idle, ",
         "        assert True, ",
-        "tests/integration/test_link_faults.py::test_a_fault_that_affects_nothing_fails",
+        "tests/integration/faults/test_link_faults.py::test_a_fault_that_affects_nothing_fails",
     ),
     Mutation(
         "proxy: let a test leave faults behind that did nothing",
         "testing/cluster.py",
         "                self._check_faults()\n",
         "                pass\n",
-        "tests/integration/test_link_faults.py::test_a_fault_that_a_test_leaves_behind_has_to_affect_something_too",
+        "tests/integration/faults/test_link_faults.py::test_a_fault_that_a_test_leaves_behind_has_to_affect_something_too",
     ),
     Mutation(
         "recent reads: remember a value that was overwritten",

@@ -9,7 +9,7 @@ from tests.mutations.catalogue import Mutation
 MEMBERSHIP: Final = "cluster/membership/service.py"
 RPC: Final = "cluster/transport/rpc.py"
 
-CLIENT_TESTS: Final = "tests/integration/test_client.py"
+CLIENT_TESTS: Final = "tests/integration/structures/test_client.py"
 MEMBERSHIP_TESTS: Final = "tests/unit/cluster/membership/test_service.py"
 RPC_TESTS: Final = "tests/unit/cluster/transport/test_rpc.py"
 

@@ -27,12 +27,12 @@ ASSIGNMENT_TESTS: Final = "tests/unit/cluster/partitions/test_assignment.py"
 RULES: Final = "tests/unit/cluster/partitions/test_coordinator_rules.py"
 CHUNK_TESTS: Final = "tests/unit/cluster/replication/test_chunks.py"
 TABLE_TESTS: Final = "tests/unit/cluster/partitions/test_table.py"
-TESTS: Final = "tests/integration/test_copying.py"
+TESTS: Final = "tests/integration/cluster/test_copying.py"
 DIGEST_TESTS: Final = "tests/unit/cluster/replication/test_digest.py"
 FILL_TESTS: Final = "tests/unit/cluster/replication/test_fill.py"
-FOLLOWING_TESTS: Final = "tests/integration/test_following_tables.py"
+FOLLOWING_TESTS: Final = "tests/integration/cluster/test_following_tables.py"
 
-CONFIRMATIONS: Final = "tests/integration/test_confirmations.py"
+CONFIRMATIONS: Final = "tests/integration/cluster/test_confirmations.py"
 
 COPYING_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
@@ -256,14 +256,14 @@ COPYING_MUTATIONS: Final[tuple[Mutation, ...]] = (
         COPYING,
         "        if seconds > round_trip + TRANSIT_MAX:\n",
         "        if False:\n",
-        "tests/integration/test_ttl_in_transit.py",
+        "tests/integration/cluster/test_ttl_in_transit.py",
     ),
     Mutation(
         "copying: what never ends counts as too long on the way, too",
         TRANSIT,
         "    return value is not None and ttl != NEVER\n",
         "    return value is not None\n",
-        "tests/integration/test_ttl_in_transit.py",
+        "tests/integration/cluster/test_ttl_in_transit.py",
     ),
     Mutation(
         "copying: a hand-over waits no longer for writes that have a long way",
@@ -277,7 +277,7 @@ COPYING_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "cluster/replication/sending.py",
         "min(CONFIRM_TIMEOUT + self._replication.round_trips.to(address), left)",
         "min(CONFIRM_TIMEOUT, left)",
-        "tests/integration/test_join.py",
+        "tests/integration/cluster/test_join.py",
     ),
     Mutation(
         "copying: every copy counts as empty",

@@ -12,7 +12,7 @@ RULES_TESTS: Final = "tests/unit/cluster/dumps/test_rules.py"
 
 
 def _restart(name: str) -> str:
-    return f"tests/integration/test_dumps.py::{name}"
+    return f"tests/integration/cluster/test_dumps.py::{name}"
 
 
 DUMP_MUTATIONS: Final[tuple[Mutation, ...]] = (

@@ -13,9 +13,9 @@ HOSTED: Final = "cluster/raft/group_replica.py"
 CALLER: Final = "cluster/consistent/caller.py"
 SESSIONS: Final = "cluster/raft/sessions.py"
 STORED: Final = "cluster/raft/stored.py"
-GIVING_UP: Final = "tests/integration/test_giving_up.py"
+GIVING_UP: Final = "tests/integration/consensus/test_giving_up.py"
 FOUNDING_TESTS: Final = "tests/unit/cluster/raft/test_founding.py"
-MANY: Final = "tests/integration/test_many_groups.py"
+MANY: Final = "tests/integration/consensus/test_many_groups.py"
 
 GROUP_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
@@ -93,7 +93,7 @@ GROUP_MUTATIONS: Final[tuple[Mutation, ...]] = (
         HOST,
         "            if replica in everyone(status.members):\n",
         "            if replica in everyone(status.members) and group.leads:\n",
-        "tests/integration/test_groups_campaign.py::test_a_group_that_really_lost_its_majority_says_so",
+        "tests/integration/faults/test_groups_campaign.py::test_a_group_that_really_lost_its_majority_says_so",
     ),
     Mutation(
         "groups: a log begins anew with every start",

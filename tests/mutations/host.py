@@ -17,13 +17,11 @@ CALLER: Final = "cluster/consistent/caller.py"
 
 FOUNDING_TESTS: Final = "tests/unit/cluster/raft/test_founding.py"
 VOTERS_TESTS: Final = "tests/unit/cluster/raft/test_voters.py"
-TORN: Final = (
-    "tests/integration/test_founding.py::test_cuts_during_the_founding_never_make_two_groups[5]"
-)
+TORN: Final = "tests/integration/consensus/test_founding.py::test_cuts_during_the_founding_never_make_two_groups[5]"
 
 
 def _nodes(name: str) -> str:
-    return f"tests/integration/test_consensus.py::{name}[simulated]"
+    return f"tests/integration/consensus/test_consensus.py::{name}[simulated]"
 
 
 HOST_MUTATIONS: Final[tuple[Mutation, ...]] = (
@@ -195,7 +193,7 @@ HOST_MUTATIONS: Final[tuple[Mutation, ...]] = (
         HOST,
         "                await self._logs.forget(group.name)\n                continue\n",
         "                raise\n",
-        "tests/integration/test_consensus.py::test_a_damaged_log_is_forgotten_and_fetched_anew",
+        "tests/integration/consensus/test_consensus.py::test_a_damaged_log_is_forgotten_and_fetched_anew",
     ),
     Mutation(
         "leaving: a drain does not wait for the vote to be handed on",
@@ -244,7 +242,7 @@ HOST_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "cluster/raft/leadership.py",
         "replica: last - progress.match for",
         "replica: progress.match for",
-        "tests/integration/test_harness.py::"
+        "tests/integration/consensus/test_harness.py::"
         "test_a_follower_that_was_down_catches_up_in_order[simulated]",
     ),
     Mutation(
@@ -252,7 +250,7 @@ HOST_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "cluster/raft/service.py",
         "xxh3_64_intdigest(self._state.snapshot())",
         "id(self)",
-        "tests/integration/test_harness.py::"
+        "tests/integration/consensus/test_harness.py::"
         "test_a_hundred_records_are_the_same_on_five_members[simulated]",
     ),
     Mutation(
@@ -281,7 +279,7 @@ HOST_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "testing/consensus.py",
         "return 2 * alive > size",
         "return 2 * alive >= size",
-        "tests/integration/test_harness.py::test_a_quorum_is_more_than_half",
+        "tests/integration/consensus/test_harness.py::test_a_quorum_is_more_than_half",
     ),
     Mutation(
         "test cluster: a voter that stopped is in a quorum",

@@ -11,11 +11,11 @@ STRUCTURES: Final = "cluster/maps/owner.py"
 AGREED: Final = "cluster/agreed_time.py"
 TIMEKEEPING: Final = "cluster/timekeeping.py"
 
-QUORUMS: Final = "tests/integration/test_quorum.py"
+QUORUMS: Final = "tests/integration/cluster/test_quorum.py"
 OWNERSHIP_TESTS: Final = "tests/unit/cluster/replication/test_ownership.py"
 SENT: Final = "tests/unit/cluster/replication/test_sending.py"
 AGREED_TESTS: Final = "tests/unit/cluster/test_agreed_time.py"
-CLOCKS: Final = "tests/integration/test_clocks.py"
+CLOCKS: Final = "tests/integration/cluster/test_clocks.py"
 
 QUORUM_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(

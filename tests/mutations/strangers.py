@@ -13,7 +13,7 @@ SEALS: Final = "cluster/transport/seals.py"
 
 SEAL_TESTS: Final = "tests/unit/cluster/transport/test_seals.py"
 HANDSHAKE_TESTS: Final = "tests/unit/cluster/transport/test_handshake.py"
-RESP_TESTS: Final = "tests/integration/test_resp_limits.py"
+RESP_TESTS: Final = "tests/integration/servers/test_resp_limits.py"
 
 STRANGER_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(

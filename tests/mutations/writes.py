@@ -16,10 +16,10 @@ from tests.mutations.catalogue import (
 REMOVALS: Final = "cluster/maps/removals.py"
 BATCH: Final = "tests/unit/cluster/replication/test_pending_batch.py"
 SENT: Final = "tests/unit/cluster/replication/test_sending.py"
-SAFEGUARDS: Final = "tests/integration/test_safeguards.py"
-MEMORY: Final = "tests/integration/test_memory.py"
+SAFEGUARDS: Final = "tests/integration/faults/test_safeguards.py"
+MEMORY: Final = "tests/integration/cluster/test_memory.py"
 
-CONFIRMATIONS: Final = "tests/integration/test_confirmations.py"
+CONFIRMATIONS: Final = "tests/integration/cluster/test_confirmations.py"
 
 WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(

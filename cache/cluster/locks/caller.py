@@ -111,7 +111,7 @@ class DistributedLock:
             rise if the members' wall clocks differ by less than the time that has passed.
         Loss is reported by: `token.lost`, and `LockLostError` on leaving `async with`. Losing all replicas
             of a partition at once frees its locks, and increments the counter `partitions.lost`.
-        Tested by: tests/integration/test_locks.py.
+        Tested by: tests/integration/structures/test_locks.py.
 
     If a holder dies, the lock stays held until the lease expires, plus half a second for differences between
     clocks and replicas. It is not freed sooner, because a member that is declared dead may still be running.

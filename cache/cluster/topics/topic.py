@@ -41,7 +41,7 @@ class Topic:
         Clocks: none.
         Loss is reported by: `TopicMessage.missed` for what a subscriber did not read in time; the counters
             `topics.outbox_full` and `topics.undelivered` at the publisher, `topics.lost` at the receiver.
-        Tested by: tests/integration/test_topics.py, tests/unit/cluster/topics.
+        Tested by: tests/integration/structures/test_topics.py, tests/unit/cluster/topics.
     """
 
     def __init__(self, name: str, service: TopicService, *, value_limit: int) -> None:

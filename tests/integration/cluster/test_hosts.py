@@ -24,7 +24,7 @@ from cache.cluster.ids import PROCESS_TAG
 from cache.member_client import MemberClient
 from cache.testing import TestCluster, cluster_test
 from cache.testing.worlds.lan import Lan, why_unavailable
-from tests.integration.test_siblings import Worker, all_do, workers
+from tests.integration.cluster.test_siblings import Worker, all_do, workers
 from tests.integration.waiting import eventually, free_port
 
 SECRET: Final = "a shared secret"

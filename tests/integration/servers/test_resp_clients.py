@@ -19,7 +19,7 @@ from cache.testing import TestCluster, cluster_test
 
 PROTOCOLS: Final = (2, 3)
 NODE_SCRIPT: Final = Path(__file__).with_name("resp_clients.mjs")
-NODE_MODULES: Final = Path(__file__).resolve().parents[2] / ".node" / "node_modules"
+NODE_MODULES: Final = Path(__file__).resolve().parents[3] / ".node" / "node_modules"
 PROGRAM_TIMEOUT: Final = 60.0
 
 needs_cli = pytest.mark.skipif(

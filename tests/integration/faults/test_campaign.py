@@ -56,7 +56,7 @@ def _traces_with_hash_seed(seed: str, load: str) -> str:
     command += "for schedule in drawn: print(schedule.seed, run_schedule(schedule).trace)"
     return subprocess.run(
         [sys.executable, "-c", command],
-        env={"PYTHONHASHSEED": seed, "PYTHONPATH": str(Path(__file__).parents[2])},
+        env={"PYTHONHASHSEED": seed, "PYTHONPATH": str(Path(__file__).parents[3])},
         capture_output=True,
         check=True,
         text=True,

@@ -24,8 +24,8 @@ from cache.cluster.discovery.dns import Lookup
 from cache.cluster.ids import Address, format_address
 from cache.testing import TestCluster, cluster_test, run_cluster
 from cache.testing.running import WorldName
+from tests.integration.cluster.test_discovery import Board
 from tests.integration.dns_server import name_server
-from tests.integration.test_discovery import Board
 from tests.integration.waiting import eventually
 
 NAME = "cache.test."

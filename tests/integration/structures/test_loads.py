@@ -341,7 +341,7 @@ async def test_a_scan_yields_each_key_once_while_members_come_and_go(cluster: Te
 @pytest.mark.processes
 def test_concurrent_misses_of_real_processes_load_once() -> None:
     """The benchmark's exit code says so; smaller here."""
-    root = Path(__file__).resolve().parents[2]
+    root = Path(__file__).resolve().parents[3]
     run = subprocess.run(
         [sys.executable, "benchmarks/bench_flight.py", "--processes", "4", "--keys", "3"],
         cwd=root,

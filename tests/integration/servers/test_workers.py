@@ -19,7 +19,7 @@ import pytest
 
 from tests.integration.waiting import eventually
 
-EXAMPLES: Final = Path(__file__).resolve().parents[2] / "examples" / "workers"
+EXAMPLES: Final = Path(__file__).resolve().parents[3] / "examples" / "workers"
 WORKERS: Final = 4
 KEYS: Final = 40
 SERVERS: Final = {
