@@ -128,7 +128,7 @@ tasks:
 
   bench-setup:
     internal: true
-    cmds: ['"{{.PYTHON}}" -m pip install -qq --editable "{{.ROOT_DIR}}[bench,bench-local,uvloop]"']
+    cmds: ['"{{.PYTHON}}" -m pip install -qq --group bench --group bench-local']
 
   bench:
     desc: Measure the speed bars, and compare with Redis, memcached and other caches (under 15 minutes); arguments after --
@@ -179,7 +179,6 @@ tasks:
   docs:
     desc: Build the searchable documentation with its API reference (open site/index.html); a dead link fails it
     cmds:
-      - '"{{.PYTHON}}" -m pip install -qq "pip>=25.1"' # the first version with --group
       - '"{{.PYTHON}}" -m pip install -qq --group docs'
       - '"{{.PYTHON}}" -m mkdocs build {{.CLI_ARGS}}'
 

@@ -324,7 +324,7 @@ class Etcd(Cluster):
         try:
             import grpc
         except ImportError as error:
-            raise MissingServerError('grpcio is missing: pip install "cachegrid[bench]"') from error
+            raise MissingServerError("grpcio is missing: pip install --group bench") from error
         self.name = "etcd"
         self._grpc = grpc
         self._program = program

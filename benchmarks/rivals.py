@@ -1,6 +1,6 @@
 """The other caches that `bench_local.py` compares with: each takes part where it is installed.
 
-`pip install 'cachegrid[bench-local]'` brings all of them.
+`pip install --group bench-local` brings all of them.
 """
 
 from __future__ import annotations
