@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import ast
 import importlib
+import re
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
+from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +23,21 @@ import pytest
 ROOT: Final = Path(__file__).resolve().parents[2]
 
 # -- the tables ----------------------------------------------------------------------------------
+
+USE_THE_CLUSTER: Final = tuple(
+    f"cache.{name}"
+    for name in (
+        "adapters",
+        "cli",
+        "cluster",
+        "demo",
+        "member_client",
+        "opening",
+        "sync",
+        "testing",
+    )
+)
+"""The only modules that may import from `cache.cluster`."""
 
 PURE: Final = (
     "cache.adapters.batches",
@@ -57,7 +75,6 @@ PURE: Final = (
     "cache.cluster.partitions.coordinator",
     "cache.cluster.partitions.shares",
     "cache.cluster.partitions.table",
-    "cache.cluster.quorum",
     "cache.cluster.stores.retries",
     "cache.cluster.raft.calls",
     "cache.cluster.raft.changes",
@@ -124,6 +141,16 @@ TASK_MAKERS: Final[Mapping[str, str]] = {
 }
 """Modules that may create tasks outside a TaskGroup, each with its reason."""
 
+RECEIVE_THEIR_MAKER: Final[Mapping[str, str]] = {
+    "cache.interface": "a namespace is a view of its cache",
+    "cache.sync": "a mapping is a view of its cache",
+    "cache.cluster.discovery": "a presence receives the frozen settings that make it",
+    "cache.testing": "simulated tasks, processes and proxied connections know their container",
+}
+"""Modules that may pass `self` to a constructor, each with its reason."""
+
+VAGUE_OPENING: Final = re.compile(r"(What|Who|Whoever|Of|As)\b")
+
 FUNCTION_LINES_MAX: Final = 60
 
 SLEEPING_TESTS: Final[Mapping[str, str]] = {
@@ -188,6 +215,49 @@ def _functions(source: Source) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDe
 
 
 # -- rules: each yields one line of text per problem ---------------------------------------------
+
+
+def constructors_do_not_receive_their_maker(source: Source) -> Iterator[str]:
+    if any(_is_in(source.name, entry) for entry in RECEIVE_THEIR_MAKER):
+        return
+    for node in ast.walk(source.tree):
+        match node:
+            case ast.Call(func=ast.Name(id=name)) if name.lstrip("_")[:1].isupper():
+                given = (*node.args, *(keyword.value for keyword in node.keywords))
+                if any(isinstance(one, ast.Name) and one.id == "self" for one in given):
+                    yield source.at(node, f"{name} receives self; pass only what it uses")
+            case _:
+                pass
+
+
+def docstrings_name_their_subject(source: Source) -> Iterator[str]:
+    for node in ast.walk(source.tree):
+        match node:
+            case ast.Expr(value=ast.Constant(value=str(text))) if VAGUE_OPENING.match(text):
+                yield source.at(
+                    node, f"begins with {text[:20]!r}; name the thing, then say what it does"
+                )
+            case _:
+                pass
+
+
+def the_top_level_works_without_a_cluster(source: Source) -> Iterator[str]:
+    if source.name != "cache" and not any(_is_in(source.name, entry) for entry in USE_THE_CLUSTER):
+        for node, module, _ in _imports(source):
+            if _is_in(module, "cache.cluster"):
+                yield source.at(node, f"imports {module}; move what is needed out of cache.cluster")
+
+
+def check_import_circles(sources: Mapping[str, Source]) -> None:
+    """Raise `CycleError` with a circle. Imports in functions and under `TYPE_CHECKING` count."""
+    graph = {
+        source.name: [
+            f"{module}.{name}" if f"{module}.{name}" in sources else module
+            for _, module, name in _imports(source)
+        ]
+        for source in sources.values()
+    }
+    TopologicalSorter(graph).prepare()
 
 
 def pure_modules_do_no_io(source: Source) -> Iterator[str]:
@@ -318,6 +388,9 @@ def no_test_sleeps(source: Source) -> Iterator[str]:
 Rule = Callable[[Source], Iterator[str]]
 
 LIBRARY_RULES: Final[tuple[Rule, ...]] = (
+    constructors_do_not_receive_their_maker,
+    docstrings_name_their_subject,
+    the_top_level_works_without_a_cluster,
     pure_modules_do_no_io,
     tasks_are_owned,
     functions_are_short,
@@ -349,6 +422,9 @@ def test_tests_keep_the_rule(rule: Rule) -> None:
 LONG_FUNCTION: Final = "def f():\n    '''One\n    line.'''\n" + "    x = 1\n" * FUNCTION_LINES_MAX
 
 PLANTED: Final[tuple[tuple[Rule, str, str], ...]] = (
+    (constructors_do_not_receive_their_maker, "cache.cluster.node", "Sender(service=self)"),
+    (docstrings_name_their_subject, "cache.errors", "x = 1\n'What is told.'"),
+    (the_top_level_works_without_a_cluster, "cache.errors", "from cache.cluster import ids"),
     (pure_modules_do_no_io, "cache.cluster.hlc", "import time"),
     (pure_modules_do_no_io, "cache.cluster.hlc", "from random import random"),
     (pure_modules_do_no_io, "cache.cluster.wire.frames", "async def f(): pass"),
@@ -368,6 +444,35 @@ PLANTED: Final[tuple[tuple[Rule, str, str], ...]] = (
 def test_rule_reports_a_planted_violation(rule: Rule, name: str, text: str) -> None:
     """A rule that cannot fail is a defect."""
     assert list(rule(Source(name, text)))
+
+
+def test_imports_form_no_circle() -> None:
+    check_import_circles(LIBRARY)
+
+
+def test_a_planted_import_circle_is_reported() -> None:
+    texts = {"a": "if TYPE_CHECKING:\n from b import B", "b": "def f():\n import a"}
+
+    with pytest.raises(CycleError):
+        check_import_circles({name: Source(name, text) for name, text in texts.items()})
+
+
+def test_public_classes_of_the_cluster_have_unique_names() -> None:
+    names = Counter(
+        node.name
+        for source in LIBRARY.values()
+        if _is_in(source.name, "cache.cluster")
+        for node in source.tree.body
+        if isinstance(node, ast.ClassDef) and not node.name.startswith("_")
+    )
+
+    assert [] == [name for name, count in names.items() if count > 1]
+
+
+def test_the_tables_name_modules_that_exist() -> None:
+    tables = (*PURE, *TASK_MAKERS, *RECEIVE_THEIR_MAKER, *USE_THE_CLUSTER)
+
+    assert [] == [name for name in tables if name not in LIBRARY]
 
 
 def test_rule_reports_code_in_a_package() -> None:
