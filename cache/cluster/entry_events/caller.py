@@ -93,7 +93,7 @@ class EntryEvents:
             map. A slower reader gets an upper bound of how many it missed. If an owner dies, the reader
             gets `count=None`: it may have missed some. A graceful leave can have the same result.
             With `after=…` delivery is at least once: a few events may repeat.
-        Tested by: tests/integration/structures/test_entry_events.py, tests/unit/cluster/entry_events/test_log.py.
+        Tested by: test_entry_events.py, tests/unit/cluster/entry_events/test_log.py.
     """
 
     def __init__(

@@ -78,7 +78,7 @@ class ReliableTopic:
             replica knows of them, and may include some whose publish never succeeded. Loss is not counted if
             every replica of the partition died (counter `partitions.lost`), or if the subscriber is 256
             changes of owner behind.
-        Tested by: tests/integration/structures/test_reliable_topics.py, tests/unit/cluster/topics/test_ring.py.
+        Tested by: test_reliable_topics.py, tests/unit/cluster/topics/test_ring.py.
     """
 
     def __init__(

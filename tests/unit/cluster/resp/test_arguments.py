@@ -1,4 +1,4 @@
-"""Options of commands; the errors are compared with Redis's in tests/integration/servers/test_resp_parity.py."""
+"""Options of commands; the errors are compared with Redis's in test_resp_parity.py."""
 
 from __future__ import annotations
 

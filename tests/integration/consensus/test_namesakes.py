@@ -12,8 +12,6 @@ from cache.errors import CacheError, StorageMismatchError
 from cache.testing import TestCluster, run_cluster
 from tests.integration.counting import Counter, add_many, consensus_test, leader_of, voters_of
 
-pytestmark = pytest.mark.consensus
-
 
 @pytest.mark.sim
 @pytest.mark.parametrize("size", [1, 3])
