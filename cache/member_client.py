@@ -16,13 +16,14 @@ from typing import Any, Final, Self, TypeVar
 import msgpack
 
 from cache.clock import SystemClock
+from cache.cluster.client.messages import Call, Called, Drain, Inspect, Inspected
 from cache.cluster.config import ClusterConfig, Secret, TlsConfig
 from cache.cluster.ids import Address
 from cache.cluster.scope import Scope
 from cache.cluster.transport.base import Transport
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.transport.sockets import SocketTransport
-from cache.cluster.wire.messages import Call, Called, Drain, Inspect, Inspected, Request
+from cache.cluster.wire.registry import Request
 from cache.errors import CodecError, RemoteProtocolError
 from cache.metrics import Metrics
 

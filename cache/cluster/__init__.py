@@ -49,17 +49,15 @@ from cache.cluster.partitions.table import Row, Table
 from cache.cluster.queries.conditions import AtLeast, AtMost, Between, LessThan, MoreThan
 from cache.cluster.raft.status import GroupInfo
 from cache.cluster.replication.merges import MergeReport
-from cache.cluster.topics import (
+from cache.cluster.topics.caller import (
     BEGINNING,
     ReliableMessage,
     ReliableSubscription,
     ReliableTopic,
-    Subscription,
-    Topic,
-    TopicCounts,
-    TopicMessage,
-    TopicPattern,
 )
+from cache.cluster.topics.service import TopicCounts
+from cache.cluster.topics.subscription import Subscription, TopicMessage
+from cache.cluster.topics.topic import Topic, TopicPattern
 
 __all__ = [
     "BEGINNING",

@@ -16,10 +16,10 @@ from cache.cluster.discovery.finder import Finder
 from cache.cluster.dumps.service import Dumps
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.maps.owner import MapOwner
+from cache.cluster.membership.messages import StreamPing
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService
-from cache.cluster.wire.messages import StreamPing
 from cache.errors import CacheError
 
 logger = logging.getLogger(__name__)

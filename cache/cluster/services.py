@@ -26,6 +26,7 @@ from cache.cluster.locks.owner import LockService
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.maps.gateway import Gateway
 from cache.cluster.maps.map import DistributedMap
+from cache.cluster.maps.messages import ClearEntries, InvalidateTags
 from cache.cluster.maps.open_maps import OpenMaps
 from cache.cluster.maps.owner import MapOwner
 from cache.cluster.maps.removals import Removals
@@ -56,7 +57,6 @@ from cache.cluster.topics.owner import TopicOwner
 from cache.cluster.topics.service import TopicService
 from cache.cluster.transport.base import Transport
 from cache.cluster.transport.rpc import RpcEndpoint
-from cache.cluster.wire.messages import ClearEntries, InvalidateTags
 from cache.metrics import Metrics
 
 if TYPE_CHECKING:

@@ -12,11 +12,12 @@ from typing import Final
 
 from cache.cluster.agreed_time import AgreedClock, Readings, distance
 from cache.cluster.ids import MemberId
+from cache.cluster.membership.messages import ClocksCompared, CompareClocks
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.service import PartitionService
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
-from cache.cluster.wire.messages import ClocksCompared, CompareClocks, Reply
+from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError
 from cache.metrics import Metrics
 

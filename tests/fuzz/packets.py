@@ -11,12 +11,12 @@ import msgspec
 
 from cache.cluster.config import ClusterConfig, LimitsConfig
 from cache.cluster.ids import Address, MemberId
+from cache.cluster.membership.messages import MemberRecord
 from cache.cluster.membership.outputs import Exchanged
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.scope import Scope
 from cache.cluster.transport import sockets
 from cache.cluster.transport.rpc import RpcEndpoint
-from cache.cluster.wire.messages import MemberRecord
 from cache.cluster.wire.packets import HEADER_BYTES, MAC_BYTES, Drop
 from cache.metrics import Metrics
 from tests.fuzz import seeds

@@ -8,11 +8,12 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from cache.cluster.partitions.messages import PushTable, TableChanges, TableRecord
 from cache.cluster.partitions.table import EPOCH_MAX, VERSION_MAX, Table
 from cache.cluster.replication.entries import from_record, to_record
+from cache.cluster.replication.messages import EntryRecord
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.wire.encoding import encode_message
-from cache.cluster.wire.messages import EntryRecord, PushTable, TableChanges, TableRecord
 from cache.errors import RemoteProtocolError
 from tests.fuzz import seeds
 from tests.fuzz.base import Target, expect

@@ -13,23 +13,17 @@ from typing import Any, Final, get_args, get_origin
 
 import msgspec
 
+from cache.cluster.maps.messages import Many, Set, SetMany, Value
+from cache.cluster.membership.messages import MemberRecord
+from cache.cluster.partitions.messages import RowRecord, TableChanges, TableId, TableRecord
+from cache.cluster.replication.messages import CopyEntries, EntryRecord
 from cache.cluster.transport.handshake import Handshake, Side, derive_key, new_hello
-from cache.cluster.wire import frames, messages
+from cache.cluster.transport.messages import Hello
+from cache.cluster.wire import frames
 from cache.cluster.wire.detached import DETACHED_BYTES_MIN
 from cache.cluster.wire.frames import encode_frame
-from cache.cluster.wire.messages import (
-    CopyEntries,
-    EntryRecord,
-    Hello,
-    Many,
-    MemberRecord,
-    Set,
-    SetMany,
-    TableChanges,
-    TableRecord,
-    Value,
-)
 from cache.cluster.wire.packets import MemberUpdate, Packet, PacketCodec, Part
+from cache.cluster.wire.registry import Greeting, Notice, Reply, Request
 
 CLUSTER: Final = "fuzzed"
 SECRET: Final = "a secret of the fuzzed cluster"
@@ -45,10 +39,10 @@ TEXTS: Final = ("m", "", LOCAL_ID, *IDS, *ADDRESSES, "status")
 BYTES: Final = (b"", b"key", b"\x81\xa3key\x01", b"\x00" * 16)
 FLOATS: Final = (-1.0, 0.0, 1.5, 60.0)
 
-REQUESTS: Final[tuple[type, ...]] = get_args(messages.Request)
-REPLIES: Final[tuple[type, ...]] = get_args(messages.Reply)
-NOTICES: Final[tuple[type, ...]] = get_args(messages.Notice)
-GREETINGS: Final[tuple[type, ...]] = get_args(messages.Greeting)
+REQUESTS: Final[tuple[type, ...]] = get_args(Request)
+REPLIES: Final[tuple[type, ...]] = get_args(Reply)
+NOTICES: Final[tuple[type, ...]] = get_args(Notice)
+GREETINGS: Final[tuple[type, ...]] = get_args(Greeting)
 PARTS: Final[tuple[type, ...]] = get_args(Part)
 
 
@@ -234,17 +228,17 @@ def greetings(one: Handshake, two: Handshake) -> bytes:
 def a_table() -> TableRecord:
     """Return a table of eight partitions."""
     return TableRecord(
-        id=messages.TableId(3, IDS[0]),
-        ancestors=[messages.TableId(2, IDS[0]), messages.TableId(1, IDS[1])],
+        id=TableId(3, IDS[0]),
+        ancestors=[TableId(2, IDS[0]), TableId(1, IDS[1])],
         members=list(IDS),
         addresses=list(ADDRESSES),
-        rows=[messages.RowRecord(5, [n % 4, (n + 1) % 4], [(n + 2) % 4], 0) for n in range(8)],
+        rows=[RowRecord(5, [n % 4, (n + 1) % 4], [(n + 2) % 4], 0) for n in range(8)],
     )
 
 
 def tables(rng: Random) -> list[bytes]:
     """Return tables of eight partitions."""
-    empty = TableRecord(messages.TableId(0, ""), [], [], [], [messages.RowRecord(0, [], [], 0)] * 8)
+    empty = TableRecord(TableId(0, ""), [], [], [], [RowRecord(0, [], [], 0)] * 8)
     made = [a_table(), empty, *(example(TableRecord, rng) for _ in range(16))]
     return [msgspec.msgpack.encode(table) for table in made]
 
@@ -254,8 +248,8 @@ def table_changes(rng: Random) -> list[bytes]:
     base, made = a_table(), []
     for _ in range(16):
         places = sorted(rng.sample(range(8), rng.randrange(9)))
-        rows = [messages.RowRecord(6, [n % 3, 3], [], rng.choice((0, 4))) for n in places]
-        table = msgspec.structs.replace(base, id=messages.TableId(4, IDS[0]), rows=rows)
+        rows = [RowRecord(6, [n % 3, 3], [], rng.choice((0, 4))) for n in places]
+        table = msgspec.structs.replace(base, id=TableId(4, IDS[0]), rows=rows)
         made.append(TableChanges(base.id, places, table))
     return [msgspec.msgpack.encode(changes) for changes in made]
 

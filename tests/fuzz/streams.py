@@ -8,6 +8,8 @@ from random import Random
 
 from cache.cluster.config import KIB, LimitsConfig
 from cache.cluster.ids import Address
+from cache.cluster.maps.messages import Get
+from cache.cluster.raft.messages import RaftNotice
 from cache.cluster.scope import Scope
 from cache.cluster.transport.backlog import Backlog
 from cache.cluster.transport.connection import Connection, ConnectionContext
@@ -23,7 +25,8 @@ from cache.cluster.wire.encoding import (
     decode_request,
 )
 from cache.cluster.wire.frames import FrameParser, encode_frame
-from cache.cluster.wire.messages import Done, Get, RaftNotice, Reply
+from cache.cluster.wire.messages import Done
+from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, RemoteProtocolError, UnavailableError
 from cache.metrics import Metrics
 from tests.fuzz import seeds

@@ -13,10 +13,11 @@ from typing import Final
 import msgspec
 import pytest
 
+from cache.cluster.replication.messages import EntryRecord
 from cache.cluster.transport.handshake import Handshake, Side, derive_key
 from cache.cluster.wire import frames
 from cache.cluster.wire.frames import encode_frame
-from cache.cluster.wire.messages import NEVER, EntryRecord
+from cache.cluster.wire.messages import NEVER
 from cache.cluster.wire.packets import HEADER_BYTES, MemberUpdate, Packet, PacketCodec
 from tests.fuzz import seeds
 from tests.fuzz.base import Target, Violation

@@ -17,8 +17,10 @@ CALLER: Final = "cluster/consistent/caller.py"
 
 FOUNDING_TESTS: Final = "tests/unit/cluster/raft/test_founding.py"
 VOTERS_TESTS: Final = "tests/unit/cluster/raft/test_voters.py"
-TORN: Final = "tests/integration/consensus/test_founding.py::"
+TORN: Final = (
+    "tests/integration/consensus/test_founding.py::"
     "test_cuts_during_the_founding_never_make_two_groups[5]"
+)
 
 
 def _nodes(name: str) -> str:

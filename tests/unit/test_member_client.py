@@ -11,12 +11,13 @@ import msgpack
 import pytest
 
 from cache.clock import SystemClock
+from cache.cluster.client.messages import Call, Called, Drain, Inspect, Inspected
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.transport.sockets import SocketTransport
-from cache.cluster.wire.messages import Call, Called, Drain, Inspect, Inspected, Reply
+from cache.cluster.wire.registry import Reply
 from cache.errors import (
     CodecError,
     ConfigError,

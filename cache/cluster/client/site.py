@@ -16,9 +16,11 @@ from typing import Final
 
 from cache.clock import Clock
 from cache.cluster.client.following import follow
+from cache.cluster.client.messages import ClusterView, FetchView
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.loop_guard import LoopGuard
+from cache.cluster.partitions.messages import TableId
 from cache.cluster.partitions.table import Table, empty_table
 from cache.cluster.replication.owned import Validity
 from cache.cluster.replication.recent import RecentReads
@@ -26,7 +28,6 @@ from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.usage import MapUsage
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import RpcEndpoint
-from cache.cluster.wire.messages import ClusterView, FetchView, TableId
 from cache.errors import (
     CacheError,
     ClosedError,

@@ -22,17 +22,18 @@ from cache.cluster.raft.calls import Outcome
 from cache.cluster.raft.founding import NO_GROUP
 from cache.cluster.raft.group_replica import GroupReplica
 from cache.cluster.raft.host import RaftHost
-from cache.cluster.raft.messages import Kind, ReplicaId
-from cache.cluster.raft.reports import why_not
-from cache.cluster.scope import Scope
-from cache.cluster.transport.rpc import RpcEndpoint
-from cache.cluster.wire.messages import (
+from cache.cluster.raft.messages import (
     CallGroup,
     FindGroup,
     GroupAnswer,
     GroupView,
+    Kind,
     QueryGroup,
+    ReplicaId,
 )
+from cache.cluster.raft.reports import why_not
+from cache.cluster.scope import Scope
+from cache.cluster.transport.rpc import RpcEndpoint
 from cache.errors import (
     CacheError,
     ClosedError,

@@ -48,6 +48,7 @@ from cache.cluster.dumps.file import (
     is_dump,
     records,
 )
+from cache.cluster.dumps.messages import FetchProgress, StartProgress
 from cache.cluster.dumps.rules import (
     UNSETTLED,
     DeleteHistory,
@@ -64,19 +65,14 @@ from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.table import epoch_of
 from cache.cluster.replication.chunks import Cutter
 from cache.cluster.replication.entries import entries_of, for_each
+from cache.cluster.replication.messages import EntryRecord, OperationRecord
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.base import StreamPaths
 from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import (
-    NEVER,
-    EntryRecord,
-    FetchProgress,
-    OperationRecord,
-    Reply,
-    StartProgress,
-)
+from cache.cluster.wire.messages import NEVER
+from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, ConfigError
 from cache.forks import watch
 from cache.metrics import Metrics

@@ -23,9 +23,10 @@ import msgpack
 
 from cache.cluster.cluster_events import EventsMissed
 from cache.cluster.entry_events.log import EVENT_BEGINS
+from cache.cluster.entry_events.messages import EntryChanges, WatchEntries
 from cache.cluster.ids import MemberId
 from cache.cluster.routing.access import MapAccess
-from cache.cluster.wire.messages import EntryChanges, Reply, WatchEntries
+from cache.cluster.wire.registry import Reply
 from cache.codec import decode_key
 from cache.errors import CacheError, ClosedError, ConfigError
 from cache.keys import Key

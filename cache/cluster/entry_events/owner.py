@@ -10,6 +10,7 @@ from random import Random
 from typing import Final
 
 from cache.cluster.entry_events.log import EVENT_BEGINS, EventLog, LoggedChange, changes_of
+from cache.cluster.entry_events.messages import EntryChanges, WatchEntries
 from cache.cluster.owner.answers import Answer, Handler
 from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.long_poll import LongPoll
@@ -17,7 +18,7 @@ from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import EntryChanges, Reply, WatchEntries
+from cache.cluster.wire.registry import Reply
 from cache.errors import OverloadedError
 from cache.metrics import Metrics
 

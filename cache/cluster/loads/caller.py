@@ -14,13 +14,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from cache.cluster.loads.owner import WAIT_SECONDS
-from cache.cluster.owner.operations import wire_ttl
-from cache.cluster.owner.remote_errors import pack_error, unpack_error
-from cache.cluster.routing.access import MapAccess
-from cache.cluster.routing.router import READ_PATIENCE, Router
-from cache.cluster.routing.state import MapState
-from cache.cluster.wire.messages import (
+from cache.cluster.loads.messages import (
     LOAD_FAILED,
     LOAD_PRESENT,
     LOAD_YOURS,
@@ -29,11 +23,17 @@ from cache.cluster.wire.messages import (
     LOADED_PASS,
     LOADED_STORE,
     BeginLoad,
-    Done,
     EndLoad,
     LoadTurn,
     RenewLoad,
 )
+from cache.cluster.loads.owner import WAIT_SECONDS
+from cache.cluster.owner.operations import wire_ttl
+from cache.cluster.owner.remote_errors import pack_error, unpack_error
+from cache.cluster.routing.access import MapAccess
+from cache.cluster.routing.router import READ_PATIENCE, Router
+from cache.cluster.routing.state import MapState
+from cache.cluster.wire.messages import Done
 from cache.errors import (
     CacheError,
     IndeterminateError,

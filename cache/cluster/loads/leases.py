@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from cache.cluster.wire.messages import LOAD_BUSY
+from cache.cluster.loads.messages import LOAD_BUSY
 
 LEASE_SECONDS: Final = 10.0
 """Seconds without a renewal after which a lease expires. A loader that blocks its loop cannot renew."""

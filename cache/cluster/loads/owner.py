@@ -8,13 +8,7 @@ from typing import Final
 
 from cache.cluster.ids import MemberId
 from cache.cluster.loads.leases import Lease, LeaseKey, Leases
-from cache.cluster.owner.answers import Answer, Handler, after
-from cache.cluster.owner.long_poll import LongPoll
-from cache.cluster.owner.writes import Writes
-from cache.cluster.replication.ownership import Ownership
-from cache.cluster.replication.service import ReplicationService
-from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import (
+from cache.cluster.loads.messages import (
     LOAD_BUSY,
     LOAD_FAILED,
     LOAD_PRESENT,
@@ -23,12 +17,18 @@ from cache.cluster.wire.messages import (
     LOADED_NOTHING,
     LOADED_PASS,
     BeginLoad,
-    Done,
     EndLoad,
     LoadTurn,
     RenewLoad,
-    Reply,
 )
+from cache.cluster.owner.answers import Answer, Handler, after
+from cache.cluster.owner.long_poll import LongPoll
+from cache.cluster.owner.writes import Writes
+from cache.cluster.replication.ownership import Ownership
+from cache.cluster.replication.service import ReplicationService
+from cache.cluster.transport.rpc import Peer
+from cache.cluster.wire.messages import Done
+from cache.cluster.wire.registry import Reply
 from cache.codec import tags_of
 from cache.metrics import Metrics
 

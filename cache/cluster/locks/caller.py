@@ -13,8 +13,7 @@ import math
 from types import TracebackType
 from typing import Final, Self
 
-from cache.cluster.routing.access import MapAccess
-from cache.cluster.wire.messages import (
+from cache.cluster.locks.messages import (
     LOCK_FREE,
     LOCK_FULL,
     LOCK_HELD,
@@ -24,6 +23,7 @@ from cache.cluster.wire.messages import (
     ReleaseLock,
     RenewLock,
 )
+from cache.cluster.routing.access import MapAccess
 from cache.errors import (
     CacheError,
     ConfigError,

@@ -23,31 +23,31 @@ from typing import Any, Final
 
 from cache.cluster.config.maps import HIDDEN
 from cache.cluster.ids import MemberId
+from cache.cluster.locks.messages import (
+    LOCK_BUSY,
+    LOCK_FREE,
+    LOCK_FULL,
+    LOCK_HELD,
+    LOCK_LOST,
+    AcquireLock,
+    CheckLock,
+    LockTurn,
+    ReleaseLock,
+    RenewLock,
+)
 from cache.cluster.locks.queues import PLACE_SECONDS, LockKey, LockQueues, Waiter
 from cache.cluster.owner.answers import Answer, Handler
 from cache.cluster.owner.long_poll import LongPoll
 from cache.cluster.owner.writes import Writes
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Change, Ownership
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.transit import TRANSIT_MAX
 from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import (
-    LOCK_BUSY,
-    LOCK_FREE,
-    LOCK_FULL,
-    LOCK_HELD,
-    LOCK_LOST,
-    OPERATION_MAX,
-    AcquireLock,
-    CheckLock,
-    LockTurn,
-    OperationRecord,
-    ReleaseLock,
-    RenewLock,
-    Reply,
-)
+from cache.cluster.wire.messages import OPERATION_MAX
+from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, NotOwnerError
 from cache.metrics import Metrics
 

@@ -6,21 +6,16 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, Final, Generic, TypeVar, cast
 
 from cache.cluster.config.maps import HIDDEN
+from cache.cluster.maps.messages import ClearEntries, CountEntries, InvalidateTags
 from cache.cluster.owner.builtin import ADD_INDEX, REMOVE_INDEX
 from cache.cluster.queries.conditions import conditions_of
+from cache.cluster.queries.messages import FindEntries, ScanEntries
 from cache.cluster.queries.owner import PAGE_MAX
 from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.fan_out import FanOut
 from cache.cluster.routing.state import MapState
 from cache.cluster.routing.updates import Updates
-from cache.cluster.wire.messages import (
-    NEVER,
-    ClearEntries,
-    CountEntries,
-    FindEntries,
-    InvalidateTags,
-    ScanEntries,
-)
+from cache.cluster.wire.messages import NEVER
 from cache.codec import decode_key, decode_value
 from cache.durations import DEFAULT
 from cache.errors import ConfigError

@@ -12,14 +12,7 @@ from typing import Any, Final
 
 import msgpack
 
-from cache.cluster.config import ClusterConfig
-from cache.cluster.ids import MemberId
-from cache.cluster.maps.map import DistributedMap
-from cache.cluster.partitions.service import PartitionService
-from cache.cluster.partitions.table import Table, TableVersion
-from cache.cluster.routing.site import Site
-from cache.cluster.transport.rpc import Peer, RpcEndpoint
-from cache.cluster.wire.messages import (
+from cache.cluster.client.messages import (
     Call,
     Called,
     ClusterView,
@@ -27,9 +20,16 @@ from cache.cluster.wire.messages import (
     FetchView,
     Inspect,
     Inspected,
-    Reply,
-    TableRecord,
 )
+from cache.cluster.config import ClusterConfig
+from cache.cluster.ids import MemberId
+from cache.cluster.maps.map import DistributedMap
+from cache.cluster.partitions.messages import TableRecord
+from cache.cluster.partitions.service import PartitionService
+from cache.cluster.partitions.table import Table, TableVersion
+from cache.cluster.routing.site import Site
+from cache.cluster.transport.rpc import Peer, RpcEndpoint
+from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, CodecError, RemoteProtocolError, UnavailableError
 
 METHODS: Final = (

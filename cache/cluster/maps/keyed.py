@@ -9,11 +9,7 @@ from typing import Any, TypeVar, cast, overload
 
 from cache.cluster.hlc import made_at
 from cache.cluster.loads.caller import Loader
-from cache.cluster.replication.owned import OwnedReads
-from cache.cluster.routing.access import MapAccess
-from cache.cluster.routing.state import MapState
-from cache.cluster.routing.updates import Updates, condition_of, format_version, if_equal
-from cache.cluster.wire.messages import (
+from cache.cluster.maps.messages import (
     MODIFY_ADD,
     MODIFY_DELETE,
     MODIFY_INCREMENT,
@@ -21,12 +17,16 @@ from cache.cluster.wire.messages import (
     MODIFY_POP,
     MODIFY_REPLACE,
     MODIFY_TOUCH,
-    NEVER,
     Found,
     GetEntry,
     Remaining,
     TimeToLive,
 )
+from cache.cluster.replication.owned import OwnedReads
+from cache.cluster.routing.access import MapAccess
+from cache.cluster.routing.state import MapState
+from cache.cluster.routing.updates import Updates, condition_of, format_version, if_equal
+from cache.cluster.wire.messages import NEVER
 from cache.codec import decode_value
 from cache.durations import DEFAULT
 from cache.flights import Factory

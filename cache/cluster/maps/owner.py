@@ -13,6 +13,28 @@ from functools import partial
 from typing import Any, Final
 
 from cache.cluster.loads.leases import Leases
+from cache.cluster.maps.messages import (
+    MODIFY_DELETE,
+    MODIFY_POP,
+    Counted,
+    CountEntries,
+    DeleteMany,
+    Execute,
+    Found,
+    Get,
+    GetEntry,
+    GetMany,
+    Many,
+    Modify,
+    Pipelined,
+    PipelineReplies,
+    Raised,
+    Remaining,
+    Set,
+    SetMany,
+    TimeToLive,
+    Value,
+)
 from cache.cluster.near.owner import NearOwner
 from cache.cluster.owner.answers import (
     Answer,
@@ -37,6 +59,7 @@ from cache.cluster.owner.quorum import read_quorum
 from cache.cluster.owner.writes import Writes
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
@@ -48,33 +71,8 @@ from cache.cluster.stores.through import Decision, WriteThrough
 from cache.cluster.transport.failures import exception_to_failure, failure_to_exception
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.encoding import decode_request, encode_message
-from cache.cluster.wire.messages import (
-    MODIFY_DELETE,
-    MODIFY_POP,
-    NEVER,
-    Counted,
-    CountEntries,
-    DeleteMany,
-    Done,
-    Execute,
-    Failure,
-    Found,
-    Get,
-    GetEntry,
-    GetMany,
-    Many,
-    Modify,
-    OperationRecord,
-    Pipelined,
-    PipelineReplies,
-    Raised,
-    Remaining,
-    Reply,
-    Set,
-    SetMany,
-    TimeToLive,
-    Value,
-)
+from cache.cluster.wire.messages import NEVER, Done, Failure
+from cache.cluster.wire.registry import Reply
 from cache.errors import (
     CacheError,
     IndeterminateError,

@@ -15,26 +15,25 @@ import msgspec
 
 from cache.cluster.ids import MemberId
 from cache.cluster.maps.keyed import KeyOperations
+from cache.cluster.maps.messages import (
+    MODIFY_NOTHING,
+    Execute,
+    Get,
+    Modify,
+    Pipelined,
+    PipelineReplies,
+    Set,
+    TimeToLive,
+    Value,
+)
 from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.outcomes import BATCH_SHARE, each, raise_failed, uncertain
 from cache.cluster.routing.router import RETRIED, Router
 from cache.cluster.routing.state import MapState
 from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.wire.encoding import decode_reply, encode_message
-from cache.cluster.wire.messages import (
-    MODIFY_NOTHING,
-    NEVER,
-    Execute,
-    Failure,
-    Get,
-    Modify,
-    Pipelined,
-    PipelineReplies,
-    Reply,
-    Set,
-    TimeToLive,
-    Value,
-)
+from cache.cluster.wire.messages import NEVER, Failure
+from cache.cluster.wire.registry import Reply
 from cache.durations import DEFAULT
 from cache.errors import CacheError, ClosedError, IndeterminateError, UnavailableError
 from cache.keys import Key, Ttl

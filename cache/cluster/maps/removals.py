@@ -15,23 +15,18 @@ from typing import Final, NamedTuple
 from cache.cluster.entry_events.owner import EventOwner
 from cache.cluster.hlc import is_before
 from cache.cluster.loads.leases import Leases
+from cache.cluster.maps.messages import ClearEntries, Counted, InvalidateTags
 from cache.cluster.owner.answers import outcomes
 from cache.cluster.owner.writes import Writes
+from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Change, Ownership
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.stores import Stores
 from cache.cluster.stores.through import Decided, WriteThrough
 from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import (
-    ClearEntries,
-    Counted,
-    Done,
-    Failure,
-    InvalidateTags,
-    OperationRecord,
-    Reply,
-)
+from cache.cluster.wire.messages import Done, Failure
+from cache.cluster.wire.registry import Reply
 from cache.errors import NotOwnerError, RejectedError
 
 BATCH: Final = 256

@@ -27,9 +27,9 @@ from cache.cluster.membership.members import (
     member_from_record,
     supersedes,
 )
+from cache.cluster.membership.messages import MemberRecord
 from cache.cluster.membership.outputs import MembersChanged, Noted, Output, SendPacket
 from cache.cluster.membership.suspicion import Awareness, Suspicion, suspicion_timeout
-from cache.cluster.wire.messages import MemberRecord
 from cache.cluster.wire.packets import MemberUpdate, PacketCodec, Part
 
 SMALL_CLUSTER: Final = 8

@@ -18,7 +18,7 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from cache.cluster.ids import STORE_DIGITS, Address, MemberId, member_name
-from cache.cluster.wire.messages import MemberRecord
+from cache.cluster.membership.messages import MemberRecord
 
 SENIORITY_MAX: Final = 2**62
 """Highest valid seniority. Members that join after it is reached share it, and are ordered by id."""

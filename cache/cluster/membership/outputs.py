@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from cache.cluster.ids import Address, MemberId
-from cache.cluster.wire.messages import MemberRecord
+from cache.cluster.membership.messages import MemberRecord
 from cache.cluster.wire.packets import Packet, Part
 
 

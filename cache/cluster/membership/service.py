@@ -18,6 +18,14 @@ from cache.cluster.driver import Driver
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.lag import to_tenths
 from cache.cluster.membership.members import SENIORITY_MAX, Member, MemberState, member_from_record
+from cache.cluster.membership.messages import (
+    CompareMembers,
+    Looking,
+    MemberRecord,
+    MembersCompared,
+    PushPull,
+    StreamPing,
+)
 from cache.cluster.membership.outputs import (
     Event,
     Exchanged,
@@ -36,17 +44,9 @@ from cache.cluster.membership.swim import Swim
 from cache.cluster.scope import Scope
 from cache.cluster.transport.base import Transport
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
-from cache.cluster.wire.messages import (
-    CompareMembers,
-    Done,
-    Looking,
-    MemberRecord,
-    MembersCompared,
-    PushPull,
-    Reply,
-    StreamPing,
-)
+from cache.cluster.wire.messages import Done
 from cache.cluster.wire.packets import Drop, MemberUpdate, Packet, PacketCodec, Part
+from cache.cluster.wire.registry import Reply
 from cache.errors import (
     CacheError,
     IndeterminateError,

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final
 
 from cache.cluster.near.copies import MapCopies, NearCopies, Source
+from cache.cluster.near.messages import GetNear, NearChanges, NearPoll, NearValue
 from cache.cluster.near.settings import NearCache
 from cache.cluster.partitions.table import Table
 from cache.cluster.routing.access import NearReads
@@ -18,7 +19,6 @@ from cache.cluster.routing.batches import Batches
 from cache.cluster.routing.columns import Columns
 from cache.cluster.routing.router import Router
 from cache.cluster.scope import Scope
-from cache.cluster.wire.messages import GetNear, NearChanges, NearPoll, NearValue
 from cache.errors import CacheError, ConfigError
 from cache.keys import K
 from cache.metrics import Metrics

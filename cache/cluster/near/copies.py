@@ -30,23 +30,21 @@ from random import Random
 from typing import Final, NamedTuple
 
 from cache.cluster.ids import MemberId
-from cache.cluster.near.journal import digest_of
-from cache.cluster.near.settings import NearCache
-from cache.cluster.partitions.table import map_seed
-from cache.cluster.wire.messages import (
-    NEAR_ALL,
-    NEVER,
+from cache.cluster.loads.messages import EndLoad
+from cache.cluster.maps.messages import (
     ClearEntries,
     DeleteMany,
-    EndLoad,
     Execute,
     InvalidateTags,
     Modify,
-    NearChanges,
-    NearValue,
     Set,
     SetMany,
 )
+from cache.cluster.near.journal import digest_of
+from cache.cluster.near.messages import NEAR_ALL, NearChanges, NearValue
+from cache.cluster.near.settings import NearCache
+from cache.cluster.partitions.table import map_seed
+from cache.cluster.wire.messages import NEVER
 from cache.codec import tags_of
 from cache.errors import CodecError
 from cache.keys import Key

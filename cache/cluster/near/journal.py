@@ -19,8 +19,8 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
+from cache.cluster.near.messages import NEAR_ALL, NEAR_CHANGES_MAX
 from cache.cluster.partitions.table import map_seed
-from cache.cluster.wire.messages import NEAR_ALL, NEAR_CHANGES_MAX
 
 LENGTH: Final = 4096
 """Changes to keep: approximately 0.25 MB, or a tenth of a second at one member's highest write rate."""

@@ -12,6 +12,7 @@ from random import Random
 from typing import Final
 
 from cache.cluster.near.journal import LENGTH, Journal
+from cache.cluster.near.messages import GetNear, NearChanges, NearPoll, NearValue
 from cache.cluster.owner.answers import Answer, Handler
 from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.long_poll import LongPoll
@@ -19,7 +20,8 @@ from cache.cluster.replication.entries import EXPIRED, Entry
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import NEVER, GetNear, NearChanges, NearPoll, NearValue, Reply
+from cache.cluster.wire.messages import NEVER
+from cache.cluster.wire.registry import Reply
 from cache.errors import NotOwnerError
 from cache.metrics import Metrics
 

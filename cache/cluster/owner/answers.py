@@ -6,11 +6,13 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
+from cache.cluster.maps.messages import Outcomes, Value
 from cache.cluster.replication.commits import Written
 from cache.cluster.replication.ownership import Pending, PendingWrite
 from cache.cluster.transport.failures import exception_to_failure
 from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import Failure, Outcomes, Reply, Value
+from cache.cluster.wire.messages import Failure
+from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, OperationTimeoutError
 
 Answer = Reply | Awaitable[Reply]

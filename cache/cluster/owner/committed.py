@@ -11,20 +11,13 @@ from collections.abc import Awaitable
 from functools import partial
 from typing import Final
 
+from cache.cluster.loads.messages import BeginLoad
+from cache.cluster.maps.messages import Execute, Get, GetEntry, GetMany, Modify, TimeToLive
 from cache.cluster.owner.answers import Answer, Handler, after
 from cache.cluster.replication.ownership import Pending
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import (
-    BeginLoad,
-    Execute,
-    Get,
-    GetEntry,
-    GetMany,
-    Modify,
-    Reply,
-    TimeToLive,
-)
+from cache.cluster.wire.registry import Reply
 from cache.errors import UnavailableError, WrongTypeError
 
 Reading = Get | GetMany | GetEntry | TimeToLive | BeginLoad | Modify | Execute

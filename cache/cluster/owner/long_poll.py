@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from cache.cluster.wire.messages import Reply
+from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError
 
 

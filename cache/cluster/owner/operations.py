@@ -11,11 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from cache.cluster.hlc import loaded_above
-from cache.cluster.replication.entries import Entry
-from cache.cluster.replication.replica import PartitionReplica
-from cache.cluster.wire.encoding import decode_reply, encode_message
-from cache.cluster.wire.messages import (
-    ENDLESS,
+from cache.cluster.maps.messages import (
     MODIFY_ADD,
     MODIFY_DELETE,
     MODIFY_INCREMENT,
@@ -24,12 +20,14 @@ from cache.cluster.wire.messages import (
     MODIFY_POP,
     MODIFY_REPLACE,
     MODIFY_TOUCH,
-    NEVER,
-    Done,
     Modify,
-    Reply,
     Value,
 )
+from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.replica import PartitionReplica
+from cache.cluster.wire.encoding import decode_reply, encode_message
+from cache.cluster.wire.messages import ENDLESS, NEVER, Done
+from cache.cluster.wire.registry import Reply
 from cache.codec import decode_value, encode_value, with_tags_of
 from cache.durations import Default, parse_ttl
 from cache.errors import RemoteProtocolError

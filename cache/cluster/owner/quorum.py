@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from cache.cluster.maps.messages import Get, Value
 from cache.cluster.owner.answers import confirmed
 from cache.cluster.owner.committed import once_committed
 from cache.cluster.partitions.table import Row
+from cache.cluster.replication.messages import Entries, FetchEntries
 from cache.cluster.replication.service import ReplicationService
-from cache.cluster.wire.messages import Entries, FetchEntries, Get, Reply, Value
+from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, NoQuorumError
 
 READ_TIMEOUT: Final = 2.0

@@ -19,24 +19,24 @@ from cache.cluster.ids import MemberId
 from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.coordinator import Coordinator, elect
-from cache.cluster.partitions.table import Table, TableVersion
-from cache.cluster.scope import Scope
-from cache.cluster.transport.rpc import Peer, RpcEndpoint
-from cache.cluster.wire.messages import (
+from cache.cluster.partitions.messages import (
     CaughtUp,
     CheckTable,
-    Done,
     Fenced,
     FetchTable,
     PushTable,
     Released,
     ReleasePartitions,
-    Reply,
     TableAnswer,
     TableChanges,
     TableId,
     Unreachable,
 )
+from cache.cluster.partitions.table import Table, TableVersion
+from cache.cluster.scope import Scope
+from cache.cluster.transport.rpc import Peer, RpcEndpoint
+from cache.cluster.wire.messages import Done
+from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError
 from cache.metrics import Metrics
 

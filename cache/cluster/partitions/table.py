@@ -14,7 +14,7 @@ from typing import Final
 from xxhash import xxh3_64_intdigest, xxh32_intdigest
 
 from cache.cluster.ids import Address, MemberId, parse_address
-from cache.cluster.wire.messages import RowRecord, TableChanges, TableId, TableRecord
+from cache.cluster.partitions.messages import RowRecord, TableChanges, TableId, TableRecord
 from cache.errors import RemoteProtocolError
 
 ANCESTORS_MAX: Final = 64

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from cache.cluster.queries.index import rank_of
-from cache.cluster.wire.messages import ConditionRecord
+from cache.cluster.queries.messages import ConditionRecord
 from cache.codec import encode_value
 from cache.errors import ConfigError
 

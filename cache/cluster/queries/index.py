@@ -15,9 +15,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from cache.cluster.queries.messages import ConditionRecord
 from cache.cluster.queries.postings import Postings
 from cache.cluster.replication.entries import Entry
-from cache.cluster.wire.messages import ConditionRecord
 from cache.codec import decode_value
 from cache.errors import CodecError, RemoteProtocolError
 

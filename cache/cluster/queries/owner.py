@@ -17,16 +17,12 @@ from cache.cluster.queries.index import IDLE_SECONDS as INDEX_IDLE
 from cache.cluster.queries.index import Condition, MapIndex, decoded
 from cache.cluster.queries.key_order import IDLE_SECONDS as ORDER_IDLE
 from cache.cluster.queries.key_order import SLICE, KeyOrder
+from cache.cluster.queries.messages import EntriesPage, FindEntries, ScanEntries
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import (
-    EntriesPage,
-    FindEntries,
-    Reply,
-    ScanEntries,
-)
+from cache.cluster.wire.registry import Reply
 from cache.errors import ConfigError, NotOwnerError, RemoteProtocolError
 from cache.globs import check_pattern, key_matcher
 from cache.metrics import Metrics

@@ -17,7 +17,7 @@ from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.raft.messages import ReplicaId
 from cache.cluster.transport.rpc import RpcEndpoint
-from cache.cluster.wire.messages import Reply, Request
+from cache.cluster.wire.registry import Reply, Request
 from cache.errors import CacheError
 
 ASK_TIMEOUT_MIN: Final = 1.0

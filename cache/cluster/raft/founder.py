@@ -23,17 +23,17 @@ from cache.cluster.raft.founding import (
     new_uuid,
 )
 from cache.cluster.raft.group_replica import GroupReplica
-from cache.cluster.raft.messages import ReplicaId
-from cache.cluster.raft.voters import VoterCandidate, choose
-from cache.cluster.wire.messages import (
+from cache.cluster.raft.messages import (
     Enlisted,
     FindGroup,
     GroupView,
     OfferAnswer,
     OfferGroup,
-    Request,
+    ReplicaId,
     ReserveMember,
 )
+from cache.cluster.raft.voters import VoterCandidate, choose
+from cache.cluster.wire.registry import Request
 from cache.metrics import Counter
 
 logger = logging.getLogger(__name__)

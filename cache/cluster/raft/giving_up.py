@@ -19,8 +19,9 @@ from collections.abc import Iterable
 from cache.cluster.raft.founding import NO_GROUP
 from cache.cluster.raft.group_replica import GroupReplica
 from cache.cluster.raft.host import RaftHost
+from cache.cluster.raft.messages import FindGroup, ForgetGroup, GroupView
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
-from cache.cluster.wire.messages import FindGroup, ForgetGroup, GroupView, Request
+from cache.cluster.wire.registry import Request
 from cache.errors import RejectedError, RemoteProtocolError
 
 logger = logging.getLogger(__name__)

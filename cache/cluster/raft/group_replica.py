@@ -14,14 +14,23 @@ from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.raft.calls import CALLABLE, OUTCOMES, Outcome, QueryMachine
 from cache.cluster.raft.directory import replica_id
 from cache.cluster.raft.founding import NO_GROUP, Birth, Reply, Witness, index_offset
-from cache.cluster.raft.messages import AnyMessage, GroupId, Kind, ReplicaId, decode_members
+from cache.cluster.raft.messages import (
+    AnyMessage,
+    CallGroup,
+    GroupAnswer,
+    GroupId,
+    GroupView,
+    Kind,
+    QueryGroup,
+    ReplicaId,
+    decode_members,
+)
 from cache.cluster.raft.outputs import Persisted, Role, RoleChanged
 from cache.cluster.raft.service import LogStorage, RaftGroup
 from cache.cluster.raft.sessions import AppliedState
 from cache.cluster.raft.status import Status
 from cache.cluster.scope import Scope
-from cache.cluster.wire import messages
-from cache.cluster.wire.messages import CallGroup, GroupAnswer, GroupView, QueryGroup
+from cache.cluster.wire import registry
 from cache.errors import (
     ClosedError,
     IndeterminateError,
@@ -90,7 +99,7 @@ class GroupReplica:
         self.leaderless_since: float | None = None
         self._machine: QueryMachine | None = None
         self._awaiting_leader: dict[asyncio.Future[bool], None] = {}
-        self._asked: dict[asyncio.Future[messages.Reply], ReplicaId] = {}
+        self._asked: dict[asyncio.Future[registry.Reply], ReplicaId] = {}
         """Pending remote calls, each with the leader that it was sent to."""
         self._held: dict[bytes, dict[asyncio.Future[bool], None]] = {}
         self._held_count = 0
@@ -261,8 +270,8 @@ class GroupReplica:
         self.waits_for = reason
 
     async def asked(
-        self, leader: ReplicaId, call: asyncio.Future[messages.Reply]
-    ) -> messages.Reply:
+        self, leader: ReplicaId, call: asyncio.Future[registry.Reply]
+    ) -> registry.Reply:
         """Await a remote call to `leader`; fail it as soon as another leader becomes known.
 
         The group replaces a stalled leader long before its member is declared dead.

@@ -22,6 +22,7 @@ from cache.clock import Clock
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.ids import MemberId
 from cache.cluster.membership.members import Member
+from cache.cluster.membership.messages import StreamPing
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.raft.calls import QueryMachine
 from cache.cluster.raft.changes import everyone, is_voter
@@ -32,9 +33,21 @@ from cache.cluster.raft.group_replica import GroupReplica, HostContext
 from cache.cluster.raft.keeper import Keeper
 from cache.cluster.raft.messages import (
     AnyMessage,
+    CallGroup,
+    Enlisted,
+    EnlistReplica,
+    FindGroup,
     GroupId,
+    GroupView,
     Heartbeat,
+    KnowGroup,
+    OfferAnswer,
+    OfferGroup,
+    QueryGroup,
+    RaftNotice,
+    ReplicaGone,
     ReplicaId,
+    ReserveMember,
     decode_message,
     encode,
 )
@@ -43,24 +56,7 @@ from cache.cluster.raft.status import bootstrap
 from cache.cluster.raft.voters import target_size
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
-from cache.cluster.wire.messages import (
-    CallGroup,
-    Enlisted,
-    EnlistReplica,
-    FindGroup,
-    GroupView,
-    KnowGroup,
-    OfferAnswer,
-    OfferGroup,
-    QueryGroup,
-    RaftNotice,
-    ReplicaGone,
-    ReserveMember,
-    StreamPing,
-)
-from cache.cluster.wire.messages import (
-    Reply as WireReply,
-)
+from cache.cluster.wire.registry import Reply as WireReply
 from cache.errors import ClosedError, CorruptStorageError, RemoteProtocolError
 from cache.metrics import Metrics
 

@@ -16,9 +16,16 @@ from cache.cluster.ids import MemberId
 from cache.cluster.membership.members import Member
 from cache.cluster.raft.directory import MemberDirectory, replica_member
 from cache.cluster.raft.group_replica import GroupReplica
-from cache.cluster.raft.messages import Members, ReplicaId
+from cache.cluster.raft.messages import (
+    Enlisted,
+    EnlistReplica,
+    GroupView,
+    KnowGroup,
+    Members,
+    ReplicaId,
+)
 from cache.cluster.raft.voters import Fate, Voter, VoterCandidate, VoterPlan, choose
-from cache.cluster.wire.messages import Enlisted, EnlistReplica, GroupView, KnowGroup, Request
+from cache.cluster.wire.registry import Request
 from cache.errors import CacheError, RejectedError
 
 logger = logging.getLogger(__name__)

@@ -1,6 +1,8 @@
-"""The messages between the replicas of a Raft group: typed MessagePack arrays, tags 160 to 189. Pure.
+"""The messages of Raft groups: typed MessagePack arrays, tags 160 to 189. Pure.
 
-Every message names its group, its sender and the sender's term. No message contains a local instant. A
+A `WireMessage` travels between nodes. A `Message` travels between replicas, inside a `RaftNotice`.
+
+Every `Message` names its group, its sender and the sender's term. No message contains a local instant. A
 `round` is a number whose time only the leader knows. The `time` of an entry is the group's own clock, which
 pauses while there is no leader.
 """
@@ -12,7 +14,7 @@ from typing import Final, NewType
 
 import msgspec
 
-from cache.cluster.wire.encoding import exact_decoder
+from cache.cluster.wire.messages import Seconds, WireMessage, exact_decoder
 
 GroupId = NewType("GroupId", str)
 """Names one Raft group; a node holds replicas of many."""
@@ -243,3 +245,145 @@ def encode(value: AnyMessage | Members | LogEntry | Snapshot) -> bytes:
 decode_message: Final = exact_decoder(_MESSAGES, "a Raft message")
 decode_members: Final = exact_decoder(_MEMBERS, "members of a Raft group")
 """These decode a peer's bytes, or raise `RemoteProtocolError`."""
+
+
+# -- between nodes ---------------------------------------------------------------------------------
+
+
+class FindGroup(WireMessage, frozen=True, tag=177):
+    """Requests a member's view of a Raft group. Answered by `GroupView`."""
+
+    group: str
+    is_wanted: bool = False
+    """Whether a caller needs the group, so that it should be created if it does not exist."""
+
+
+class KnowGroup(WireMessage, frozen=True, tag=187):
+    """A leader announces its group, so that the receiver creates no second one. Answered by `GroupView`."""
+
+    group: str
+    uuid: bytes
+
+
+class ForgetGroup(WireMessage, frozen=True, tag=188):
+    """Discard a group, because an operator is recovering from quorum loss. Answered by `GroupView`."""
+
+    group: str
+    uuid: bytes
+    gone: list[str]
+    """Logs that no longer exist, according to the members that held them."""
+
+
+class GroupView(WireMessage, frozen=True, tag=178):
+    """A group as one member knows it."""
+
+    uuid: bytes
+    """Id of the group, or empty if this member knows none."""
+    born: bool
+    """Whether the group had a leader, as far as this member knows."""
+    expected_size: int
+    """This member's `ConsistentConfig.expected_size`."""
+    term: int
+    leader: str
+    """Replica that leads in that term, or ""."""
+    commit: int
+    """Commit index of this member's replica, or 0 if it has none."""
+    voters: list[str]
+    learners: list[str]
+
+
+class ReserveMember(WireMessage, frozen=True, tag=179):
+    """Reserve a member for a new group, or release it with `seconds` 0. Answered by `Enlisted`."""
+
+    group: str
+    uuid: bytes
+    seconds: Seconds
+
+
+class EnlistReplica(WireMessage, frozen=True, tag=180):
+    """Leader to member: host a replica and return its name. Answered by `Enlisted`."""
+
+    group: str
+    uuid: bytes
+
+
+class Enlisted(WireMessage, frozen=True, tag=181):
+    """The name of the log that this member has, or would have; "" when it does not take part."""
+
+    replica: str
+
+
+class OfferGroup(WireMessage, frozen=True, tag=182):
+    """Offers a new group to one of its initial voters. Answered by `OfferAnswer`."""
+
+    group: str
+    uuid: bytes
+    replica: str
+    """Name of the receiver's replica."""
+    voters: list[str]
+
+
+class OfferAnswer(WireMessage, frozen=True, tag=183):
+    """Reply to `OfferGroup`."""
+
+    reply: int
+    """See `raft/founding.py`."""
+
+
+class CallGroup(WireMessage, frozen=True, tag=184):
+    """Propose an entry for the log of a group. Answered by `GroupAnswer`."""
+
+    group: str
+    uuid: bytes
+    kind: int
+    """A `Kind`."""
+    data: bytes
+    session: int
+    sequence: int
+    answered: int
+    remaining: Seconds
+    """Seconds that the caller waits."""
+
+
+class QueryGroup(WireMessage, frozen=True, tag=185):
+    """Query the state of a group. Answered by `GroupAnswer`."""
+
+    group: str
+    uuid: bytes
+    data: bytes
+    wait: Seconds
+    """Long polling: seconds that the query may wait for a result."""
+    lease: bool
+    remaining: Seconds
+    """Seconds that the caller waits, not counting `wait`."""
+
+
+class GroupAnswer(WireMessage, frozen=True, tag=186):
+    """Reply to `CallGroup` or `QueryGroup`."""
+
+    outcome: int
+    """See `raft/calls.py`."""
+    data: bytes = b""
+    leader: str = ""
+    """The leader to contact instead, if known."""
+
+
+class RaftNotice(WireMessage, frozen=True, tag=175):
+    """A one-way message from one replica of a Raft group to another."""
+
+    uuid: bytes
+    """Id of the group, which keeps two groups of the same name apart."""
+    target: str
+    """The receiving replica."""
+    body: bytes
+    """An encoded `Message`."""
+
+
+class ReplicaGone(WireMessage, frozen=True, tag=176):
+    """One-way report that the sender lacks the addressed replica, although it has that member name."""
+
+    uuid: bytes
+    group: str
+    replica: str
+    is_foreign: bool = False
+    """Whether the replica belongs to another member of the same name, where it may still exist."""

@@ -16,9 +16,9 @@ from cache.cluster.config.maps import Policies
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.bookkeeping import MapBookkeeping
+from cache.cluster.replication.messages import KeyVersion
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.usage import Usage
-from cache.cluster.wire.messages import KeyVersion
 
 EVICTED_MAX: Final = 16
 """Maximum number of entries that one write evicts, plus one for each entry written."""

@@ -8,8 +8,9 @@ from typing import Final
 
 from cache.cluster.replication.differences import Key
 from cache.cluster.replication.entries import Entry, remaining, to_record
+from cache.cluster.replication.messages import CopyEntries, EntryRecord
 from cache.cluster.replication.replica import PartitionReplica
-from cache.cluster.wire.messages import NEVER, CopyEntries, EntryRecord
+from cache.cluster.wire.messages import NEVER
 
 OVERHEAD_BYTES: Final = 48
 """Approximate bytes of an entry on the wire, besides its key and value."""

@@ -12,6 +12,7 @@ from typing import Final
 
 from cache.cluster.ids import MemberId
 from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.messages import KeyVersion, OperationRecord
 from cache.cluster.replication.ownership import (
     BATCH_BYTES_MAX,
     Change,
@@ -22,10 +23,6 @@ from cache.cluster.replication.ownership import (
 )
 from cache.cluster.replication.sending import Sender
 from cache.cluster.replication.service import ReplicationService
-from cache.cluster.wire.messages import (
-    KeyVersion,
-    OperationRecord,
-)
 from cache.errors import (
     CacheError,
     IndeterminateError,

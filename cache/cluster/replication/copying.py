@@ -15,18 +15,18 @@ from typing import Final
 from cache.cluster.ids import Address
 from cache.cluster.replication.chunks import Cutter
 from cache.cluster.replication.differences import Key, by_map
-from cache.cluster.replication.operations import in_chunks
-from cache.cluster.replication.ownership import Ownership
-from cache.cluster.replication.service import ReplicationService
-from cache.cluster.replication.transit import TRANSIT_MAX, mortal
-from cache.cluster.wire.messages import (
+from cache.cluster.replication.messages import (
     CopyEntries,
     EntryRecord,
     OperationRecord,
     Replicate,
     Replicated,
-    Reply,
 )
+from cache.cluster.replication.operations import in_chunks
+from cache.cluster.replication.ownership import Ownership
+from cache.cluster.replication.service import ReplicationService
+from cache.cluster.replication.transit import TRANSIT_MAX, mortal
+from cache.cluster.wire.registry import Reply
 from cache.metrics import Metrics
 
 CHUNK_TIMEOUT: Final = 5.0

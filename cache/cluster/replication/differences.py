@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-from cache.cluster.wire.messages import KeyVersion
+from cache.cluster.replication.messages import KeyVersion
 
 VERSIONS_BATCH: Final = 2048
 """Approximate number of keys whose versions one message compares."""

@@ -13,7 +13,8 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
-from cache.cluster.wire.messages import NEVER, EntryRecord
+from cache.cluster.replication.messages import EntryRecord
+from cache.cluster.wire.messages import NEVER
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):

@@ -13,19 +13,12 @@ from typing import Final
 
 from cache.cluster.replication.entries import entries_of, for_each
 from cache.cluster.replication.handover import Handover
-from cache.cluster.replication.operations import Numbers
-from cache.cluster.replication.replica import PartitionReplica
-from cache.cluster.replication.service import ReplicationService
-from cache.cluster.replication.transit import is_mortal, mortal
-from cache.cluster.transport.failures import exception_to_failure
-from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import (
+from cache.cluster.replication.messages import (
     Buckets,
     CopyEntries,
     Digests,
     Entries,
     EntryRecord,
-    Failure,
     FetchBuckets,
     FetchDigests,
     FetchEntries,
@@ -34,9 +27,16 @@ from cache.cluster.wire.messages import (
     Replicated,
     ReplicatedEach,
     ReplicateEach,
-    Reply,
     Versions,
 )
+from cache.cluster.replication.operations import Numbers
+from cache.cluster.replication.replica import PartitionReplica
+from cache.cluster.replication.service import ReplicationService
+from cache.cluster.replication.transit import is_mortal, mortal
+from cache.cluster.transport.failures import exception_to_failure
+from cache.cluster.transport.rpc import Peer
+from cache.cluster.wire.messages import Failure
+from cache.cluster.wire.registry import Reply
 from cache.errors import (
     CacheError,
     IndeterminateError,

@@ -17,8 +17,8 @@ from typing import Final, Protocol
 
 import msgspec
 
+from cache.cluster.replication.messages import EntryRecord, OperationRecord
 from cache.cluster.replication.usage import Usage
-from cache.cluster.wire.messages import EntryRecord, OperationRecord
 
 SPAN_BITS: Final = 20
 """Low bits of an operation number. The other bits, its span, are random and identify the caller."""

@@ -28,12 +28,7 @@ from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.copying import Copier
 from cache.cluster.replication.differences import Key, batches, by_map, difference
 from cache.cluster.replication.merges import MergeReport, Merges
-from cache.cluster.replication.operations import without_keys
-from cache.cluster.replication.ownership import Ownership
-from cache.cluster.replication.replica import PartitionReplica
-from cache.cluster.replication.service import ReplicationService
-from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import (
+from cache.cluster.replication.messages import (
     Buckets,
     Digests,
     Entries,
@@ -46,9 +41,14 @@ from cache.cluster.wire.messages import (
     Offer,
     Offered,
     OperationRecord,
-    Reply,
     Versions,
 )
+from cache.cluster.replication.operations import without_keys
+from cache.cluster.replication.ownership import Ownership
+from cache.cluster.replication.replica import PartitionReplica
+from cache.cluster.replication.service import ReplicationService
+from cache.cluster.transport.rpc import Peer
+from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, UnavailableError
 from cache.metrics import Metrics
 

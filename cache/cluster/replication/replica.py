@@ -29,10 +29,10 @@ from cache.cluster.replication.entries import (
     weight,
 )
 from cache.cluster.replication.expiry import NO_END, ExpiryWheel
+from cache.cluster.replication.messages import EntryRecord, KeyVersion
 from cache.cluster.replication.operations import Operations, Unsorted
 from cache.cluster.replication.recent import RecentReads
 from cache.cluster.replication.usage import Usage
-from cache.cluster.wire.messages import EntryRecord, KeyVersion
 from cache.codec import has_tag
 
 STALE_FACTOR: Final = 3

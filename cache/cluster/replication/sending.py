@@ -16,6 +16,13 @@ from typing import Final
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.replication.entries import Entry, remaining, to_record
 from cache.cluster.replication.handover import Handover
+from cache.cluster.replication.messages import (
+    EntryRecord,
+    Replicate,
+    Replicated,
+    ReplicatedEach,
+    ReplicateEach,
+)
 from cache.cluster.replication.operations import without_keys
 from cache.cluster.replication.ownership import (
     BATCH_BYTES_MAX,
@@ -27,14 +34,7 @@ from cache.cluster.replication.ownership import (
 )
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.failures import failure_to_exception
-from cache.cluster.wire.messages import (
-    EntryRecord,
-    Replicate,
-    Replicated,
-    ReplicatedEach,
-    ReplicateEach,
-    Reply,
-)
+from cache.cluster.wire.registry import Reply
 from cache.errors import (
     CodecError,
     IndeterminateError,

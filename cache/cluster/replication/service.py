@@ -20,6 +20,7 @@ from cache.cluster.partitions.service import PartitionService
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.budget import MemoryBudget
 from cache.cluster.replication.entries import Entry, from_record
+from cache.cluster.replication.messages import EntryRecord, OperationRecord
 from cache.cluster.replication.operations import DROPPED, SPAN_BITS, Callers, Unsorted
 from cache.cluster.replication.owned import Validity
 from cache.cluster.replication.ownership import (
@@ -33,10 +34,6 @@ from cache.cluster.replication.transit import DelayedTtls, RoundTrips
 from cache.cluster.replication.usage import RESULT_BYTES_MIN, MapUsage
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import RpcEndpoint
-from cache.cluster.wire.messages import (
-    EntryRecord,
-    OperationRecord,
-)
 from cache.errors import (
     IndeterminateError,
     NoQuorumError,

@@ -18,7 +18,8 @@ from typing import Final
 from cache.cluster.ids import Address
 from cache.cluster.replication.differences import Key
 from cache.cluster.replication.entries import for_each
-from cache.cluster.wire.messages import NEVER, CopyEntries
+from cache.cluster.replication.messages import CopyEntries
+from cache.cluster.wire.messages import NEVER
 
 TRANSIT_MAX: Final = 0.5
 """Tolerated seconds of transit beyond those that the sender subtracted."""

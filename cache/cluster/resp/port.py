@@ -13,10 +13,10 @@ from typing import Final
 
 import msgpack
 
+from cache.cluster.client.messages import Inspect, Inspected
 from cache.cluster.ids import Address, MemberId, parse_address
 from cache.cluster.membership.members import Member
 from cache.cluster.transport.rpc import RpcEndpoint
-from cache.cluster.wire.messages import Inspect, Inspected
 from cache.errors import CacheError, ConfigError
 
 GAUGE: Final = "resp.port"

@@ -10,6 +10,7 @@ from typing import Any, Protocol, cast
 from xxhash import xxh3_64_intdigest
 
 from cache.cluster.ids import MemberId
+from cache.cluster.maps.messages import Get, Modify, Value
 from cache.cluster.owner.operations import wire_ttl
 from cache.cluster.partitions.table import map_seed, partition_of
 from cache.cluster.replication.entries import Entry
@@ -19,7 +20,7 @@ from cache.cluster.routing.columns import Columns
 from cache.cluster.routing.gather import Reading
 from cache.cluster.routing.outcomes import each
 from cache.cluster.routing.router import RETRIED, Router
-from cache.cluster.wire.messages import NEVER, Get, Modify, Value
+from cache.cluster.wire.messages import NEVER
 from cache.codec import (
     check_key,
     check_value,

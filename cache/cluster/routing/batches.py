@@ -6,14 +6,8 @@ import itertools
 from collections.abc import Callable, Mapping
 
 from cache.cluster.ids import MemberId
-from cache.cluster.routing.columns import Columns
-from cache.cluster.routing.outcomes import BATCH_SHARE, each, raise_failed, uncertain
-from cache.cluster.routing.router import Router
-from cache.cluster.wire.messages import (
-    CODE_INDETERMINATE,
-    CODE_UNAVAILABLE,
+from cache.cluster.maps.messages import (
     MODIFY_DELETE,
-    NEVER,
     DeleteMany,
     GetMany,
     Many,
@@ -23,6 +17,10 @@ from cache.cluster.wire.messages import (
     SetMany,
     Value,
 )
+from cache.cluster.routing.columns import Columns
+from cache.cluster.routing.outcomes import BATCH_SHARE, each, raise_failed, uncertain
+from cache.cluster.routing.router import Router
+from cache.cluster.wire.messages import CODE_INDETERMINATE, CODE_UNAVAILABLE, NEVER
 from cache.errors import CacheError, IndeterminateError, RejectedError
 from cache.keys import K
 

@@ -7,9 +7,10 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Any
 
 from cache.cluster.ids import MemberId
+from cache.cluster.maps.messages import Counted
+from cache.cluster.queries.messages import EntriesPage
 from cache.cluster.routing.outcomes import BATCH_SHARE
 from cache.cluster.routing.router import BACKOFF_FIRST, Router
-from cache.cluster.wire.messages import Counted, EntriesPage
 from cache.errors import CacheError, IndeterminateError, RejectedError, RemoteProtocolError
 
 

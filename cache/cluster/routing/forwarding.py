@@ -10,10 +10,11 @@ from collections.abc import Awaitable, Callable, Container, Mapping
 from typing import Final
 
 from cache.clock import Clock
+from cache.cluster.client.messages import ForwardRequest
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.encoding import decode_request
-from cache.cluster.wire.messages import ForwardRequest, Reply
+from cache.cluster.wire.registry import Reply
 from cache.errors import RemoteProtocolError, UnavailableError
 
 CONNECT_INTERVAL: Final = 2.0

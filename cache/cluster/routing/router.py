@@ -14,9 +14,12 @@ from typing import Any, Final, cast
 import msgspec
 
 from cache.clock import Clock
+from cache.cluster.client.messages import ForwardRequest
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.maps import Policies
 from cache.cluster.ids import Address, MemberId
+from cache.cluster.maps.messages import Get, Set, Value
+from cache.cluster.near.messages import GetNear
 from cache.cluster.owner.answers import Answer, confirmed, outcome
 from cache.cluster.partitions.table import Table
 from cache.cluster.routing.forwarding import Detours
@@ -26,7 +29,8 @@ from cache.cluster.routing.routes import Route, routes_of
 from cache.cluster.routing.site import Site, TableSource
 from cache.cluster.routing.state import LOWEST_INTERVAL, OperationIds
 from cache.cluster.wire.encoding import encode_message
-from cache.cluster.wire.messages import Done, ForwardRequest, Get, GetNear, Reply, Set, Value
+from cache.cluster.wire.messages import Done
+from cache.cluster.wire.registry import Reply
 from cache.errors import (
     CacheError,
     ClosedError,

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import Any, Final, cast
 
+from cache.cluster.maps.messages import Execute, Raised, Value
 from cache.cluster.owner.builtin import (
     ADD_FLOAT,
     ALWAYS,
@@ -18,7 +19,6 @@ from cache.cluster.owner.builtin import (
 )
 from cache.cluster.owner.remote_errors import unpack_error
 from cache.cluster.routing.access import MapAccess
-from cache.cluster.wire.messages import Execute, Raised, Value
 from cache.codec import decode_value, encode_value
 from cache.durations import Default
 from cache.errors import ConfigError, ProcessorError

@@ -17,9 +17,9 @@ import msgspec
 from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
 from cache.cluster.config.maps import HIDDEN
 from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Change
-from cache.cluster.wire.encoding import exact_decoder
-from cache.cluster.wire.messages import OperationRecord
+from cache.cluster.wire.messages import exact_decoder
 
 INTENT_LIFETIME: Final = 2 * OPERATION_TIMEOUT_MAX
 """Time to live of an intent, in seconds. The elapsed part is the age of the write."""

@@ -6,22 +6,22 @@ from collections.abc import Awaitable
 from functools import partial
 from typing import Any, Final
 
-from cache.cluster.owner.answers import Answer, Handler
-from cache.cluster.replication.service import ReplicationService
-from cache.cluster.stores.stores import Stores
-from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import (
+from cache.cluster.maps.messages import (
     MODIFY_NOTHING,
     Execute,
     Get,
     GetEntry,
     GetMany,
-    GetNear,
     Many,
     Modify,
-    Reply,
     Value,
 )
+from cache.cluster.near.messages import GetNear
+from cache.cluster.owner.answers import Answer, Handler
+from cache.cluster.replication.service import ReplicationService
+from cache.cluster.stores.stores import Stores
+from cache.cluster.transport.rpc import Peer
+from cache.cluster.wire.registry import Reply
 from cache.errors import UnavailableError
 
 LOADING: Final = (Get, GetNear, GetEntry, Modify, Execute)

@@ -22,13 +22,14 @@ from typing import Any, Final
 from cache.cluster.config.maps import QUEUE
 from cache.cluster.config.stores import BEHIND, THROUGH, StoreConfig
 from cache.cluster.loads.leases import Lease, LeaseKey, Leases
+from cache.cluster.loads.messages import LOAD_BUSY, LOAD_PRESENT
 from cache.cluster.owner.operations import wire_ttl
 from cache.cluster.owner.writes import Writes
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.ownership import Change, Ownership
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.retries import Place
-from cache.cluster.wire.messages import LOAD_BUSY, LOAD_PRESENT, NEVER
+from cache.cluster.wire.messages import NEVER
 from cache.codec import decode_key, decode_value, encode_value, untagged, with_tags
 from cache.errors import OperationTimeoutError, OverloadedError, StoreError
 from cache.flights import Loaded

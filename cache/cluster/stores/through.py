@@ -19,12 +19,14 @@ from cache.cluster.loads.leases import Leases
 from cache.cluster.owner.answers import Answer, after
 from cache.cluster.owner.writes import Writes
 from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Change, Ownership, PendingWrite
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.intents import decided, finished, intended, intents_of
 from cache.cluster.stores.retries import Place
 from cache.cluster.stores.stores import Stores
-from cache.cluster.wire.messages import Done, OperationRecord, Reply
+from cache.cluster.wire.messages import Done
+from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, IndeterminateError
 
 logger = logging.getLogger(__name__)

@@ -13,11 +13,7 @@ from typing import Any, Final, Self
 import msgpack
 
 from cache.cluster.routing.router import Router
-from cache.cluster.topics.owner import SLICE_COUNT
-from cache.cluster.topics.ring import Segment
-from cache.cluster.topics.stored import pack_place, partition_for
-from cache.cluster.topics.topic import check_topic
-from cache.cluster.wire.messages import (
+from cache.cluster.topics.messages import (
     CURSOR_MAX,
     Appended,
     AppendMessage,
@@ -25,6 +21,10 @@ from cache.cluster.wire.messages import (
     ReadTopic,
     TopicSlice,
 )
+from cache.cluster.topics.owner import SLICE_COUNT
+from cache.cluster.topics.ring import Segment
+from cache.cluster.topics.stored import pack_place, partition_for
+from cache.cluster.topics.topic import check_topic
 from cache.codec import check_value, decode_value, encode_value
 from cache.errors import ClosedError, ConfigError, IndeterminateError, RejectedError
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from cache.cluster.wire.messages import TOPIC_COLUMNS_MAX, Deliver
+from cache.cluster.topics.messages import TOPIC_COLUMNS_MAX, Deliver
 
 COUNT_MAX: Final = 16_384
 BYTES_MAX: Final = 16 * 1024 * 1024

@@ -18,9 +18,11 @@ from cache.cluster.owner.long_poll import LongPoll
 from cache.cluster.owner.writes import Writes
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.messages import KeyVersion, OperationRecord
 from cache.cluster.replication.ownership import Ownership, PendingWrite
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
+from cache.cluster.topics.messages import Appended, AppendMessage, Place, ReadTopic, TopicSlice
 from cache.cluster.topics.ring import HOLE_PATIENCE, Ring, Slice
 from cache.cluster.topics.stored import (
     TOPIC_PREFIX,
@@ -36,16 +38,7 @@ from cache.cluster.topics.stored import (
     unpack_place,
 )
 from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import (
-    Appended,
-    AppendMessage,
-    KeyVersion,
-    OperationRecord,
-    Place,
-    ReadTopic,
-    Reply,
-    TopicSlice,
-)
+from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, NotOwnerError, OverloadedError, RemoteProtocolError
 from cache.metrics import Metrics
 

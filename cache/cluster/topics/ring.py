@@ -22,7 +22,7 @@ from typing import Final
 
 from sortedcontainers import SortedDict
 
-from cache.cluster.wire.messages import CURSOR_MAX, Place
+from cache.cluster.topics.messages import CURSOR_MAX, Place
 
 HOLE_PATIENCE: Final = 3.0
 """Seconds that readers wait for a missing message. After a split, replicas are offered once a second."""

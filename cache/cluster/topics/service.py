@@ -23,17 +23,12 @@ from cache.cluster.ids import MemberId
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.scope import Scope
 from cache.cluster.topics.interest import NAMES_MAX, Interest, Matcher, Name, compile_pattern
+from cache.cluster.topics.messages import TOPIC_COLUMNS_MAX, Deliver, InterestTold, TellInterest
 from cache.cluster.topics.outbox import Inbox, Outbox
 from cache.cluster.topics.subscription import Subscription
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
-from cache.cluster.wire.messages import (
-    TOPIC_COLUMNS_MAX,
-    Deliver,
-    Done,
-    InterestTold,
-    Reply,
-    TellInterest,
-)
+from cache.cluster.wire.messages import Done
+from cache.cluster.wire.registry import Reply
 from cache.errors import (
     CacheError,
     ClosedError,

@@ -15,7 +15,7 @@ import msgpack
 
 from cache.cluster.config.maps import HIDDEN
 from cache.cluster.partitions.table import map_seed, partition_of
-from cache.cluster.wire.messages import Place
+from cache.cluster.topics.messages import Place
 
 TOPIC_PREFIX: Final = HIDDEN + "topic:"
 """Name prefix of the hidden maps that store topics."""

@@ -18,11 +18,12 @@ from cache.cluster.config import LimitsConfig
 from cache.cluster.scope import Scope
 from cache.cluster.transport.handshake import Handshake, HandshakeState, quote
 from cache.cluster.transport.in_place import InPlace
+from cache.cluster.transport.messages import Hello
 from cache.cluster.transport.seals import Opener, Sealer, is_of_same_user
 from cache.cluster.wire import frames
 from cache.cluster.wire.detached import DETACHED_BYTES_MIN, Detached, M, attach
 from cache.cluster.wire.encoding import encode_apart
-from cache.cluster.wire.messages import Hello, Reply, Request
+from cache.cluster.wire.registry import Reply, Request
 from cache.errors import (
     CacheError,
     ConnectionLostError,

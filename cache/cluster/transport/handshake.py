@@ -29,8 +29,10 @@ from enum import Enum, auto
 from typing import Final, overload
 
 from cache.cluster.ids import parse_address
+from cache.cluster.transport.messages import Hello, NoPlace, Proof, Refusal
 from cache.cluster.wire.encoding import decode_greeting, encode_message
-from cache.cluster.wire.messages import PROTOCOL_VERSION, Greeting, Hello, NoPlace, Proof, Refusal
+from cache.cluster.wire.messages import PROTOCOL_VERSION
+from cache.cluster.wire.registry import Greeting
 from cache.errors import RemoteProtocolError
 
 NONCE_BYTES: Final = 16

@@ -21,6 +21,7 @@ from cache.cluster.transport.backlog import CLIENT_HIGH_WATER, Backlog
 from cache.cluster.transport.connection import Connection, ConnectionContext, Ending
 from cache.cluster.transport.failures import exception_to_failure
 from cache.cluster.transport.handshake import Handshake
+from cache.cluster.transport.messages import Hello
 from cache.cluster.wire import frames
 from cache.cluster.wire.detached import DETACHED_BYTES, Detached, bytes_of
 from cache.cluster.wire.encoding import decode_notice, decode_request, encode_message
@@ -30,9 +31,8 @@ from cache.cluster.wire.messages import (
     CODE_INTERNAL,
     CODE_OVERLOADED,
     Failure,
-    Hello,
-    Reply,
 )
+from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, CodecError, RemoteProtocolError
 
 logger = logging.getLogger(__name__)

@@ -21,10 +21,12 @@ from cache.cluster.transport.base import Transport
 from cache.cluster.transport.connection import Connection, ConnectionContext, Ending
 from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.transport.handshake import Handshake
+from cache.cluster.transport.messages import Hello
 from cache.cluster.wire import frames
 from cache.cluster.wire.detached import DETACHED_BYTES, Detached, bytes_of
 from cache.cluster.wire.encoding import decode_reply, encode_message
-from cache.cluster.wire.messages import Failure, Hello, Notice, Reply, Request
+from cache.cluster.wire.messages import Failure
+from cache.cluster.wire.registry import Notice, Reply, Request
 from cache.errors import (
     CacheError,
     CodecError,

@@ -26,7 +26,8 @@ from cache.cluster.transport.connection import Connection, ConnectionContext, En
 from cache.cluster.transport.handshake import NONCE_BYTES, Handshake, Side, derive_key, new_hello
 from cache.cluster.transport.inbound import Handler, InboundConnection, NoticeHandler, Peer
 from cache.cluster.transport.link import Link
-from cache.cluster.wire.messages import Hello, Notice, Reply, Request
+from cache.cluster.transport.messages import Hello
+from cache.cluster.wire.registry import Notice, Reply, Request
 from cache.errors import CacheError, ClosedError, UnavailableError
 from cache.metrics import Metrics
 

@@ -13,9 +13,30 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from cache.cluster.wire import messages
+from cache.cluster.client.messages import ForwardRequest
+from cache.cluster.loads.messages import EndLoad, LoadTurn
+from cache.cluster.maps.messages import (
+    Found,
+    Many,
+    Modify,
+    Pipelined,
+    PipelineReplies,
+    Set,
+    SetMany,
+    Value,
+)
+from cache.cluster.near.messages import NearValue
+from cache.cluster.queries.messages import EntriesPage
+from cache.cluster.replication.messages import (
+    CopyEntries,
+    Entries,
+    EntryRecord,
+    Offer,
+    Replicate,
+    Replicated,
+    ReplicateEach,
+)
 from cache.cluster.wire.frames import HEADER_BYTES
-from cache.cluster.wire.messages import EntryRecord
 from cache.errors import RemoteProtocolError
 
 DETACHED_BYTES: Final = 64 * 1024
@@ -31,25 +52,25 @@ M = TypeVar("M", bound=msgspec.Struct)
 
 _FIELDS: Final[Mapping[type, str]] = MappingProxyType(
     {
-        messages.Value: "value",
-        messages.Found: "value",
-        messages.NearValue: "value",
-        messages.LoadTurn: "value",
-        messages.Set: "value",
-        messages.Modify: "value",
-        messages.EndLoad: "value",
-        messages.Many: "values",
-        messages.SetMany: "values",
-        messages.EntriesPage: "values",
-        messages.ForwardRequest: "request",
-        messages.Pipelined: "requests",
-        messages.PipelineReplies: "replies",
-        messages.Replicate: "entries",
-        messages.ReplicateEach: "values",
-        messages.CopyEntries: "values",
-        messages.Replicated: "newer",
-        messages.Entries: "entries",
-        messages.Offer: "entries",
+        Value: "value",
+        Found: "value",
+        NearValue: "value",
+        LoadTurn: "value",
+        Set: "value",
+        Modify: "value",
+        EndLoad: "value",
+        Many: "values",
+        SetMany: "values",
+        EntriesPage: "values",
+        ForwardRequest: "request",
+        Pipelined: "requests",
+        PipelineReplies: "replies",
+        Replicate: "entries",
+        ReplicateEach: "values",
+        CopyEntries: "values",
+        Replicated: "newer",
+        Entries: "entries",
+        Offer: "entries",
     }
 )
 """The field of each type of message that may carry large values: one value, or a column."""

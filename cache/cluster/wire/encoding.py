@@ -7,27 +7,16 @@ decoders hold no state between calls, so one of each serves the whole process.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
 from cache.cluster.wire.detached import Detached, detach
-from cache.cluster.wire.messages import Greeting, Notice, Reply, Request
-from cache.errors import CodecError, RemoteProtocolError
-
-T = TypeVar("T")
+from cache.cluster.wire.messages import exact_decoder
+from cache.cluster.wire.registry import Greeting, Notice, Reply, Request
+from cache.errors import CodecError
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
-
-# msgspec's own errors, bad UTF-8 (a ValueError), numbers out of range, and nesting that exhausts the stack.
-_BAD_BYTES: Final = (
-    msgspec.MsgspecError,
-    ValueError,
-    TypeError,
-    OverflowError,
-    RecursionError,
-    MemoryError,
-)
 
 
 def encode_message(message: Request | Reply | Notice | Greeting) -> bytes:
@@ -54,22 +43,6 @@ def encode_apart(message: Request | Reply, whole: bytes | None = None) -> tuple[
     if whole is not None and not detached:
         return whole, detached
     return encode_message(rest), detached
-
-
-def exact_decoder(decoder: msgspec.msgpack.Decoder[T], what: str) -> Callable[[bytes], T]:
-    """Return a decoding function that raises `RemoteProtocolError` unless its input is exactly one message.
-
-    `what` names the expected message in the error.
-    """
-    decode = decoder.decode
-
-    def decode_exactly(body: bytes) -> T:
-        try:
-            return decode(body)
-        except _BAD_BYTES as error:
-            raise RemoteProtocolError(f"not {what}: {error}") from error
-
-    return decode_exactly
 
 
 decode_request: Final[Callable[[bytes], Request]] = exact_decoder(

@@ -21,7 +21,7 @@ from typing import Annotated, Final
 import msgspec
 from xxhash import xxh32_digest
 
-from cache.cluster.wire.messages import MemberRecord
+from cache.cluster.membership.messages import MemberRecord
 
 MAGIC: Final = b"PC"
 PACKET_VERSION: Final = 1

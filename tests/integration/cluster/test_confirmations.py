@@ -10,18 +10,13 @@ from typing import Any
 
 from cache.cluster import DistributedMap
 from cache.cluster.ids import MemberId
+from cache.cluster.maps.messages import MODIFY_INCREMENT, Modify
+from cache.cluster.partitions.messages import CaughtUp, TableId
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.messages import ReplicatedEach, ReplicateEach
 from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import (
-    MODIFY_INCREMENT,
-    NEVER,
-    CaughtUp,
-    Modify,
-    ReplicatedEach,
-    ReplicateEach,
-    TableId,
-)
+from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
 from cache.testing import TestCluster, cluster_test
 from tests.integration.inside import node_of, run_on

@@ -15,19 +15,18 @@ from cache.cluster.ids import Address, MemberId
 from cache.cluster.partitions.table import TableVersion
 from cache.cluster.replication.copying import URGENT
 from cache.cluster.replication.entries import Entry
-from cache.cluster.replication.transit import RoundTrips
-from cache.cluster.transport.rpc import Peer, RpcEndpoint
-from cache.cluster.wire.messages import (
-    NEVER,
+from cache.cluster.replication.messages import (
     CopyEntries,
     FetchBuckets,
     FetchDigests,
     FetchVersions,
     OperationRecord,
     Replicated,
-    Reply,
-    Request,
 )
+from cache.cluster.replication.transit import RoundTrips
+from cache.cluster.transport.rpc import Peer, RpcEndpoint
+from cache.cluster.wire.messages import NEVER
+from cache.cluster.wire.registry import Reply, Request
 from cache.codec import encode_key, encode_value
 from cache.errors import NotOwnerError, OverloadedError, RemoteProtocolError
 from cache.testing import TestCluster, cluster_test

@@ -8,9 +8,11 @@ from typing import Any
 import pytest
 
 from cache.cluster import DistributedMap
+from cache.cluster.client.messages import Drain, ForwardRequest
+from cache.cluster.maps.messages import CountEntries
 from cache.cluster.routing.forwarding import CONNECT_INTERVAL
 from cache.cluster.wire.encoding import encode_message
-from cache.cluster.wire.messages import CountEntries, Drain, ForwardRequest, Request
+from cache.cluster.wire.registry import Request
 from cache.errors import RemoteProtocolError, UnavailableError
 from cache.testing import MapHandle, TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, run_on

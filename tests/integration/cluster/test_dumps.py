@@ -37,8 +37,9 @@ from cache.cluster.ids import Address
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.opened import ClusterCache
 from cache.cluster.partitions.table import Row
+from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.system import system_environment
-from cache.cluster.wire.messages import OperationRecord, Reply
+from cache.cluster.wire.registry import Reply
 from cache.codec import encode_key
 from cache.errors import CacheError, ConfigError
 from cache.keys import Key

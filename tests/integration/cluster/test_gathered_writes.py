@@ -7,17 +7,12 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
+from cache.cluster.maps.messages import Outcomes, SetMany
 from cache.cluster.node import Node
 from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.messages import FetchDigests, ReplicatedEach, ReplicateEach
 from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import (
-    NEVER,
-    FetchDigests,
-    Outcomes,
-    ReplicatedEach,
-    ReplicateEach,
-    SetMany,
-)
+from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
 from cache.errors import CacheError
 from cache.testing import TestCluster, cluster_test

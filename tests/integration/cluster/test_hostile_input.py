@@ -12,9 +12,13 @@ from typing import Final
 import msgspec
 import pytest
 
+from cache.cluster.client.messages import Call
 from cache.cluster.config import ClusterConfig, LimitsConfig
 from cache.cluster.ids import Address, parse_address
+from cache.cluster.maps.messages import Get, Set
+from cache.cluster.membership.messages import MemberRecord
 from cache.cluster.node import Node
+from cache.cluster.partitions.messages import FetchTable, PushTable, TableId, TableRecord
 from cache.cluster.transport.handshake import (
     Handshake,
     HandshakeState,
@@ -22,26 +26,12 @@ from cache.cluster.transport.handshake import (
     derive_key,
     new_hello,
 )
+from cache.cluster.transport.messages import Refusal
 from cache.cluster.transport.seals import Sealer
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import decode_greeting, decode_reply, encode_message
 from cache.cluster.wire.frames import encode_frame
-from cache.cluster.wire.messages import (
-    CODE_BAD_REQUEST,
-    CODE_NOT_OWNER,
-    NEVER,
-    Call,
-    Failure,
-    FetchTable,
-    Get,
-    MemberRecord,
-    PushTable,
-    Refusal,
-    Request,
-    Set,
-    TableId,
-    TableRecord,
-)
+from cache.cluster.wire.messages import CODE_BAD_REQUEST, CODE_NOT_OWNER, NEVER, Failure
 from cache.cluster.wire.packets import (
     HEADER_BYTES,
     NUMBER_FIRST,
@@ -50,6 +40,7 @@ from cache.cluster.wire.packets import (
     PacketCodec,
     Ping,
 )
+from cache.cluster.wire.registry import Request
 from cache.member_client import MemberClient
 from tests.fuzz.mutate import packet_key, packet_mac
 from tests.unit.cluster.transport.support import RawPeer, connect_raw, eventually

@@ -8,11 +8,12 @@ from typing import Any
 import pytest
 
 from cache.cluster.config import LimitsConfig
+from cache.cluster.maps.messages import Outcomes, SetMany
 from cache.cluster.node import Node
 from cache.cluster.replication.entries import ENTRY_BYTES, Entry
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.usage import Usage
-from cache.cluster.wire.messages import NEVER, Outcomes, SetMany
+from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key
 from cache.errors import OverloadedError
 from cache.testing import TestCluster, cluster_test

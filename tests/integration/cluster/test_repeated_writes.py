@@ -14,11 +14,8 @@ import pytest
 
 from cache.cluster import LimitsConfig, Node, StoreConfig
 from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
-from cache.cluster.replication.upkeep import KEPT_SECONDS, SWEEP_INTERVAL
-from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import (
+from cache.cluster.maps.messages import (
     MODIFY_POP,
-    NEVER,
     ClearEntries,
     Counted,
     InvalidateTags,
@@ -27,6 +24,9 @@ from cache.cluster.wire.messages import (
     Set,
     SetMany,
 )
+from cache.cluster.replication.upkeep import KEPT_SECONDS, SWEEP_INTERVAL
+from cache.cluster.transport.rpc import Peer
+from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
 from cache.errors import BatchError, IndeterminateError, WrongTypeError
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster

@@ -19,7 +19,7 @@ from cache.cli.commands import cli
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.config import TlsConfig
 from cache.cluster.ids import MemberId, parse_address
-from cache.cluster.wire.messages import MemberRecord
+from cache.cluster.membership.messages import MemberRecord
 from cache.cluster.wire.packets import MemberUpdate, Packet, PacketCodec
 from cache.errors import CacheError, ConfigError, JoinRefusedError, UnavailableError
 from cache.member_client import MemberClient

@@ -8,7 +8,7 @@ from functools import partial
 from cache.cluster import Node
 from cache.cluster.consistent.state.commands import LogRead, Records, decode_answer, encode
 from cache.cluster.raft.calls import Outcome
-from cache.cluster.wire.messages import GroupAnswer, QueryGroup
+from cache.cluster.raft.messages import GroupAnswer, QueryGroup
 from cache.testing import MemberHandle, TestCluster
 from tests.integration.counting import consensus_test
 from tests.integration.shared_log import append, log_of, observer, others, read

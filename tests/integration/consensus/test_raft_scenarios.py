@@ -11,8 +11,7 @@ from cache.cluster import ConsistentConfig
 from cache.cluster.config import RaftConfig
 from cache.cluster.raft.calls import Outcome
 from cache.cluster.raft.group_replica import GroupReplica
-from cache.cluster.raft.messages import Kind, ReplicaId, TimeoutNow
-from cache.cluster.wire.messages import CallGroup, GroupAnswer
+from cache.cluster.raft.messages import CallGroup, GroupAnswer, Kind, ReplicaId, TimeoutNow
 from cache.errors import IndeterminateError
 from cache.testing import TestCluster
 from cache.testing.running import run_cluster

@@ -8,23 +8,12 @@ from typing import Any
 
 import pytest
 
+from cache.cluster.maps.messages import MODIFY_INCREMENT, Modify, Outcomes, Set, SetMany, Value
 from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.messages import EntryRecord, FetchDigests, Offer, Replicate
 from cache.cluster.replication.ownership import Ownership
 from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import (
-    CODE_INDETERMINATE,
-    MODIFY_INCREMENT,
-    NEVER,
-    EntryRecord,
-    FetchDigests,
-    Modify,
-    Offer,
-    Outcomes,
-    Replicate,
-    Set,
-    SetMany,
-    Value,
-)
+from cache.cluster.wire.messages import CODE_INDETERMINATE, NEVER
 from cache.codec import encode_key, encode_value
 from cache.errors import IndeterminateError, NotOwnerError
 from cache.testing import TestCluster, cluster_test

@@ -12,7 +12,7 @@ import cache
 from cache.cluster import ClusterClient, ClusterConfig, LimitsConfig, NearCache, Node
 from cache.cluster.transport import rpc
 from cache.cluster.transport.handshake import new_hello
-from cache.cluster.wire.messages import Hello
+from cache.cluster.transport.messages import Hello
 from cache.errors import (
     CacheError,
     ClosedError,

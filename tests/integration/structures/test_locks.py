@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 
 from cache.cluster import DistributedLock, LimitsConfig, LockToken
+from cache.cluster.locks.messages import LOCK_LOST, AcquireLock, LockTurn
 from cache.cluster.locks.owner import LOCKS
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.transit import TRANSIT_MAX
 from cache.cluster.timekeeping import COMPARE_INTERVAL
-from cache.cluster.wire.messages import LOCK_LOST, AcquireLock, LockTurn
 from cache.codec import encode_key
 from cache.errors import (
     CacheError,

@@ -12,17 +12,10 @@ import pytest
 from cache import SyncCache
 from cache.cluster import NearCache
 from cache.cluster.maps.map import DistributedMap
+from cache.cluster.maps.messages import Execute, Modify
+from cache.cluster.near.messages import NEAR_ALL, GetNear, NearChanges, NearPoll, NearValue
 from cache.cluster.near.owner import IDLE_CHECK, IDLE_SECONDS
 from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import (
-    NEAR_ALL,
-    Execute,
-    GetNear,
-    Modify,
-    NearChanges,
-    NearPoll,
-    NearValue,
-)
 from cache.codec import encode_key
 from cache.errors import (
     CacheError,

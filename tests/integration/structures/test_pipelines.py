@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cache.cluster import LimitsConfig, MutableEntry, Node, StoreConfig
-from cache.cluster.wire.messages import Pipelined
+from cache.cluster.maps.messages import Pipelined
 from cache.errors import (
     BatchError,
     CacheError,

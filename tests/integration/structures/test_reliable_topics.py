@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from cache.cluster import BEGINNING, Node, ReliableTopic
+from cache.cluster.topics.messages import AppendMessage
 from cache.cluster.topics.stored import map_of
-from cache.cluster.wire.messages import AppendMessage
 from cache.errors import CacheError, ClosedError, ConfigError
 from cache.testing import TestCluster, cluster_test, run_cluster
 from cache.testing.history import Span

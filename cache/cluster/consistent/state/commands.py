@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from cache.cluster.wire.encoding import exact_decoder
+from cache.cluster.wire.messages import exact_decoder
 from cache.errors import RemoteProtocolError
 
 NAME_BYTES_MAX: Final = 512

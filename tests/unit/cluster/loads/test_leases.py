@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cache.cluster.loads.leases import LEASE_SECONDS, Lease, LeaseKey, Leases
-from cache.cluster.wire.messages import LOAD_BUSY, LOAD_PRESENT
+from cache.cluster.loads.messages import LOAD_BUSY, LOAD_PRESENT
 
 KEY: LeaseKey = (3, "users", b"sann")
 OTHER: LeaseKey = (3, "users", b"sbob")

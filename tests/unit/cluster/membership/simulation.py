@@ -24,6 +24,7 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.lag import to_tenths
 from cache.cluster.membership.members import Member
+from cache.cluster.membership.messages import CompareMembers, MembersCompared, PushPull
 from cache.cluster.membership.outputs import (
     Event,
     Exchanged,
@@ -37,7 +38,6 @@ from cache.cluster.membership.outputs import (
     StreamProbe,
 )
 from cache.cluster.membership.swim import Swim
-from cache.cluster.wire.messages import CompareMembers, MembersCompared, PushPull
 from cache.cluster.wire.packets import MemberUpdate, Packet, PacketCodec, Part
 
 PACKET_LATENCY: Final = 0.0005

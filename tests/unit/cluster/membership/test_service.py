@@ -14,10 +14,10 @@ from cache.clock import SystemClock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address
 from cache.cluster.membership.members import Member
+from cache.cluster.membership.messages import CompareMembers, PushPull
 from cache.cluster.membership.outputs import Exchanged, LoopStalled, Noted
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.scope import Scope
-from cache.cluster.wire.messages import CompareMembers, PushPull
 from cache.cluster.wire.packets import Ack, Packet, PacketCodec, Ping
 from cache.errors import CacheError, OperationTimeoutError, OverloadedError, UnavailableError
 from cache.metrics import Metrics

@@ -12,20 +12,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cache.cluster.ids import MemberId
+from cache.cluster.maps.messages import ClearEntries, DeleteMany, InvalidateTags, Set
 from cache.cluster.near.copies import DRIFT_MAX, MapCopies, NearCopies, Source
 from cache.cluster.near.journal import Journal
+from cache.cluster.near.messages import NEAR_ALL, NearChanges, NearValue
 from cache.cluster.near.settings import NearCache
 from cache.cluster.partitions.table import map_seed, partition_of
-from cache.cluster.wire.messages import (
-    NEAR_ALL,
-    NEVER,
-    ClearEntries,
-    DeleteMany,
-    InvalidateTags,
-    NearChanges,
-    NearValue,
-    Set,
-)
+from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_value, with_tags
 
 ADA, BOB = MemberId("ada#1"), MemberId("bob#2")

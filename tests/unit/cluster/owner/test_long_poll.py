@@ -6,8 +6,10 @@ import asyncio
 
 import pytest
 
+from cache.cluster.maps.messages import Value
 from cache.cluster.owner.long_poll import LongPoll
-from cache.cluster.wire.messages import Done, Reply, Value
+from cache.cluster.wire.messages import Done
+from cache.cluster.wire.registry import Reply
 from cache.errors import NotOwnerError
 
 

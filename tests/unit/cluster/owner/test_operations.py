@@ -9,10 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cache.cluster.owner.operations import APPLIED, Outcome, Stamper, modify
-from cache.cluster.replication.entries import Entry
-from cache.cluster.replication.replica import PartitionReplica
-from cache.cluster.wire.messages import (
+from cache.cluster.maps.messages import (
     MODIFY_ADD,
     MODIFY_DELETE,
     MODIFY_INCREMENT,
@@ -20,9 +17,12 @@ from cache.cluster.wire.messages import (
     MODIFY_POP,
     MODIFY_REPLACE,
     MODIFY_TOUCH,
-    NEVER,
     Modify,
 )
+from cache.cluster.owner.operations import APPLIED, Outcome, Stamper, modify
+from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.replica import PartitionReplica
+from cache.cluster.wire.messages import NEVER
 from cache.codec import decode_value, encode_value
 from cache.errors import RemoteProtocolError, WrongTypeError
 from cache.keys import INT64_MAX, INT64_MIN

@@ -8,6 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cache.cluster.ids import Address, MemberId
+from cache.cluster.partitions.messages import RowRecord, TableChanges, TableId, TableRecord
 from cache.cluster.partitions.table import (
     ANCESTORS_MAX,
     EPOCH_MAX,
@@ -21,7 +22,6 @@ from cache.cluster.partitions.table import (
     partition_of,
 )
 from cache.cluster.wire.encoding import decode_request, encode_message
-from cache.cluster.wire.messages import RowRecord, TableChanges, TableId, TableRecord
 from cache.errors import RemoteProtocolError
 
 A, B, C = MemberId("a#1"), MemberId("b#1"), MemberId("c#1")

@@ -22,10 +22,10 @@ from cache.cluster.queries.conditions import (
     conditions_of,
 )
 from cache.cluster.queries.index import POSTING_BYTES, SLICE, Condition, MapIndex, rank_of
+from cache.cluster.queries.messages import ConditionRecord
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.usage import Usage
-from cache.cluster.wire.messages import ConditionRecord
 from cache.codec import encode_value
 from cache.errors import ConfigError, RemoteProtocolError
 

@@ -17,9 +17,16 @@ from cache.cluster.raft.directory import MemberDirectory
 from cache.cluster.raft.founder import RESERVED_FOR, Founder
 from cache.cluster.raft.founding import NO_GROUP, Reply
 from cache.cluster.raft.group_replica import GroupReplica, HostContext
-from cache.cluster.raft.messages import GroupId, ReplicaId
+from cache.cluster.raft.messages import (
+    Enlisted,
+    GroupId,
+    GroupView,
+    OfferAnswer,
+    OfferGroup,
+    ReplicaId,
+    ReserveMember,
+)
 from cache.cluster.scope import Scope
-from cache.cluster.wire.messages import Enlisted, GroupView, OfferAnswer, OfferGroup, ReserveMember
 from cache.metrics import Metrics
 
 MEMBERS = [Member(id=MemberId(f"m{n}#1"), address=Address(f"127.0.0.1:{n + 1}")) for n in range(3)]

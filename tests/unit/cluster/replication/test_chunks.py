@@ -9,9 +9,10 @@ from hypothesis import strategies as st
 
 from cache.cluster.replication.chunks import OVERHEAD_BYTES, Cutter
 from cache.cluster.replication.entries import Entry, entries_of, from_record, to_record
+from cache.cluster.replication.messages import CopyEntries
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.transit import mortal
-from cache.cluster.wire.messages import NEVER, CopyEntries
+from cache.cluster.wire.messages import NEVER
 
 LIFETIME = 60.0
 CHUNK = 1024

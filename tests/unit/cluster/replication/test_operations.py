@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from cache.cluster.replication.messages import EntryRecord, OperationRecord
 from cache.cluster.replication.operations import (
     DROPPED,
     LARGE_BYTES,
@@ -19,7 +20,7 @@ from cache.cluster.replication.operations import (
 )
 from cache.cluster.replication.usage import Usage
 from cache.cluster.routing.state import OperationIds
-from cache.cluster.wire.messages import NEVER, EntryRecord, OperationRecord
+from cache.cluster.wire.messages import NEVER
 
 
 def done(

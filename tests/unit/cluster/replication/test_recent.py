@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.messages import KeyVersion
 from cache.cluster.replication.recent import (
     OVERHEAD_BYTES,
     TURNS,
@@ -17,7 +18,6 @@ from cache.cluster.replication.recent import (
     RecentReads,
 )
 from cache.cluster.replication.replica import PartitionReplica
-from cache.cluster.wire.messages import KeyVersion
 from cache.codec import decode_value, encode_key, encode_value
 
 LIFETIME = 10.0

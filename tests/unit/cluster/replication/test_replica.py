@@ -17,8 +17,8 @@ from cache.cluster.replication.entries import (
     from_record,
     to_record,
 )
+from cache.cluster.replication.messages import KeyVersion
 from cache.cluster.replication.replica import PartitionReplica
-from cache.cluster.wire.messages import KeyVersion
 
 LIFETIME = 100.0
 

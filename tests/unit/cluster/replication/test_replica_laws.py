@@ -14,8 +14,9 @@ from cache.cluster.config.maps import QUEUE
 from cache.cluster.replication.differences import difference
 from cache.cluster.replication.digest import BUCKET_COUNT, bucket_of, entry_digest
 from cache.cluster.replication.entries import Entry, from_record, to_record
+from cache.cluster.replication.messages import EntryRecord, KeyVersion
 from cache.cluster.replication.replica import PartitionReplica
-from cache.cluster.wire.messages import NEVER, EntryRecord, KeyVersion
+from cache.cluster.wire.messages import NEVER
 
 LIFETIME = 60.0
 ALL_BUCKETS = range(BUCKET_COUNT)

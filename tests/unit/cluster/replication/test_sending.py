@@ -13,20 +13,15 @@ from cache.cluster.hlc import HybridClock
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.partitions.table import Row
 from cache.cluster.replication.entries import Entry, to_record
+from cache.cluster.replication.messages import Replicate, Replicated, ReplicatedEach, ReplicateEach
 from cache.cluster.replication.operations import Callers
 from cache.cluster.replication.ownership import BATCH_MAX, Ownership, PendingBatch, PendingWrite
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.sending import TRANSIT_MAX, Sender
 from cache.cluster.replication.transit import DelayedTtls, RoundTrips
 from cache.cluster.transport.failures import exception_to_failure
-from cache.cluster.wire.messages import (
-    NEVER,
-    Replicate,
-    Replicated,
-    ReplicatedEach,
-    ReplicateEach,
-    Reply,
-)
+from cache.cluster.wire.messages import NEVER
+from cache.cluster.wire.registry import Reply
 from cache.errors import (
     CacheError,
     ClosedError,

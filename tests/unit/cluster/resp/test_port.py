@@ -8,10 +8,10 @@ from typing import Any
 import msgpack
 import pytest
 
+from cache.cluster.client.messages import Inspected
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.members import Member
 from cache.cluster.resp.port import GAUGE, SharedPort
-from cache.cluster.wire.messages import Inspected
 from cache.errors import ConfigError, OperationTimeoutError
 
 SIBLINGS = [Member(id=MemberId(f"{name}#1"), address=Address(f"{name}:1")) for name in "ab"]

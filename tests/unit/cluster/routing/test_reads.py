@@ -11,9 +11,11 @@ from typing import Any, cast
 import pytest
 
 from cache.cluster.ids import Address
+from cache.cluster.maps.messages import Get, GetMany, Many, Value
 from cache.cluster.routing.gather import ALONE_BYTES, BATCH_MAX, Reads
 from cache.cluster.transport.rpc import RpcEndpoint
-from cache.cluster.wire.messages import Done, Get, GetMany, Many, Reply, Value
+from cache.cluster.wire.messages import Done
+from cache.cluster.wire.registry import Reply
 from cache.errors import NotOwnerError, RemoteProtocolError, WrongLoopError
 
 ANN, BOB = Address("127.0.0.1:1"), Address("127.0.0.1:2")

@@ -10,7 +10,8 @@ import pytest
 
 from cache.clock import SystemClock
 from cache.cluster.routing.router import Router
-from cache.cluster.wire.messages import Done, Reply
+from cache.cluster.wire.messages import Done
+from cache.cluster.wire.registry import Reply
 from cache.errors import IndeterminateError, NoQuorumError
 
 

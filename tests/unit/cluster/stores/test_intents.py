@@ -7,6 +7,7 @@ import math
 import pytest
 
 from cache.cluster.replication.entries import Entry, from_record, to_record
+from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.stores.intents import (
     INTENT_LIFETIME,
@@ -15,7 +16,6 @@ from cache.cluster.stores.intents import (
     intended,
     intents_of,
 )
-from cache.cluster.wire.messages import OperationRecord
 from cache.errors import RemoteProtocolError
 
 OPERATION = OperationRecord(7, "users", b"ada", b"\x00result")

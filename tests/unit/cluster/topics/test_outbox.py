@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from cache.cluster.topics.messages import Deliver
 from cache.cluster.topics.outbox import BATCH_BYTES, COUNT_MAX, REQUESTS_MAX, Inbox, Outbox
-from cache.cluster.wire.messages import Deliver
 
 
 def test_messages_leave_together_and_in_order() -> None:

@@ -7,8 +7,8 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cache.cluster.topics.messages import CURSOR_MAX, Place
 from cache.cluster.topics.ring import HOLE_PATIENCE, Ring, Segment, Slice
-from cache.cluster.wire.messages import CURSOR_MAX, Place
 
 A: Segment = (10, 1)
 B: Segment = (20, 2)

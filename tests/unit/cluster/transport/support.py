@@ -11,6 +11,7 @@ from typing import Any
 from cache.clock import SystemClock
 from cache.cluster.config import ClusterConfig, LimitsConfig
 from cache.cluster.ids import Address, MemberId, parse_address
+from cache.cluster.maps.messages import Get
 from cache.cluster.scope import Scope
 from cache.cluster.transport.handshake import Handshake, HandshakeState, Side, derive_key, new_hello
 from cache.cluster.transport.rpc import RpcEndpoint
@@ -18,7 +19,6 @@ from cache.cluster.transport.seals import Sealer
 from cache.cluster.transport.sockets import SocketTransport
 from cache.cluster.wire import frames
 from cache.cluster.wire.frames import FrameParser, encode_frame
-from cache.cluster.wire.messages import Get
 from cache.metrics import Metrics
 
 LOOPBACK = Address("127.0.0.1:0")

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from cache.cluster.maps.messages import Value
 from cache.cluster.transport.handshake import (
     Handshake,
     HandshakeState,
@@ -13,16 +14,9 @@ from cache.cluster.transport.handshake import (
     derive_key,
     new_hello,
 )
+from cache.cluster.transport.messages import Hello, NoPlace, Proof, Refusal
 from cache.cluster.wire.encoding import decode_greeting, encode_message
-from cache.cluster.wire.messages import (
-    PROTOCOL_VERSION,
-    Done,
-    Hello,
-    NoPlace,
-    Proof,
-    Refusal,
-    Value,
-)
+from cache.cluster.wire.messages import PROTOCOL_VERSION, Done
 from cache.errors import RemoteProtocolError
 
 KEY = derive_key("a common secret")

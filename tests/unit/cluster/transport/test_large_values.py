@@ -13,6 +13,8 @@ import pytest
 import trustme
 
 from cache.cluster.config import TlsConfig
+from cache.cluster.maps.messages import Get, GetMany, Many, Set, SetMany, Value
+from cache.cluster.raft.messages import RaftNotice
 from cache.cluster.transport.connection import LOOKED_AT, Connection, write_apart
 from cache.cluster.transport.handshake import Side
 from cache.cluster.transport.link import Link
@@ -20,7 +22,7 @@ from cache.cluster.wire import frames
 from cache.cluster.wire.detached import DETACHED_BYTES, DETACHED_BYTES_MIN
 from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.frames import HEADER_BYTES, encode_frame, encode_header
-from cache.cluster.wire.messages import Done, Get, GetMany, Many, RaftNotice, Set, SetMany, Value
+from cache.cluster.wire.messages import Done
 from cache.errors import CodecError, ConnectionLostError, OverloadedError
 from tests.unit.cluster.transport.support import GET, Endpoint, Endpoints, RawPeer, eventually
 from tests.unit.cluster.transport.test_link import RawServer

@@ -9,14 +9,17 @@ from typing import Any
 
 import pytest
 
+from cache.cluster.client.messages import Drain
 from cache.cluster.ids import Address
+from cache.cluster.maps.messages import Get, Value
 from cache.cluster.transport.handshake import Side
+from cache.cluster.transport.messages import Hello
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.transport.sockets import SocketTransport
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.frames import encode_frame
-from cache.cluster.wire.messages import PROTOCOL_VERSION, Done, Drain, Get, Hello, Value
+from cache.cluster.wire.messages import PROTOCOL_VERSION, Done
 from cache.errors import (
     ConnectionLostError,
     JoinRefusedError,

@@ -9,13 +9,15 @@ from typing import Any
 import pytest
 
 from cache.cluster.ids import Address
+from cache.cluster.maps.messages import Get, Value
+from cache.cluster.raft.messages import RaftNotice, ReplicaGone
 from cache.cluster.transport.handshake import Side
 from cache.cluster.transport.link import SILENCE_AFTER_PING, SILENCE_BEFORE_PING
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.frames import encode_frame
-from cache.cluster.wire.messages import Done, Get, RaftNotice, ReplicaGone, Value
+from cache.cluster.wire.messages import Done
 from tests.unit.cluster.transport.support import (
     GET,
     Endpoint,

@@ -7,12 +7,14 @@ from typing import Any
 
 import pytest
 
+from cache.cluster.client.messages import Drain
 from cache.cluster.ids import Address
+from cache.cluster.maps.messages import Get, Set, Value
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.frames import encode_frame
-from cache.cluster.wire.messages import Done, Drain, Get, Set, Value
+from cache.cluster.wire.messages import Done
 from cache.errors import (
     CacheError,
     ClosedError,

@@ -12,13 +12,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cache.cluster.ids import Address, parse_address
+from cache.cluster.maps.messages import Get, Value
 from cache.cluster.transport.handshake import Side
 from cache.cluster.transport.inbound import Peer
 from cache.cluster.transport.seals import HEADER_BYTES, PAYLOAD_BYTES_MAX, Opener, Sealer
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.frames import encode_frame
-from cache.cluster.wire.messages import Get, Value
 from cache.errors import CacheError, RemoteProtocolError
 from tests.unit.cluster.transport.support import GET, Endpoint, Endpoints, eventually
 

@@ -14,8 +14,8 @@ from cache.cluster.transport.handshake import (
     derive_key,
     new_hello,
 )
+from cache.cluster.transport.messages import Hello, Proof
 from cache.cluster.wire.encoding import decode_greeting, encode_message
-from cache.cluster.wire.messages import Hello, Proof
 
 Ring = str | tuple[str, ...] | None
 RINGS = st.lists(st.sampled_from("abcdefgh"), min_size=1, max_size=4, unique=True).map(tuple)

@@ -5,8 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from cache.cluster.replication.messages import CopyEntries
 from cache.cluster.wire.encoding import decode_request, encode_message
-from cache.cluster.wire.messages import NEVER, CopyEntries
+from cache.cluster.wire.messages import NEVER
 from cache.errors import RemoteProtocolError
 
 TWO = CopyEntries(

@@ -9,33 +9,33 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cache.cluster.wire.detached import DETACHED_BYTES, Detached, attach, bytes_of, detach
-from cache.cluster.wire.encoding import decode_reply, decode_request, encode_apart
-from cache.cluster.wire.messages import (
-    CopyEntries,
-    Done,
-    EndLoad,
-    Entries,
-    EntriesPage,
-    EntryRecord,
+from cache.cluster.loads.messages import EndLoad, LoadTurn
+from cache.cluster.maps.messages import (
     Found,
     Get,
-    LoadTurn,
     Many,
     Modify,
-    NearValue,
-    Offer,
     Pipelined,
     PipelineReplies,
-    Replicate,
-    Replicated,
-    ReplicateEach,
-    Reply,
-    Request,
     Set,
     SetMany,
     Value,
 )
+from cache.cluster.near.messages import NearValue
+from cache.cluster.queries.messages import EntriesPage
+from cache.cluster.replication.messages import (
+    CopyEntries,
+    Entries,
+    EntryRecord,
+    Offer,
+    Replicate,
+    Replicated,
+    ReplicateEach,
+)
+from cache.cluster.wire.detached import DETACHED_BYTES, Detached, attach, bytes_of, detach
+from cache.cluster.wire.encoding import decode_reply, decode_request, encode_apart
+from cache.cluster.wire.messages import Done
+from cache.cluster.wire.registry import Reply, Request
 from cache.errors import RemoteProtocolError
 
 LARGE = b"\x00" + bytes(range(256)) * (DETACHED_BYTES // 256)

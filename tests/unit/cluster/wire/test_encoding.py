@@ -9,13 +9,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cache.cluster.maps.messages import Get, Set, Value
+from cache.cluster.replication.messages import KeyVersion, Versions
+from cache.cluster.transport.messages import Hello
 from cache.cluster.wire.encoding import (
     decode_greeting,
     decode_reply,
     decode_request,
     encode_message,
 )
-from cache.cluster.wire.messages import Done, Get, Hello, KeyVersion, Set, Value, Versions
+from cache.cluster.wire.messages import Done
 from cache.errors import CodecError, RemoteProtocolError
 
 DECODERS: list[Callable[[bytes], object]] = [decode_request, decode_reply, decode_greeting]

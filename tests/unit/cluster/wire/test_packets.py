@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cache.cluster.wire.messages import MemberRecord
+from cache.cluster.membership.messages import MemberRecord
 from cache.cluster.wire.packets import (
     HEADER_BYTES,
     LAG_TENTHS_MAX,

@@ -1,0 +1,79 @@
+"""The messages with which an owner lets one caller at a time load an absent key. Pure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from cache.cluster.wire.messages import SecondsRemaining, WireMessage
+
+
+class BeginLoad(WireMessage, frozen=True, tag=85):
+    """Read a key that, if absent, only one caller in the cluster may load. Answered by `LoadTurn`.
+
+    `token` identifies the attempt. A retry with the same token continues that attempt.
+    """
+
+    map: str
+    partition: int
+    key: bytes
+    token: bytes
+    min_ttl: SecondsRemaining
+    """A value with fewer seconds left counts as absent."""
+    tags: list[str]
+    """Tags of the value to be loaded, as far as they are known in advance."""
+
+
+class LoadTurn(WireMessage, frozen=True, tag=86):
+    """Reply with the caller's next step: one of the `LOAD_…` constants, and its data."""
+
+    turn: int
+    value: bytes
+    """The value, or for `LOAD_FAILED` the loader's error; empty for the others."""
+    epoch: int = 0
+    """For `LOAD_YOURS`, the partition's epoch in which the lease was granted."""
+
+
+LOAD_PRESENT: Final = 0
+"""The reply contains the value."""
+LOAD_YOURS: Final = 1
+"""The caller loads the value, renews the lease while it loads, and finishes with `EndLoad`."""
+LOAD_BUSY: Final = 2
+"""Another caller is loading. Repeat the request."""
+LOAD_FAILED: Final = 3
+"""The other caller's loader failed."""
+
+
+class RenewLoad(WireMessage, frozen=True, tag=87):
+    """Renew a load's lease. Answered by `LoadTurn`: `LOAD_YOURS`, or `LOAD_BUSY` if the lease is lost."""
+
+    map: str
+    partition: int
+    key: bytes
+    token: bytes
+
+
+class EndLoad(WireMessage, frozen=True, tag=88):
+    """Finish a load. Answered by `Done`, even if a write during the load kept the value from being stored.
+
+    Answered by `LOAD_BUSY` if the lease is unknown because it was granted in another epoch.
+    """
+
+    map: str
+    partition: int
+    key: bytes
+    token: bytes
+    outcome: int
+    """One of the `LOADED_…` constants."""
+    value: bytes
+    """The value, or for `LOADED_ERROR` the error."""
+    ttl: SecondsRemaining
+    epoch: int = 0
+    """The epoch from `LoadTurn`."""
+
+
+LOADED_STORE: Final = 0
+LOADED_PASS: Final = 1
+"""Pass the value to the waiters without storing it."""
+LOADED_ERROR: Final = 2
+LOADED_NOTHING: Final = 3
+"""The load was abandoned, so a waiter may take over."""

@@ -1,0 +1,224 @@
+"""The requests that read and write map entries, and their responses. Pure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from cache.cluster.wire.messages import (
+    Operation,
+    SecondsRemaining,
+    Stamp,
+    WireMessage,
+    require_equal_lengths,
+)
+
+
+class Get(WireMessage, frozen=True, tag=60):
+    """Read one key. With `backup`, a complete backup may serve the read."""
+
+    map: str
+    partition: int
+    key: bytes
+    backup: bool
+
+
+class Value(WireMessage, frozen=True, tag=61):
+    """Reply to `Get` and operations that return a value; None = no entry."""
+
+    value: bytes | None
+
+
+class GetMany(WireMessage, frozen=True, tag=62):
+    """Read keys, given as parallel columns. Answered by `Many`."""
+
+    map: str
+    partitions: list[int]
+    keys: list[bytes]
+    backup: bool
+
+    def __post_init__(self) -> None:
+        require_equal_lengths(self.partitions, self.keys)
+
+
+class Many(WireMessage, frozen=True, tag=63):
+    """Values in the order of the requested keys."""
+
+    values: list[bytes | None]
+
+
+class Set(WireMessage, frozen=True, tag=64):
+    """Write one key. Answered by `Done`."""
+
+    map: str
+    partition: int
+    key: bytes
+    value: bytes
+    ttl: SecondsRemaining
+    operation: Operation
+    over: Operation = 0
+
+
+class Modify(WireMessage, frozen=True, tag=65):
+    """Read-modify-write of one key on its owner; see owner/operations.py. Answered by `Value`."""
+
+    map: str
+    partition: int
+    key: bytes
+    operation: Operation
+    name: int
+    """One of the `MODIFY_…` constants."""
+    value: bytes
+    ttl: SecondsRemaining
+    number: int
+    over: Operation = 0
+
+
+MODIFY_ADD: Final = 1
+MODIFY_REPLACE: Final = 2
+MODIFY_DELETE: Final = 3
+MODIFY_POP: Final = 4
+MODIFY_TOUCH: Final = 5
+MODIFY_PERSIST: Final = 6
+MODIFY_INCREMENT: Final = 7
+MODIFY_NOTHING: Final = 8
+"""A read that is ordered before the writes that follow it in a pipeline."""
+
+
+class SetMany(WireMessage, frozen=True, tag=66):
+    """Write keys, as parallel columns. Answered by `Outcomes`."""
+
+    map: str
+    partitions: list[int]
+    keys: list[bytes]
+    values: list[bytes]
+    ttl: SecondsRemaining
+    operation: Operation
+    """Operation id of the first write. The others have consecutive ids."""
+    over: Operation = 0
+
+    def __post_init__(self) -> None:
+        require_equal_lengths(self.partitions, self.keys, self.values)
+
+
+class DeleteMany(WireMessage, frozen=True, tag=67):
+    """Delete keys, as parallel columns. Answered by `Outcomes`."""
+
+    map: str
+    partitions: list[int]
+    keys: list[bytes]
+    operation: Operation
+    """Operation id of the first delete. The others have consecutive ids."""
+    over: Operation = 0
+
+    def __post_init__(self) -> None:
+        require_equal_lengths(self.partitions, self.keys)
+
+
+class Outcomes(WireMessage, frozen=True, tag=68):
+    """Per key of a batch: 1 applied, 0 applied without effect (absent), or minus a `CODE_…`."""
+
+    codes: list[int]
+
+
+class TimeToLive(WireMessage, frozen=True, tag=69):
+    """Requests a key's remaining time to live. Answered by `Remaining`."""
+
+    map: str
+    partition: int
+    key: bytes
+    operation: int = 0
+    """Operation id if a write of the key follows in the same pipeline, or else 0."""
+
+
+class Remaining(WireMessage, frozen=True, tag=70):
+    """Reply: whether the entry exists, and its seconds remaining or `NEVER`."""
+
+    exists: bool
+    ttl: SecondsRemaining
+
+
+class CountEntries(WireMessage, frozen=True, tag=71):
+    """Count live entries of a map in these partitions. Answered by `Counted`."""
+
+    map: str
+    partitions: list[int]
+
+
+class ClearEntries(WireMessage, frozen=True, tag=72):
+    """Delete every entry of a map in these partitions. Answered by `Counted`."""
+
+    map: str
+    partitions: list[int]
+    operation: Operation
+    """Base operation id. Partition p uses this id plus p."""
+    over: Operation = 0
+
+
+class Counted(WireMessage, frozen=True, tag=73):
+    """A number of entries, and the partitions that this member did not serve."""
+
+    count: int
+    refused: list[int]
+
+
+class GetEntry(WireMessage, frozen=True, tag=74):
+    """Read one key with its time to live. Answered by `Found`."""
+
+    map: str
+    partition: int
+    key: bytes
+
+
+class Found(WireMessage, frozen=True, tag=75):
+    """Value (None: no entry), seconds remaining, or `NEVER`, and version."""
+
+    value: bytes | None
+    ttl: SecondsRemaining
+    hlc: Stamp
+    origin: Stamp
+
+
+class InvalidateTags(WireMessage, frozen=True, tag=78):
+    """Delete every entry with one of these tags in these partitions. Answered by `Counted`."""
+
+    map: str
+    partitions: list[int]
+    tags: list[str]
+    operation: Operation
+    """Base operation id. Partition p uses this id plus p."""
+    over: Operation = 0
+
+
+class Execute(WireMessage, frozen=True, tag=94):
+    """Run a function on a key on its owner (owner/processors.py). Answered by `Value` or `Raised`."""
+
+    map: str
+    partition: int
+    key: bytes
+    operation: Operation
+    function: str
+    """Registered name of the entry processor."""
+    arguments: bytes
+    """Encoded list."""
+    ttl: SecondsRemaining
+    """Default time to live of the caller's map handle."""
+    over: Operation = 0
+
+
+class Raised(WireMessage, frozen=True, tag=95):
+    """The function raised, and nothing was changed."""
+
+    error: bytes
+    """The encoded exception."""
+
+
+class Pipelined(WireMessage, frozen=True, tag=96):
+    """Requests about single keys, encoded, to be done in this order. Answered by `PipelineReplies`."""
+
+    requests: list[bytes]
+
+
+class PipelineReplies(WireMessage, frozen=True, tag=97):
+    """The encoded reply or `Failure` of each request."""
+
+    replies: list[bytes]

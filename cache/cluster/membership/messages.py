@@ -1,0 +1,72 @@
+"""The stream messages of membership: probes, and comparisons of member lists and clocks. Pure."""
+
+from __future__ import annotations
+
+from cache.cluster.wire.messages import Ahead, WireMessage
+
+
+class StreamPing(WireMessage, frozen=True, tag=12):
+    """Membership's fallback probe over a stream. Only the instance `target` replies with `Done`."""
+
+    target: str
+
+
+class MemberRecord(WireMessage, frozen=True):
+    """The wire form of a `Member`; see membership/members.py for the fields."""
+
+    id: str
+    address: str
+    incarnation: int
+    state: int
+    seniority: int
+    leaving: bool
+    weight: int
+    host: str
+    zone: str
+    tags: dict[str, str]
+    votes: bool = True
+    resumed_store: str = ""
+
+
+class PushPull(WireMessage, frozen=True, tag=20):
+    """Full exchange of membership state; the reply is a `PushPull` too."""
+
+    join: bool
+    records: list[MemberRecord]
+
+
+class Looking(WireMessage, frozen=True, tag=120):
+    """Reply to a joining node's `PushPull`: the responder has not found a cluster either."""
+
+    member: str
+
+
+class CompareMembers(WireMessage, frozen=True, tag=21):
+    """Precedes a `PushPull`, which is skipped if both sides have the same view of the live members."""
+
+    digest: int
+    """The sender's `MemberList.digest`."""
+
+
+class MembersCompared(WireMessage, frozen=True, tag=22):
+    """Reply: whether the digest of the receiver's view is the same."""
+
+    equal: bool
+
+
+class CompareClocks(WireMessage, frozen=True, tag=210):
+    """Requests the cluster time from the coordinator; see `timekeeping.py`."""
+
+    ahead: Ahead | None
+    """Seconds by which the sender's wall clock was ahead of the coordinator's steady clock. None at first."""
+
+
+class ClocksCompared(WireMessage, frozen=True, tag=211):
+    """Reply with the cluster time."""
+
+    steady: Ahead
+    """Seconds since the Unix epoch, by a clock that is never adjusted."""
+    agreed: Ahead
+    """Seconds by which the cluster time is ahead of `steady`."""
+    wrong: dict[str, Ahead]
+    """Members whose clocks are wrong, and by how many seconds each is ahead."""

@@ -1,0 +1,105 @@
+"""The messages that distribute the partition table and report to its coordinator. Pure."""
+
+from __future__ import annotations
+
+from cache.cluster.wire.messages import WireMessage
+
+
+class TableId(WireMessage, frozen=True):
+    """Identity of one table: no two tables share it."""
+
+    version: int
+    coordinator: str
+
+
+class RowRecord(WireMessage, frozen=True):
+    """Holders of one partition, as indexes into `TableRecord.members`."""
+
+    epoch: int
+    replicas: list[int]
+    joining: list[int]
+    lost: int
+    """Version of the table in which the last complete replica was lost, or 0."""
+
+
+class TableRecord(WireMessage, frozen=True):
+    """A whole partition table."""
+
+    id: TableId
+    ancestors: list[TableId]
+    """Newest first, bounded: tables this one descends from or has merged."""
+    members: list[str]
+    addresses: list[str]
+    rows: list[RowRecord]
+
+
+class TableChanges(WireMessage, frozen=True, tag=195):
+    """Coordinator to member: adopt a table that is sent as its difference from `base`.
+
+    Answered by `TableAnswer`. A member whose table is not `base` rejects it.
+    """
+
+    base: TableId
+    places: list[int]
+    """The partition of each row."""
+    table: TableRecord
+    """The new table, with only the changed rows."""
+
+
+class PushTable(WireMessage, frozen=True, tag=30):
+    """Coordinator to member: adopt this table. Answered by `TableAnswer`."""
+
+    table: TableRecord
+
+
+class FetchTable(WireMessage, frozen=True, tag=31):
+    """Requests the peer's current table. Answered by `TableAnswer` with `table` set."""
+
+
+class TableAnswer(WireMessage, frozen=True, tag=32):
+    """Reply with the id of the peer's table. `table` is set if requested, or if a push met a fork."""
+
+    accepted: bool
+    id: TableId
+    table: TableRecord | None
+
+
+class CaughtUp(WireMessage, frozen=True, tag=33):
+    """Owner to coordinator: these (partition, joining member) pairs are complete replicas now."""
+
+    id: TableId
+    pairs: list[tuple[int, str]]
+
+
+class ReleasePartitions(WireMessage, frozen=True, tag=34):
+    """Coordinator to owner: stop serving these partitions so that another may take over."""
+
+    id: TableId
+    partitions: list[int]
+
+
+class Released(WireMessage, frozen=True, tag=35):
+    """Owner to coordinator: the owner stopped serving these partitions, and all replicas are complete."""
+
+    partitions: list[int]
+
+
+class Unreachable(WireMessage, frozen=True, tag=36):
+    """Owner to coordinator: remove this replica from these partitions, because it does not respond."""
+
+    id: TableId
+    replica: str
+    partitions: list[int]
+
+
+class CheckTable(WireMessage, frozen=True, tag=37):
+    """Checks whether the receiver uses this table. Answered by `TableAnswer` without a table."""
+
+    id: TableId
+
+
+class Fenced(WireMessage, frozen=True, tag=38):
+    """Owner to coordinator: replicas reject the sender's epoch, although this table makes it the owner."""
+
+    id: TableId
+    partitions: list[int]

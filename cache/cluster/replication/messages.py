@@ -1,0 +1,217 @@
+"""The messages that replicate writes, and that compare and repair replicas. Pure."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from cache.cluster.wire.messages import (
+    Failure,
+    Operation,
+    Ordinal,
+    SecondsRemaining,
+    Stamp,
+    WireMessage,
+    require_equal_lengths,
+)
+
+
+class EntryRecord(WireMessage, frozen=True):
+    """One stored entry. `value` None is a tombstone."""
+
+    map: str
+    key: bytes
+    value: bytes | None
+    hlc: Stamp
+    origin: Stamp
+    ttl: SecondsRemaining
+    """Seconds remaining, or `NEVER`. For a tombstone, seconds until it may be discarded."""
+
+
+class OperationRecord(WireMessage, frozen=True):
+    """A finished operation, kept so that a retry does not apply it again.
+
+    It is sent with its key's entry, so every replica that has the effect also has the record.
+    """
+
+    id: Operation
+    map: str
+    """Empty for a plain write, whose key is enough."""
+    key: bytes
+    result: bytes | None
+    """Encoded reply for a retry, or None for a plain write."""
+
+
+class Replicate(WireMessage, frozen=True, tag=40):
+    """Owner to holder: apply these entries by version. Answered by `Replicated`."""
+
+    partition: int
+    epoch: int
+    entries: list[EntryRecord]
+    operations: list[OperationRecord]
+    evicted: list[KeyVersion]
+    """Entries that the owner evicted. Replicas evict exactly these versions too."""
+    plain: Operation = 0
+    """Operation id of the first entry, if that is a plain write without a result."""
+    over: Operation = 0
+
+
+class Replicated(WireMessage, frozen=True, tag=41):
+    """Holder to owner: everything is applied, except `newer`: entries held here with a later version."""
+
+    newer: list[EntryRecord]
+    operations: list[OperationRecord]
+    """Operation records for the keys of `newer`."""
+
+
+class ReplicateEach(WireMessage, frozen=True, tag=192):
+    """Owner to holder: plain writes to one map, as parallel columns. Answered by `ReplicatedEach`.
+
+    Each write is independent, as if it came in a separate `Replicate`.
+    """
+
+    map: str
+    origin: Stamp
+    partitions: list[int]
+    epochs: list[int]
+    keys: list[bytes]
+    values: list[bytes | None]
+    hlcs: list[Stamp]
+    operations: list[tuple[Operation, Annotated[list[Ordinal], msgspec.Meta(min_length=1)]]]
+    """For each run of writes from one request: the request's first operation id, and each write's offset."""
+    ttls: list[SecondsRemaining]
+    """One for each entry, or a single one for all."""
+    over: Operation = 0
+
+    def __post_init__(self) -> None:
+        require_equal_lengths(self.partitions, self.epochs, self.keys, self.values, self.hlcs)
+        numbered = 0
+        for _, places in self.operations:
+            numbered += len(places)
+        if numbered != len(self.keys):
+            raise ValueError(f"{self.operations} do not number {len(self.keys)} writes")
+        if len(self.ttls) not in (1, len(self.keys)):
+            raise ValueError(f"{len(self.ttls)} ttls of {len(self.keys)}")
+
+
+class ReplicatedEach(WireMessage, frozen=True, tag=193):
+    """Holder to owner: all writes were applied, except those listed by their index in the columns."""
+
+    refused: list[tuple[int, Failure]]
+    newer: list[tuple[int, Replicated]]
+    """Writes of keys of which a later version is held here."""
+
+
+class CopyEntries(WireMessage, frozen=True, tag=194):
+    """Owner to holder: apply these entries, given as columns, by version. Answered by `Replicated`."""
+
+    partition: int
+    epoch: int
+    maps: list[str]
+    counts: list[Annotated[int, msgspec.Meta(ge=1)]]
+    """Number of consecutive entries that belong to each of `maps`."""
+    keys: list[bytes]
+    values: list[bytes | None]
+    hlcs: list[Stamp]
+    origins: list[Stamp]
+    """One for each entry, or a single one for all."""
+    ttls: list[SecondsRemaining]
+    """Values of `EntryRecord.ttl`: one for each entry, or a single one for all."""
+
+    def __post_init__(self) -> None:
+        require_equal_lengths(self.maps, self.counts)
+        require_equal_lengths(self.keys, self.values, self.hlcs)
+        count = len(self.keys)
+        if not 0 < sum(self.counts) == count:
+            raise ValueError(f"maps of {sum(self.counts)} entries, columns of {count}")
+        if len(self.origins) not in (1, count) or len(self.ttls) not in (1, count):
+            raise ValueError(f"{len(self.origins)} origins, {len(self.ttls)} ttls of {count}")
+
+
+class FetchDigests(WireMessage, frozen=True, tag=42):
+    """Owner to holder: requests the digests of these partitions. Answered by `Digests`.
+
+    `epochs` are the owner's. The holder rejects writes of earlier owners from then on.
+    """
+
+    partitions: list[int]
+    epochs: list[int]
+
+    def __post_init__(self) -> None:
+        require_equal_lengths(self.partitions, self.epochs)
+
+
+class Digests(WireMessage, frozen=True, tag=43):
+    """Reply with (partition, entry count including tombstones, digest) for each replica."""
+
+    digests: list[tuple[int, int, int]]
+
+
+class FetchBuckets(WireMessage, frozen=True, tag=44):
+    """Requests the bucket digests of one partition. Answered by `Buckets`."""
+
+    partition: int
+
+
+class Buckets(WireMessage, frozen=True, tag=45):
+    """One digest per bucket of the partition."""
+
+    digests: list[int]
+
+
+class KeyVersion(WireMessage, frozen=True):
+    """A key and its stored version."""
+
+    map: str
+    key: bytes
+    hlc: Stamp
+    origin: Annotated[int, msgspec.Meta(ge=0)]
+    """The entry's origin, doubled in maps whose entries may expire early; see `PartitionReplica`."""
+
+
+class FetchVersions(WireMessage, frozen=True, tag=46):
+    """Requests the versions in these buckets. Answered by `Versions`."""
+
+    partition: int
+    buckets: list[int]
+
+
+class Versions(WireMessage, frozen=True, tag=47):
+    """Versions held, tombstones included."""
+
+    versions: list[KeyVersion]
+
+
+class FetchEntries(WireMessage, frozen=True, tag=48):
+    """Requests the entries of these (map, key) pairs. Answered by `Entries`."""
+
+    partition: int
+    keys: list[tuple[str, bytes]]
+
+
+class Entries(WireMessage, frozen=True, tag=49):
+    """Reply with the stored entries."""
+
+    entries: list[EntryRecord]
+    operations: list[OperationRecord]
+    """Operation records for the keys of `entries`."""
+
+
+class Offer(WireMessage, frozen=True, tag=50):
+    """Member to owner: merge these entries by version. The table does not list the sender as a replica.
+
+    Answered by `Offered` once every replica has them.
+    """
+
+    partition: int
+    entries: list[EntryRecord]
+    operations: list[OperationRecord]
+    """Operation records for the keys of `entries`."""
+
+
+class Offered(WireMessage, frozen=True, tag=51):
+    """Reply with the numbers of offered entries that won and lost the merge."""
+
+    won: int
+    lost: int

@@ -1,0 +1,37 @@
+"""The messages of the handshake that opens a connection. Pure."""
+
+from __future__ import annotations
+
+from cache.cluster.wire.messages import WireMessage
+
+
+class Hello(WireMessage, frozen=True, tag=1):
+    """First frame in each direction of a new connection. Identifies the sender and its cluster."""
+
+    protocol_version: int
+    cluster_name: str
+    partition_count: int
+    member: str
+    """Id of the calling member, or "" for a client that is not a member."""
+    address: str
+    """Advertised address of the calling member, or ""."""
+    nonce: bytes
+    """16 random bytes that the proofs cover."""
+
+
+class Proof(WireMessage, frozen=True, tag=2):
+    """Second frame: keyed hash over both hellos, or empty bytes when the cluster has no secret."""
+
+    mac: bytes
+
+
+class Refusal(WireMessage, frozen=True, tag=3):
+    """Rejects the handshake and gives the reason."""
+
+    reason: str
+
+
+class NoPlace(WireMessage, frozen=True, tag=4):
+    """Sent instead of a proof by a member at its connection limit. The caller may retry."""
+
+    reason: str

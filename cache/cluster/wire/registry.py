@@ -1,0 +1,228 @@
+"""Collects the messages of all features into the unions that a connection decodes. Pure.
+
+A new message needs an unused tag and a place in one of these unions.
+"""
+
+from __future__ import annotations
+
+from cache.cluster.client.messages import (
+    Call,
+    Called,
+    ClusterView,
+    Drain,
+    FetchView,
+    ForwardRequest,
+    Inspect,
+    Inspected,
+)
+from cache.cluster.dumps.messages import FetchProgress, StartProgress
+from cache.cluster.entry_events.messages import EntryChanges, WatchEntries
+from cache.cluster.loads.messages import BeginLoad, EndLoad, LoadTurn, RenewLoad
+from cache.cluster.locks.messages import AcquireLock, CheckLock, LockTurn, ReleaseLock, RenewLock
+from cache.cluster.maps.messages import (
+    ClearEntries,
+    Counted,
+    CountEntries,
+    DeleteMany,
+    Execute,
+    Found,
+    Get,
+    GetEntry,
+    GetMany,
+    InvalidateTags,
+    Many,
+    Modify,
+    Outcomes,
+    Pipelined,
+    PipelineReplies,
+    Raised,
+    Remaining,
+    Set,
+    SetMany,
+    TimeToLive,
+    Value,
+)
+from cache.cluster.membership.messages import (
+    ClocksCompared,
+    CompareClocks,
+    CompareMembers,
+    Looking,
+    MembersCompared,
+    PushPull,
+    StreamPing,
+)
+from cache.cluster.near.messages import GetNear, NearChanges, NearPoll, NearValue
+from cache.cluster.partitions.messages import (
+    CaughtUp,
+    CheckTable,
+    Fenced,
+    FetchTable,
+    PushTable,
+    Released,
+    ReleasePartitions,
+    TableAnswer,
+    TableChanges,
+    Unreachable,
+)
+from cache.cluster.queries.messages import EntriesPage, FindEntries, ScanEntries
+from cache.cluster.raft.messages import (
+    CallGroup,
+    Enlisted,
+    EnlistReplica,
+    FindGroup,
+    ForgetGroup,
+    GroupAnswer,
+    GroupView,
+    KnowGroup,
+    OfferAnswer,
+    OfferGroup,
+    QueryGroup,
+    RaftNotice,
+    ReplicaGone,
+    ReserveMember,
+)
+from cache.cluster.replication.messages import (
+    Buckets,
+    CopyEntries,
+    Digests,
+    Entries,
+    FetchBuckets,
+    FetchDigests,
+    FetchEntries,
+    FetchVersions,
+    Offer,
+    Offered,
+    Replicate,
+    Replicated,
+    ReplicatedEach,
+    ReplicateEach,
+    Versions,
+)
+from cache.cluster.topics.messages import (
+    Appended,
+    AppendMessage,
+    Deliver,
+    InterestTold,
+    ReadTopic,
+    TellInterest,
+    TopicSlice,
+)
+from cache.cluster.transport.messages import Hello, NoPlace, Proof, Refusal
+from cache.cluster.wire.messages import Done, Failure
+
+Notice = RaftNotice | ReplicaGone
+"""One-way messages. They get no reply, and are lost if the link is down."""
+
+Request = (
+    StreamPing
+    | PushPull
+    | CompareMembers
+    | CompareClocks
+    | PushTable
+    | TableChanges
+    | FetchTable
+    | CaughtUp
+    | ReleasePartitions
+    | Unreachable
+    | CheckTable
+    | Fenced
+    | Replicate
+    | ReplicateEach
+    | CopyEntries
+    | FetchDigests
+    | FetchBuckets
+    | FetchVersions
+    | FetchEntries
+    | Offer
+    | FetchProgress
+    | Get
+    | GetMany
+    | Set
+    | Modify
+    | SetMany
+    | DeleteMany
+    | TimeToLive
+    | CountEntries
+    | ClearEntries
+    | GetEntry
+    | InvalidateTags
+    | Execute
+    | Pipelined
+    | BeginLoad
+    | RenewLoad
+    | EndLoad
+    | AcquireLock
+    | RenewLock
+    | ReleaseLock
+    | CheckLock
+    | ScanEntries
+    | FindEntries
+    | GetNear
+    | NearPoll
+    | TellInterest
+    | Deliver
+    | AppendMessage
+    | ReadTopic
+    | WatchEntries
+    | FetchView
+    | FindGroup
+    | KnowGroup
+    | ForgetGroup
+    | ReserveMember
+    | EnlistReplica
+    | OfferGroup
+    | CallGroup
+    | QueryGroup
+    | Call
+    | ForwardRequest
+    | Inspect
+    | Drain
+)
+"""Messages that the calling side sends and that get a reply."""
+
+Reply = (
+    Failure
+    | Done
+    | PushPull
+    | Looking
+    | MembersCompared
+    | ClocksCompared
+    | TableAnswer
+    | Released
+    | Replicated
+    | ReplicatedEach
+    | Digests
+    | Buckets
+    | Versions
+    | Entries
+    | Offered
+    | StartProgress
+    | Value
+    | Many
+    | Outcomes
+    | Remaining
+    | Counted
+    | Found
+    | LoadTurn
+    | Raised
+    | PipelineReplies
+    | LockTurn
+    | EntriesPage
+    | NearValue
+    | NearChanges
+    | InterestTold
+    | Appended
+    | TopicSlice
+    | EntryChanges
+    | ClusterView
+    | GroupView
+    | Enlisted
+    | OfferAnswer
+    | GroupAnswer
+    | Called
+    | Inspected
+)
+"""Messages that respond to a request."""
+
+Greeting = Hello | Proof | Refusal | NoPlace
+"""Messages of the handshake."""
