@@ -163,7 +163,7 @@ class SharedReplica:
         """Files whose beginning did not reach the disk, or is damaged."""
         self._is_prepared = False
         self._touched_at = -TOUCH_INTERVAL
-        self._moving: asyncio.Future[None] | None = None
+        self._moving: asyncio.Future[CacheError | None] | None = None
         """Pending while a thread writes or reads a large state; otherwise None."""
 
         self._writer = secrets.randbits(62)
@@ -298,8 +298,9 @@ class SharedReplica:
     async def catch_up(self) -> None:
         """Apply everything that was written before this call."""
         while True:
-            if self._moving is not None:
-                await asyncio.shield(self._moving)
+            while self._moving is not None:  # Another move may begin before this task resumes.
+                if (failure := await asyncio.shield(self._moving)) is not None:
+                    raise failure
             if self._closed:
                 raise self._closed_error()
             try:
@@ -518,20 +519,25 @@ class SharedReplica:
 
     def _move(self, work: Coroutine[None, None, None]) -> None:
         """Run `work` in a task, and apply nothing until it is done."""
+        assert self._moving is None, "one move at a time"
         moving = self._moving = asyncio.get_running_loop().create_future()
         self._scope.spawn(self._moved(work, moving), name=f"move.{self._name}")
 
-    async def _moved(self, work: Coroutine[None, None, None], moving: asyncio.Future[None]) -> None:
+    async def _moved(
+        self, work: Coroutine[None, None, None], moving: asyncio.Future[CacheError | None]
+    ) -> None:
+        failure = None
         try:
             await work
         except (OSError, CacheError) as error:
-            self._fail(self._error_of(error))
+            failure = self._error_of(error)
+            self._fail(failure)
         finally:
             self._moving = None
-            moving.set_result(None)
+            moving.set_result(failure)
             if self._closed:
                 self._log.close()
-            else:
+            elif failure is None:
                 self._drive_soon()
 
     # -- maintenance -----------------------------------------------------------------------------

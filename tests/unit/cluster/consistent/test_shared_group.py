@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import resource
 import shutil
@@ -15,6 +16,7 @@ from cache.clock import Clock
 from cache.cluster.consistent import shared_replica
 from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.consistent.shared_group import SharedGroup
+from cache.cluster.consistent.shared_log import SharedLog
 from cache.cluster.scope import Scope
 from cache.errors import ConfigError, IndeterminateError, RejectedError, UnavailableError
 from cache.testing.sim import World, run_simulation
@@ -454,5 +456,43 @@ def test_a_network_file_system_is_refused(tmp_path: Path, monkeypatch: pytest.Mo
     async def scene(machine: Machine) -> None:
         with pytest.raises(ConfigError, match="is on nfs4"):
             await machine.process().counter("n").add()
+
+    play(tmp_path, scene)
+
+
+def test_a_read_fails_if_a_large_state_cannot_be_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    async def scene(machine: Machine) -> None:
+        await machine.process().counter("c").add(1)
+        await machine.reboot("two", wall=2e9)
+        counter = machine.process().counter("c")
+        with monkeypatch.context() as patch:
+            patch.setattr(shared_replica, "INLINE_BYTES_MAX", 0)
+            patch.setattr(SharedLog, "make", refuse)
+            with pytest.raises(UnavailableError, match="No space left"):
+                await counter.get()
+        assert 1 == await counter.get()
+
+    play(tmp_path, scene)
+
+
+def test_a_large_state_survives_the_removal_of_its_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shared_replica, "INLINE_BYTES_MAX", 0)
+
+    async def scene(machine: Machine) -> None:
+        counter = machine.process().counter("c")
+        await counter.add(1)
+        number = int(machine.file.suffix[1:])
+        shutil.rmtree(machine.folder)
+        await machine.groups[0]._replica.look_after()
+
+        assert 2 == await counter.add(1)
+        assert f".{number + 1}" == machine.file.suffix
 
     play(tmp_path, scene)
