@@ -1,4 +1,4 @@
-"""Constructs and connects the services of one node. No other module constructs them."""
+"""Constructs and connects the services of one node."""
 
 from __future__ import annotations
 

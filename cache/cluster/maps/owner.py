@@ -1,7 +1,7 @@
 """The owner's side of map operations: one handler per request type, for local and remote callers alike.
 
 A handler responds at once, or returns a future that resolves when enough replicas have confirmed the write.
-It never awaits between reading and writing.
+It does not await between reading and writing, except under the key lock of write-through.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import Done, Failure
 from cache.cluster.wire.registry import Reply
-from cache.errors import NotOwnerError, RejectedError
+from cache.errors import IndeterminateError, NotOwnerError, RejectedError
 
 BATCH: Final = 256
 """Changes per write. The number is even, so that a delete stays with its write-behind queue entry."""
@@ -223,5 +223,7 @@ class Removals:
             count = self._commit(ownership, message, removal._replace(left=[]), confirmations)
         for reply in await outcomes(answers):
             if isinstance(reply, Failure):
-                raise failure_to_exception(reply)
+                raise IndeterminateError(
+                    f"some keys were removed; then: {failure_to_exception(reply)}"
+                )
         return count

@@ -11,7 +11,14 @@ from cache.cluster.maps.messages import Counted
 from cache.cluster.queries.messages import EntriesPage
 from cache.cluster.routing.outcomes import BATCH_SHARE
 from cache.cluster.routing.router import BACKOFF_FIRST, Router
-from cache.errors import CacheError, IndeterminateError, RejectedError, RemoteProtocolError
+from cache.errors import (
+    CacheError,
+    IndeterminateError,
+    RejectedError,
+    RemoteProtocolError,
+    StoreError,
+    UnavailableError,
+)
 
 
 class _Progress:
@@ -101,7 +108,12 @@ class FanOut:
                 progress.total += reply.count
                 todo.extend(reply.refused)
             if todo:
-                backoff = await self._router.pause(backoff, deadline, what)
+                try:
+                    backoff = await self._router.pause(backoff, deadline, what)
+                except UnavailableError as error:
+                    raise next(
+                        (one for one in replies if isinstance(one, StoreError)), error
+                    ) from None
         return progress.total
 
     async def pages(

@@ -17,7 +17,8 @@ from cache.cluster.maps.messages import (
     Value,
 )
 from cache.cluster.near.messages import GetNear
-from cache.cluster.owner.answers import Answer, Handler
+from cache.cluster.owner.answers import Answer, Handler, confirmed
+from cache.cluster.owner.committed import once_committed
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.stores import Stores
 from cache.cluster.transport.rpc import Peer
@@ -51,22 +52,23 @@ class Loading:
             if answer == Value(value=None):
                 raise UnavailableError("only the key's owner may load it from the store")
             return answer
-        replica = self._replication.serve(message.partition).replica
-        if isinstance(message, Modify | Execute) and replica.operations.get(message.operation):
-            return handler(message, peer)  # A retry gets the original response.
-        now = self._replication.clock.monotonic()
-        if replica.peek(message.map, message.key, now) is not None:
-            return handler(message, peer)
-        return self._loaded(handler, message, peer)
+        is_write = isinstance(message, Modify | Execute) and not _is_plain_read(message)
+        if is_write and message.map in self._stores.through:
+            return handler(message, peer)  # `WriteThrough` loads the key once it has locked it.
+        if self._stores.needs_load(message):
+            return self._loaded(handler, message, peer)
+        return handler(message, peer)
 
     async def _loaded(self, handler: Handler, message: Any, peer: Peer | None) -> Reply:
         # Any: one of `LOADING`.
-        place = (message.partition, message.key)
-        value = (await self._stores.load(message.map, [place]))[place]
-        is_read = isinstance(message, Modify) and message.name == MODIFY_NOTHING
-        if is_read or isinstance(message, Get):
-            return Value(value=value)  # The caller gets the value even if it was not cached.
-        answer = handler(message, peer)
+        if _is_plain_read(message):
+            place = (message.partition, message.key)
+            answer: Answer = Value((await self._stores.load(message.map, [place]))[place])
+        else:
+            await self._stores.bring_in(message)
+            answer = handler(message, peer)
+        if not isinstance(answer, Awaitable) and not isinstance(message, GetNear):
+            answer = once_committed(self._replication, message, answer)
         return await answer if isinstance(answer, Awaitable) else answer
 
     def _many(self, handler: Handler, message: GetMany, peer: Peer | None) -> Answer:
@@ -74,11 +76,22 @@ class Loading:
         if message.map not in self._stores.reading:
             return answer
         assert isinstance(answer, Many)
-        return self._many_loaded(message, answer) if None in answer.values else answer
+        if None not in answer.values:
+            return answer
+        return self._many_loaded(message, once_committed(self._replication, message, answer))
 
-    async def _many_loaded(self, message: GetMany, answer: Many) -> Reply:
+    async def _many_loaded(self, message: GetMany, in_memory: Answer) -> Reply:
+        answer = await confirmed(in_memory, None)
+        assert isinstance(answer, Many)
         places = list(zip(message.partitions, message.keys, strict=True))
         pairs = list(zip(places, answer.values, strict=True))
         absent = [place for place, value in pairs if value is None]
         loaded = await self._stores.load(message.map, absent)
-        return Many(values=[loaded.get(place) if v is None else v for place, v in pairs])
+        answer = Many(values=[loaded.get(place) if v is None else v for place, v in pairs])
+        return await confirmed(once_committed(self._replication, message, answer), None)
+
+
+def _is_plain_read(message: object) -> bool:
+    return isinstance(message, Get) or (
+        isinstance(message, Modify) and message.name == MODIFY_NOTHING
+    )

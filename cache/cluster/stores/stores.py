@@ -20,9 +20,10 @@ from contextlib import asynccontextmanager
 from typing import Any, Final
 
 from cache.cluster.config.maps import QUEUE
-from cache.cluster.config.stores import BEHIND, THROUGH, StoreConfig
+from cache.cluster.config.stores import BEHIND, THROUGH, MapStore, StoreConfig
 from cache.cluster.loads.leases import Lease, LeaseKey, Leases
 from cache.cluster.loads.messages import LOAD_BUSY, LOAD_PRESENT
+from cache.cluster.maps.messages import Execute, Modify
 from cache.cluster.owner.operations import wire_ttl
 from cache.cluster.owner.writes import Writes
 from cache.cluster.replication.entries import Entry
@@ -30,8 +31,8 @@ from cache.cluster.replication.ownership import Change, Ownership
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.retries import Place
 from cache.cluster.wire.messages import NEVER
-from cache.codec import decode_key, decode_value, encode_value, untagged, with_tags
-from cache.errors import OperationTimeoutError, OverloadedError, StoreError
+from cache.codec import decode_key, decode_value, encode_value, tags_of, untagged, with_tags
+from cache.errors import OperationTimeoutError, OverloadedError, StoreError, UnavailableError
 from cache.flights import Loaded
 from cache.keys import Key, check_tags
 from cache.metrics import Metrics
@@ -67,11 +68,16 @@ class Store:
         self._calls = metrics.counter("stores.calls")
         self._failures = metrics.counter("stores.failures")
 
+    def is_atomic(self, *, deletes: bool) -> bool:
+        """Return whether a batch is one call. Otherwise `MapStore` loops, and may fail halfway."""
+        method = "delete_many" if deletes else "store_many"
+        return getattr(type(self.config.store), method) is not getattr(MapStore, method)
+
     async def write(self, entries: Mapping[bytes, tuple[bytes | None, int]]) -> None:
         """Write to the store. `entries` has each key's encoded value (None to delete) and version.
 
         Raises:
-            StoreError: the store rejected the call; nothing was stored.
+            StoreError: the store rejected a call. Nothing was stored if the batch `is_atomic`.
             OperationTimeoutError: the store did not respond in time.
         """
         stored: dict[Key, Any] = {}  # Any: values of the map
@@ -264,9 +270,31 @@ class Stores:
                 mine[place] = (token, ownership)
         if mine:
             found.update(await self._load(map_name, mine))
+            others += [place for place in mine if place not in found]
         for place in others:
             found[place] = await self._wait(map_name, place)
         return found
+
+    def needs_load(self, request: Any) -> bool:  # Any: a request about one key
+        """Return whether the key of `request` is absent and may be in the store."""
+        if request.map not in self.reading:
+            return False
+        replica = self._replication.serve(request.partition).replica
+        if isinstance(request, Modify | Execute) and replica.operations.get(request.operation):
+            return False  # A retry gets the original response.
+        return replica.peek(request.map, request.key, self._replication.clock.monotonic()) is None
+
+    async def bring_in(self, request: Any) -> None:  # Any: a request about one key
+        """Load the key of `request`. On return, it is absent from memory only if the store lacks it.
+
+        Raises:
+            UnavailableError: the loaded value was evicted at once; the caller retries.
+        """
+        place = (request.partition, request.key)
+        if (await self.load(request.map, [place]))[place] is not None and self.needs_load(request):
+            raise UnavailableError(
+                f"a value loaded into {request.map!r} was removed before its use"
+            )
 
     def _from_queue(
         self, map_name: str, place: Place, ownership: Ownership, waiting: Entry
@@ -316,19 +344,19 @@ class Stores:
     async def _load(
         self, map_name: str, mine: Mapping[Place, tuple[bytes, Ownership]]
     ) -> dict[Place, bytes | None]:
+        """Load the leased keys; return the results that no write or invalidation has outdated."""
         loaded: dict[bytes, tuple[bytes, float]] = {}
         ending = FAILED
         try:
             loaded = await self.reading[map_name].load([key for _, key in mine])
             ending = ABSENT
         finally:
-            results = {
-                place: self._end(
-                    (place[0], map_name, place[1]), *held, loaded.get(place[1]), ending
-                )
+            valid = [
+                place
                 for place, held in mine.items()
-            }
-        return results
+                if self._end((place[0], map_name, place[1]), *held, loaded.get(place[1]), ending)
+            ]
+        return {place: loaded[place[1]][0] if place[1] in loaded else None for place in valid}
 
     def _end(
         self,
@@ -337,25 +365,26 @@ class Stores:
         ownership: Ownership,
         loaded: tuple[bytes, float] | None,
         ending: bytes,
-    ) -> bytes | None:
-        """End the lease on a key, and cache the value unless the key was written during the load."""
+    ) -> bool:
+        """End the lease on a key, and cache the value if it is still valid; return whether it is."""
         partition, map_name, key = at
-        now = self._replication.clock.monotonic()
         serves = self._replication.owned.get(partition) is ownership and ownership.serving
         lease = self._leases.held(at, token, ownership)
-        if lease is None and serves and loaded is not None:
-            return ownership.replica.get(map_name, key, now)  # The write is newer than the load.
-        if lease is None or loaded is None:
-            if lease is not None:
-                self._leases.finish(at, LOAD_BUSY, ending)
-            return None if loaded is None else loaded[0]
+        if lease is None:
+            return False
+        if loaded is None:
+            self._leases.finish(at, LOAD_BUSY, ending)
+            return True
         value = loaded[0]
         held = ownership.replica.entry(map_name, key)
         version = None if held is None else held.version
-        if serves and version == lease.version and not lease.invalidated:
+        is_invalid = any(tag in lease.invalidated for tag in tags_of(value))
+        if serves and version == lease.version and not is_invalid:
             self._keep(ownership, map_name, key, loaded, held)
-        self._leases.finish(at, LOAD_PRESENT, value)
-        return value
+            self._leases.finish(at, LOAD_PRESENT, value)
+            return True
+        self._leases.finish(at)
+        return False
 
     async def _wait(self, map_name: str, place: Place) -> bytes | None:
         """Wait for another caller's load. If it ends without a result, start a new one."""

@@ -2,8 +2,8 @@
 
 The owner decides the write, replicates an intent, calls the store, and commits. If it fails in between, the
 intent remains and blocks other writes of the key. The caller's retry, the key's next write or the owner's
-background task then finishes the write as decided. Only a rejection by the store cancels a write. The owner
-then removes the intent from all replicas before it responds.
+background task then finishes the write as decided. Only a rejection of its first attempt cancels a write.
+The owner then removes the intent from all replicas before it responds.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from cache.cluster.hlc import loaded_above
 from cache.cluster.loads.leases import Leases
+from cache.cluster.maps.messages import Execute, Modify
 from cache.cluster.owner.answers import Answer, after
 from cache.cluster.owner.writes import Writes
 from cache.cluster.replication.entries import Entry
@@ -99,6 +100,8 @@ class WriteThrough:
             return []
         map_name = messages[0].map
         async with self.turn(map_name, [(one.partition, one.key) for one in messages]):
+            if isinstance(messages[0], Modify | Execute) and self._stores.needs_load(messages[0]):
+                await self._stores.bring_in(messages[0])  # Such requests come one at a time.
             outcomes = [self._decide(message, decide, repeated) for message in messages]
             to_do = [one for one in outcomes if isinstance(one, Decided)]
             try:
@@ -153,12 +156,29 @@ class WriteThrough:
     ) -> list[Answer | CacheError]:
         """Replicate the intents, call the store, and commit. The caller holds `turn` for the keys.
 
+        A store without a batch method gets one write after the other, up to the first that fails.
+
         Raises:
             StoreError: the store rejected the call; nothing was applied.
             IndeterminateError: the store did not respond in time, or a partition moved during the write.
         """
         if not writes:
             return []
+        if self._stores.through[map_name].is_atomic(deletes=writes[0].entry.value is None):
+            return await self._write_together(map_name, writes)
+        answers: list[Answer | CacheError] = []
+        for write in writes:
+            try:
+                answers += await self._write_together(map_name, [write])
+            except CacheError as error:
+                if not answers:
+                    raise
+                return answers + [error] * (len(writes) - len(answers))
+        return answers
+
+    async def _write_together(
+        self, map_name: str, writes: Sequence[Decided]
+    ) -> list[Answer | CacheError]:
         now = self._now()
         try:
             await self._bring(

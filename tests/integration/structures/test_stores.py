@@ -13,7 +13,7 @@ import pytest
 from cache.cluster import MapStore, Node
 from cache.cluster.config import LimitsConfig, MapPolicy, StoreConfig
 from cache.cluster.near.settings import NearCache
-from cache.errors import CacheError, IndeterminateError, RejectedError, StoreError
+from cache.errors import BatchError, CacheError, IndeterminateError, RejectedError, StoreError
 from cache.flights import Loaded
 from cache.keys import Key
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
@@ -968,3 +968,78 @@ def test_a_stream_of_refused_rows_starves_no_key_that_is_set_aside() -> None:
 
     config = StoreConfig(store=rows, write="behind", backoff_max=2.0)
     run_cluster(scene, size=1, partition_count=8, stores={"users": config})
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("write", ["through", "behind"])
+@pytest.mark.parametrize("tag", ["own", "other", None])
+def test_a_removal_during_a_load_does_not_restart_a_stored_counter(
+    write: str, tag: str | None
+) -> None:
+    rows = RecordingStore()
+    rows.rows["visits"], rows.before = Loaded(100, tags=["own"]), 0.2
+
+    async def scene(cluster: TestCluster) -> None:
+        users = cluster.member(0).map("users")
+        counting = asyncio.ensure_future(users.incr("visits"))
+        await cluster.sleep(0.1)
+        await (
+            users.clear()
+            if tag is None
+            else cluster.member(0).run(lambda node: node.map("users").invalidate_tags(tag))
+        )
+        assert 101 == await counting
+
+    run_cluster(
+        scene, size=1, partition_count=8, stores={"users": StoreConfig(store=rows, write=write)}
+    )
+
+
+@pytest.mark.sim
+def test_a_store_without_batch_methods_that_fails_halfway_agrees_with_memory() -> None:
+    rows: dict[Key, object] = {}
+
+    class Table(MapStore):
+        async def store(self, key: Key, value: object, version: int) -> None:
+            if len(rows) == 2:
+                raise OSError("down")
+            rows[key] = value
+
+        async def delete(self, key: Key, version: int) -> None:
+            if len(rows) == 1:
+                raise OSError("down")
+            del rows[key]
+
+    async def use(node: Node) -> None:
+        users = node.map("users")
+        with pytest.raises(BatchError):
+            await users.set_many(dict.fromkeys("abcd", 1))
+        assert {"a": 1, "b": 1} == rows == await users.get_many(list("abcd"))
+        with pytest.raises(IndeterminateError, match="down"):
+            await users.clear()
+        assert {"b": 1} == rows == await users.get_many(list("abcd"))
+
+    stores = {"users": StoreConfig(store=Table(), read=False)}
+    run_cluster(
+        lambda cluster: cluster.member(0).run(use), size=1, partition_count=1, stores=stores
+    )
+
+
+@cluster_test("simulated", partition_count=1, **behind())
+async def test_a_read_that_loads_shows_no_unconfirmed_delete(cluster: TestCluster) -> None:
+    _fresh(cluster)
+    owner = await _owner(cluster, "ada")
+    users = cluster.member(owner).map("users")
+    await users.set("ada", 1)
+    (backup,) = set(await cluster.copies("users", "ada")) - {owner}
+    cluster.link(owner, backup, latency=0.2)
+    deleting = asyncio.ensure_future(users.delete("ada"))
+    await cluster.sleep(0.01)
+
+    reads = [
+        asyncio.ensure_future(one) for one in (users.get("ada"), users.get_many(["ada", "absent"]))
+    ]
+    await cluster.sleep(0.1)
+
+    assert not any(read.done() for read in reads)
+    await asyncio.gather(deleting, *reads)
