@@ -11,6 +11,7 @@ import errno
 import importlib
 import logging
 import math
+from contextlib import suppress
 from dataclasses import asdict
 from enum import StrEnum, auto
 from types import TracebackType
@@ -98,7 +99,9 @@ class Node:
         self._metrics = Metrics()
         port = (host_member or self.config).bind
         is_shared = environment is None and HAS_FILE_LOCKS and parse_address(port)[1] != 0
-        self._standbys = Standbys(port) if is_shared else None
+        self._standbys: Standbys | None = None
+        with suppress(OSError):  # A read-only container has no temporary folder.
+            self._standbys = Standbys(port) if is_shared else None
         self._finder = Finder(self.config, self._metrics, self._standbys)
         value_limit = self.config.limits.value_bytes_max
         self._processors = Processors({**BUILTIN, **PROCESSORS}, value_limit=value_limit)
@@ -503,7 +506,7 @@ class Node:
 
     @property
     def consistent(self) -> Consistent:
-        """The structures that use Raft to stay consistent through failures, see `Consistent`.
+        """The structures that stay consistent through failures, by Raft or a shared log, see `Consistent`.
 
         Raises:
             ClosedError: the node is not running.
