@@ -99,7 +99,7 @@ class HybridClock:
         """Advance the clock to a received timestamp. Return False, and ignore it, if it is corrupt."""
         if hlc <= self._last:
             return hlc >= 0
-        if hlc >> COUNTER_BITS > (wall + DRIFT_MAX) * 1000:
+        if hlc > int((wall + DRIFT_MAX) * 1000) << COUNTER_BITS:
             return False
         self._last = hlc
         return True

@@ -43,7 +43,7 @@ class DrainReceipt:
     """The result of a graceful shutdown."""
 
     complete: bool
-    """Whether every key held here is replicated on other members, or is in a dump for the next start."""
+    """Whether every key held here is replicated on other members, or was dumped by the last members."""
     partitions: int
     """Partitions held here when the drain began."""
     keys: int
@@ -53,7 +53,7 @@ class DrainReceipt:
     remaining: int
     """Partitions with data that could not be migrated (0 when complete)."""
     queued: int = 0
-    """Queued writes that reached neither their store nor another member, and are lost (0 when complete)."""
+    """Queued writes that reached neither their store nor another member; lost unless `dumped` has them."""
     voting: int = 0
     """Groups with state in memory in which this member still had a vote (0 when complete)."""
     dumped: int = 0

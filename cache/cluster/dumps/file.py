@@ -65,7 +65,7 @@ class Header(_Record, frozen=True, tag=1):
     remembered: float
     """Seconds before the dump for which all tombstones exist; infinite if none was ever discarded."""
     owned: list[int] = []
-    """Partitions of which no other host can have later entries, because the writer owned them."""
+    """Partitions of which no other host can have later entries, because the writer's host owned them."""
 
     def age(self, boot: str, clock: Clock) -> float:
         """Return the seconds since the dump was written.
@@ -106,7 +106,7 @@ class End(_Record, frozen=True, tag=3):
     """The last record. It shows that the dump is complete."""
 
     whole: list[int]
-    """Partitions that the writer held completely.
+    """Partitions that the writer held completely; all of them if there is no other host.
 
     An empty list means that it handed everything over to other hosts.
     """

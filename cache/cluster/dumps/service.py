@@ -7,8 +7,8 @@ The steps, from start to shutdown:
    partition that is not loaded.
 3. `open`: every other node sends the entries of its dumps to their owners. All nodes then wait until loading
    has finished. Until some member serves, the partitions also reject clients and other members.
-4. A loaded dump is kept until this member serves and other members, if any, have replicas. Killing its reader
-   therefore loses nothing. Serving members look for dumps whose reader or writer was killed.
+4. A loaded dump is kept until this member serves and other members, if any, have replicas, or for
+   `KEPT_SECONDS`. Serving members look for dumps whose reader or writer was killed.
 5. `write`: the last members stop serving and write their replicas. `note` records that others have the data.
 
 Entries keep their versions, so dumps can be loaded in any order, and more than once.

@@ -1,7 +1,7 @@
 """Operations on one key, as pure functions from the current entry to the entry to store.
 
-They run on the owner without an await between reading and writing, which is all the atomicity a
-read-modify-write needs.
+They run on the owner without an await between reading and writing, or under the key lock of
+write-through. That makes them atomic.
 """
 
 from __future__ import annotations

@@ -86,7 +86,7 @@ async def test_only_requests_of_maps_are_forwarded(cluster: TestCluster) -> None
 
     with pytest.raises(RemoteProtocolError, match="Drain is not forwarded"):
         await run_on(cluster, 0, lambda: forwarded(cluster.member(2).id, Drain()))
-    with pytest.raises(UnavailableError, match="no member"):
+    with pytest.raises(UnavailableError, match="not a member"):
         await run_on(cluster, 0, lambda: forwarded("stranger#1", CountEntries("m", [0])))
 
 

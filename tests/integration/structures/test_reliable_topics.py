@@ -373,7 +373,7 @@ async def test_bad_options_are_refused_by_name(cluster: TestCluster) -> None:
                 topic_of(node).subscribe(text)  # type: ignore[arg-type]  # one of them is no text
         with pytest.raises(ClosedError, match="enter it first"):
             await anext(from_now(node))
-        with pytest.raises(ConfigError, match="the library's"):
+        with pytest.raises(ConfigError, match="reserved"):
             node.map("\x00topic:orders")
         await node.abort()
         with pytest.raises(ClosedError):
