@@ -38,9 +38,19 @@ tasks:
       - "{{.PYTHON}} -m ruff format ."
 
   test:
-    desc: Everything that must hold - checks, unit tests, simulator, clusters
+    desc: The quick suite - checks, all short tests, a few over real processes, a slice of the campaigns
     cmds:
       - task: check
+      - "{{.PYTHON}} -m pytest -q -m 'not slow' -n {{.JOBS}} --dist worksteal"
+      - "{{.PYTHON}} -m tests.simulations.campaign --seeds 24 --first 1000 --jobs {{.JOBS}}"
+      - task: small-worlds
+        vars: {SHARE: 1500}
+
+  test-all:
+    desc: Everything that must hold - checks, documentation, unit tests, campaigns, clusters (25 minutes)
+    cmds:
+      - task: check
+      - task: docs
       - task: test-unit
       - task: test-accelerated
       - task: sim

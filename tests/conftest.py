@@ -5,6 +5,7 @@ Nothing here starts anything: nodes, clocks and networks are made by the tests t
 
 from __future__ import annotations
 
+import logging
 import os
 import shutil
 from pathlib import Path
@@ -12,6 +13,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+from tests.budget import pytest_runtest_call  # noqa: F401  # a hook for all tests
 from tests.redis_servers import redis_servers  # noqa: F401  # a fixture for all tests
 
 INTEGRATION = Path(__file__).parent / "integration"
@@ -23,6 +25,13 @@ settings.register_profile("ci", deadline=None, print_blob=True, derandomize=True
 settings.load_profile("ci" if os.environ.get("CI") else "default")
 
 
+@pytest.fixture(autouse=True)
+def _logging_is_enabled() -> None:
+    """Undo `logging.disable` of a campaign that ran in this process before."""
+    logging.disable(logging.NOTSET)
+
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark what lies in tests/integration; skip what needs a redis-server where there is none."""
     no_redis = pytest.mark.skip(reason="no redis-server on PATH")
@@ -30,5 +39,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if INTEGRATION in item.path.parents:
             item.add_marker(pytest.mark.cluster)
+            if not item.get_closest_marker("sim") and not item.get_closest_marker("smoke"):
+                item.add_marker(pytest.mark.slow)
         if redis_is_missing and item.get_closest_marker("redis") is not None:
             item.add_marker(no_redis)

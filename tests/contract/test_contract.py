@@ -48,6 +48,7 @@ class Loader:
 # -- caches that keep -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", VALUES)
 async def test_what_is_set_is_got(keeping: Subject, value: object) -> None:
     """Also None: a stored None is a value."""

@@ -119,6 +119,7 @@ def test_a_comment_that_does_not_say_what_is_printed_is_noticed(text: str, outpu
         assert_printed([Block("page", "section", 1, "python", text)], output)
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize("blocks", SECTIONS, ids=name_of)
 def test_the_examples_of_a_section_run_and_print_what_their_comments_say(

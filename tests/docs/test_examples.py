@@ -12,6 +12,7 @@ import pytest
 EXAMPLES: Final = Path(__file__).resolve().parents[2] / "examples"
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize(
     "project", sorted(path.parent.name for path in EXAMPLES.glob("*/pyproject.toml"))

@@ -48,6 +48,7 @@ def quiet() -> Iterator[None]:
     logging.disable(logging.NOTSET)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 async def test_valid_inputs_and_fixed_mutations_find_nothing(name: str, tmp_path: Path) -> None:
     """A short run of the fuzzer with a fixed seed, for each thing that strangers reach."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -62,6 +63,7 @@ def outcome(data: bytes, cuts: list[int]) -> tuple[list[list[bytes]], str]:
     return found, ""
 
 
+@pytest.mark.slow
 @given(COMMANDS, CUTS)
 def test_every_command_is_read_as_it_was_sent(commands: list[list[bytes]], cuts: list[int]) -> None:
     assert outcome(b"".join(map(encode, commands)), cuts) == (commands, "")

@@ -62,6 +62,7 @@ def ask(folder: Path, **variables: str) -> str:
     return done.stdout.strip()
 
 
+@pytest.mark.slow
 @compiler
 def test_what_was_compiled_is_used(compiled: Path) -> None:
     """Nothing has to be set for it, and `cache.accelerated` tells."""
@@ -126,6 +127,7 @@ def test_without_the_source_nothing_compiled_is_used(compiled: Path, modules: Pa
     assert said.startswith("False no source to compare with")
 
 
+@pytest.mark.slow
 @compiler
 def test_compiling_again_leaves_one_module(compiled: Path, modules: Path) -> None:
     """What other sources left is taken away, and so is all on `--remove`."""
@@ -142,6 +144,7 @@ def test_compiling_again_leaves_one_module(compiled: Path, modules: Path) -> Non
     assert [] == list(modules.iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.version_info[:2] >= TOO_NEW, reason="refused for another reason here")
 @pytest.mark.parametrize(
     ("variables", "remedy"),
@@ -187,6 +190,7 @@ def test_a_wheel_is_pure_unless_asked(tmp_path: Path) -> None:
         assert [] == [name for name in wheel.namelist() if FOLDER in name]
 
 
+@pytest.mark.slow
 @compiler
 def test_a_wheel_that_is_asked_for_is_accelerated(compiled: Path, tmp_path: Path) -> None:
     """Unpacked it is what it says, and its name says for which Python and platform."""

@@ -226,6 +226,7 @@ asyncio.run(main())
     assert ["parent's", True] == child
 
 
+@pytest.mark.slow
 def test_a_local_cache_is_whole_in_a_child_whatever_threads_did() -> None:
     """A fork while others write: the child has a copy, time goes on in it, and no lock is held there."""
     results = run("""

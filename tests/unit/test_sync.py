@@ -265,6 +265,7 @@ def test_counts_of_many_threads_add_up(cache: SyncCache[Any]) -> None:
     assert 160 == cache.get("n")
 
 
+@pytest.mark.slow
 def test_bounds_hold_while_threads_write() -> None:
     """At every look; what is found belongs to its key; hits and misses add up."""
     with SyncCache[Any].open("local://?max_entries=100&ttl=1h") as cache:
@@ -285,6 +286,7 @@ def test_bounds_hold_while_threads_write() -> None:
     assert 100 == stats.entries
 
 
+@pytest.mark.slow
 def test_what_a_member_owns_is_read_in_any_thread_while_its_loop_writes() -> None:
     """Overwritten all the time, with a memory limit, so that each write takes the key out and in again:
     never absent, never torn, never older than before."""
@@ -340,6 +342,7 @@ def test_hits_of_a_cluster_stay_in_the_thread(cluster: SyncCache[Any]) -> None:
     assert (2, 1) == (after.hits - before.hits, after.misses - before.misses)
 
 
+@pytest.mark.slow
 def test_an_interrupted_wait_leaves_nothing_behind(cluster: SyncCache[Any]) -> None:
     """Ctrl-C in the main thread: its call is cancelled, the thread that loads goes on."""
     factory = Factory()
@@ -401,6 +404,7 @@ def test_a_lock_is_given_back_whatever_the_body_does(cluster: SyncCache[Any]) ->
         assert not second.lost.is_set()
 
 
+@pytest.mark.slow
 def test_an_interrupted_wait_for_a_lock_does_not_keep_it(cluster: SyncCache[Any]) -> None:
     """Ctrl-C while another thread holds it: the lock is free when that one is done."""
     main = threading.main_thread().ident
@@ -452,6 +456,7 @@ def test_a_consistent_lock_is_that_of_the_node(cluster: SyncCache[Any]) -> None:
     assert not cluster._run(node.consistent.lock("report").locked)
 
 
+@pytest.mark.slow
 def test_an_interrupted_wait_for_a_consistent_lock_does_not_keep_it(
     cluster: SyncCache[Any],
 ) -> None:

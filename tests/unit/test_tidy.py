@@ -416,6 +416,7 @@ TEST_RULES: Final[tuple[Rule, ...]] = (no_test_sleeps, functions_are_short)
 # -- tests ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("rule", LIBRARY_RULES, ids=lambda rule: rule.__name__)
 def test_library_keeps_the_rule(rule: Rule) -> None:
     """The rules of the style that a machine can check."""
@@ -424,6 +425,7 @@ def test_library_keeps_the_rule(rule: Rule) -> None:
     assert not problems, "\n" + "\n".join(problems)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("rule", TEST_RULES, ids=lambda rule: rule.__name__)
 def test_tests_keep_the_rule(rule: Rule) -> None:
     """Tests wait for conditions and advance clocks; they never wait for time to pass."""
@@ -459,6 +461,7 @@ def test_rule_reports_a_planted_violation(rule: Rule, name: str, text: str) -> N
     assert list(rule(Source(name, text)))
 
 
+@pytest.mark.smoke
 def test_imports_form_no_circle() -> None:
     check_import_circles(LIBRARY)
 
@@ -470,6 +473,7 @@ def test_a_planted_import_circle_is_reported() -> None:
         check_import_circles({name: Source(name, text) for name, text in texts.items()})
 
 
+@pytest.mark.smoke
 def test_public_classes_of_the_cluster_have_unique_names() -> None:
     names = Counter(
         node.name

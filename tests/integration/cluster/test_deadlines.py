@@ -15,6 +15,7 @@ TIMEOUT = 1.5
 """Seconds for an operation: less than it takes to call a silent member dead."""
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=3, replica_count=2, operation_timeout=TIMEOUT)
 async def test_a_call_through_a_member_that_nobody_answers_ends_in_time(
     cluster: TestCluster,

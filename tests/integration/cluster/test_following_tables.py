@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
+
 from cache.cluster.node import Node
 from cache.cluster.partitions.table import Table
 from cache.testing import TestCluster, cluster_test
@@ -35,6 +37,7 @@ class Follower:
         assert Counter(m for row in table.rows for m in row.holders) == replication.budget._held
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=4, replica_count=2)
 async def test_members_hear_of_each_table_in_turn(cluster: TestCluster) -> None:
     """A crash, a join, a split and its merge: what is kept table by table is what the last table says."""

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import gc
 
+import pytest
+
 from cache.cluster import MapPolicy, NearCache, Node
 from cache.cluster.maps.open_maps import RECENT_MAX
 from cache.cluster.replication.usage import MAPS_MAX
 from cache.testing import TestCluster, cluster_test
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=1, tombstone_lifetime=20.0, maps={"*0": MapPolicy(max_idle=5.0)})
 async def test_maps_that_are_empty_and_unused_are_forgotten(cluster: TestCluster) -> None:
     """A map that has a handle keeps its statistics, and a forgotten one can be used again."""

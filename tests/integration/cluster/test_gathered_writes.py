@@ -7,6 +7,8 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
+import pytest
+
 from cache.cluster.maps.messages import Outcomes, SetMany
 from cache.cluster.node import Node
 from cache.cluster.replication.entries import Entry
@@ -51,6 +53,7 @@ def held_by(node: Node, key: str) -> object:
     return None if entry is None else entry.value
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=3, replica_count=2)
 async def test_many_writes_of_one_tick_need_few_requests(cluster: TestCluster) -> None:
     """Six pairs of owner and copy: as many requests, and as many to the copies, not two per key."""

@@ -4,12 +4,15 @@ import asyncio
 import itertools
 from contextlib import suppress
 
+import pytest
+
 from cache.errors import IndeterminateError
 from cache.testing import TestCluster, cluster_test
 
 KEYS = {f"key-{number}": number for number in range(1000)}
 
 
+@pytest.mark.smoke
 @cluster_test(size=2, replica_count=2)
 async def test_a_join_under_load_fails_no_read(cluster: TestCluster) -> None:
     """Reads and writes go on throughout; afterwards the newcomer owns a third and reads it all."""
@@ -83,6 +86,7 @@ async def test_a_time_to_live_does_not_start_anew_when_data_moves(cluster: TestC
         assert left < remaining + 0.25
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=3, replica_count=2, partition_count=4)
 async def test_a_join_under_writes_ends_over_a_very_slow_link(cluster: TestCluster) -> None:
     """A new copy misses no write because of the way alone, and partitions are handed over to it."""

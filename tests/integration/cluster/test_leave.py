@@ -14,6 +14,7 @@ from tests.integration.inside import node_of
 KEYS = {f"key-{number}": number for number in range(1000)}
 
 
+@pytest.mark.smoke
 @cluster_test(size=3, replica_count=1)
 async def test_a_leave_with_one_copy_loses_nothing(cluster: TestCluster) -> None:
     """Olric loses 29,598 of 100,000 keys here."""
@@ -92,6 +93,7 @@ def test_copies_outlive_a_member_that_takes_everything_and_hangs(tmp_path: Path,
     run_cluster(scenario, size=size, replica_count=2, dump_dir=str(tmp_path), consistent=settings)
 
 
+@pytest.mark.slow
 @cluster_test("simulated", "processes", size=3, replica_count=2)
 async def test_a_rolling_restart_under_load_loses_nothing(cluster: TestCluster) -> None:
     """Each member leaves and comes back while writes go on (Olric loses everything)."""
@@ -126,6 +128,7 @@ async def test_a_rolling_restart_under_load_loses_nothing(cluster: TestCluster) 
         assert acknowledged == await member.map("users").get_many(list(acknowledged))
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=3, partition_count=1024)
 async def test_a_leave_over_slow_links_is_complete_in_time(cluster: TestCluster) -> None:
     await cluster.member(0).map("users").set_many(dict.fromkeys(range(2000), 1))

@@ -96,6 +96,7 @@ async def test_counters(cluster: TestCluster) -> None:
     assert await numbers.get("text") == "x"
 
 
+@pytest.mark.slow
 @cluster_test("simulated", "sockets", size=3)
 async def test_clear_and_size_reach_every_member(cluster: TestCluster) -> None:
     """Both cover all partitions; other maps are left alone."""

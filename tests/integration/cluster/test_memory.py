@@ -151,6 +151,7 @@ def test_a_bad_limit_is_named(wrong: object) -> None:
         LimitsConfig(memory_bytes_max=wrong)  # type: ignore[arg-type]  # the point of the test
 
 
+@pytest.mark.slow
 @cluster_test(
     "simulated",
     size=3,

@@ -89,6 +89,7 @@ async def test_a_read_quorum_that_cannot_be_met_is_refused(cluster: TestCluster)
     assert await users.get("ada") == 1
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=5, replica_count=3, member_quorum=3)
 async def test_the_minority_of_a_split_refuses(cluster: TestCluster) -> None:
     """The larger side serves; the smaller one says so once it has noticed."""
@@ -211,6 +212,7 @@ async def test_a_copy_that_cannot_be_asked_holds_up_only_its_own_partitions(
     await cluster.resume(2)
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=4, replica_count=3, write_quorum=2)
 async def test_a_copy_that_cannot_be_asked_holds_up_nothing_for_ever(cluster: TestCluster) -> None:
     """Others reach it, so that it is not declared dead; the two are as good as divided."""

@@ -116,6 +116,7 @@ async def test_a_request_that_was_over_is_refused(cluster: TestCluster) -> None:
     assert 1 == await cluster.members[0].map("users").get(KEY)
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=3, replica_count=2, partition_count=8)
 async def test_many_increments_in_flight_count_once(cluster: TestCluster) -> None:
     """However many there are: nothing is forgotten by its number."""
@@ -161,6 +162,7 @@ async def test_a_copy_that_missed_a_write_gets_no_later_one_first(cluster: TestC
 # -- what is kept ----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=2, replica_count=2, partition_count=8, operation_timeout=2.0)
 async def test_results_are_kept_only_while_they_can_be_asked_for(cluster: TestCluster) -> None:
     """Large ones go as their caller goes on; the last ones with time, on all copies."""
@@ -373,6 +375,7 @@ def test_a_patient_caller_that_hears_nothing_for_long_has_each_write_once() -> N
     run_cluster(scenario, size=3, replica_count=2, partition_count=8)
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("has_store", [False, True])
 @pytest.mark.parametrize(

@@ -1,5 +1,7 @@
 """Copies: how many there are, where they are, and that every member reads them."""
 
+import pytest
+
 from cache.testing import TestCluster, cluster_test
 
 KEYS = [f"key-{number}" for number in range(1000)]
@@ -53,6 +55,7 @@ async def test_three_members_each_write_and_read_everything(cluster: TestCluster
         assert await member.map("users").size() == 300
 
 
+@pytest.mark.slow
 @cluster_test(size=3, replica_count=2)
 async def test_6000_increments_through_three_members_are_6000(cluster: TestCluster) -> None:
     """Read-modify-write runs on the owner (Olric ended at 4,291 to 4,701)."""

@@ -1,5 +1,7 @@
 """Splits heal by themselves. Simulated only: cuts need a network of our own."""
 
+import pytest
+
 from cache.testing import TestCluster, cluster_test
 
 
@@ -10,6 +12,7 @@ async def _sees(cluster: TestCluster, sizes: list[int]) -> None:
     await cluster.eventually(seen, what=f"views of {sizes}")
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=3, replica_count=3)
 async def test_the_newest_write_wins_and_deletes_stay_deleted(cluster: TestCluster) -> None:
     """Both sides write; after the heal all members hold the later version of each key."""
@@ -42,6 +45,7 @@ async def test_the_newest_write_wins_and_deletes_stay_deleted(cluster: TestClust
     assert all(report["compared"] == report["won"] + report["lost"] for report in reports)
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=5, replica_count=2)
 async def test_a_one_way_cut_heals(cluster: TestCluster) -> None:
     """One member's packets to one other are lost; nobody is lost by it, and all agree afterwards."""
@@ -57,6 +61,7 @@ async def test_a_one_way_cut_heals(cluster: TestCluster) -> None:
         assert expected == await member.map("users").get_many(expected)
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=4, replica_count=2)
 async def test_a_split_in_halves_of_ten_minutes_heals(cluster: TestCluster) -> None:
     """Both halves bury each other and find each other again without an operator."""

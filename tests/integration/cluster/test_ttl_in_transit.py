@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from cache.cluster.replication.transit import TRANSIT_MAX
 from cache.testing import TestCluster, cluster_test
 from tests.integration.inside import node_of
@@ -101,6 +103,7 @@ async def test_over_a_narrow_link_only_what_was_late_is_sent_again(cluster: Test
     assert latest <= written_at + TTL + TRANSIT_MAX
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=3, partition_count=4)
 async def test_large_entries_that_expire_are_copied_over_a_narrow_link(
     cluster: TestCluster,

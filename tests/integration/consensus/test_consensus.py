@@ -45,6 +45,7 @@ async def test_a_group_is_founded_when_it_is_first_used(cluster: TestCluster) ->
     assert ["m0", "m1", "m2"] == await voters_of(cluster, 3)
 
 
+@pytest.mark.slow
 @consensus_test("simulated", size=4)
 async def test_whoever_comes_later_is_told_of_the_group(cluster: TestCluster) -> None:
     """Three that never used it do not found another one when they are cut off from those that have it."""
@@ -266,6 +267,7 @@ async def test_members_with_disks_lose_nothing_when_all_are_killed(cluster: Test
     assert before == {info["replica"] for info in (await infos(cluster)).values()}
 
 
+@pytest.mark.slow
 @consensus_test("simulated", "sockets", size=3, data_dir="kept")
 async def test_what_was_acknowledged_survives_the_death_of_all(cluster: TestCluster) -> None:
     """An acknowledgement means: on the disks of a majority."""
@@ -346,6 +348,7 @@ async def test_a_held_question_is_answered_when_the_object_changes(cluster: Test
     assert cluster.now() - opened_at < 0.1 < opened_at - asked_at
 
 
+@pytest.mark.slow
 @consensus_test("simulated", size=3)
 async def test_a_session_is_kept_while_something_depends_on_it(cluster: TestCluster) -> None:
     """Without a command for three times its life; a new leader changes nothing of that."""

@@ -83,6 +83,7 @@ async def break_things(cluster: TestCluster, rng: Random, callers: Callers) -> l
     return done
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_each_command_counts_once_under_faults(seed: int) -> None:

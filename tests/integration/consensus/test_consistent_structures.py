@@ -80,6 +80,7 @@ async def test_a_holder_that_is_cut_off_knows_before_the_next_one_holds(
     assert times["lost"] <= times["held"]
 
 
+@pytest.mark.slow
 @consensus_test("simulated", size=3)
 async def test_a_member_that_leaves_gives_back_what_it_holds(cluster: TestCluster) -> None:
     """At once: it closes its session, and says so to whoever holds something by it."""
@@ -133,6 +134,7 @@ async def turns(cluster: TestCluster, index: int, recorder: Recorder, count: int
                 await note("get", "n", None, lambda: grid.counter("n").get(lease=True))  # noqa: B023
 
 
+@pytest.mark.slow
 @consensus_test("simulated", size=5)
 async def test_histories_through_nodes_are_linearizable(cluster: TestCluster) -> None:
     """While leaders are cut off and killed."""
@@ -187,6 +189,7 @@ async def test_a_dead_holder_loses_everything_although_nobody_writes(cluster: Te
     assert (False, False, 2) == await cluster.member(leader).run(look)
 
 
+@pytest.mark.slow
 @consensus_test("simulated", size=3)
 async def test_members_that_hold_nothing_write_nothing(cluster: TestCluster) -> None:
     """One released its lock, one waited in vain, and one let its lease expire."""
@@ -227,6 +230,7 @@ async def test_a_waiter_learns_that_its_session_was_lost(cluster: TestCluster) -
     assert not await cluster.member(1).run(lambda node: node.consistent.lock("x").locked())
 
 
+@pytest.mark.slow
 @consensus_test("simulated", size=3, limits=LimitsConfig(in_flight_max=64))
 async def test_many_watchers_leave_room_for_other_calls(cluster: TestCluster) -> None:
     """There are more of them than calls may be under way; each still sees the change."""

@@ -66,6 +66,7 @@ async def hold_and_write(
         await member.run(work)
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("seed", range(2))
 def test_a_store_that_checks_tokens_takes_no_lower_one(seed: int) -> None:
@@ -111,6 +112,7 @@ async def holder_of(cluster: TestCluster, store: Store) -> int:
     return store.holder
 
 
+@pytest.mark.slow
 @consensus_test("simulated", size=3, data_dir=DISK, consistent=COMPACT)
 async def test_tokens_rise_for_ever(cluster: TestCluster) -> None:
     """Reliability 23: through dead leaders, restarts of all, and states that came from snapshots."""

@@ -80,6 +80,7 @@ async def found_under_cuts(cluster: TestCluster, rng: Random) -> int:
     return hit_count
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("block", range(BLOCKS))
 def test_cuts_during_the_founding_never_make_two_groups(block: int) -> None:

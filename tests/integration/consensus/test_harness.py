@@ -143,6 +143,7 @@ async def test_three_of_five_killed_have_no_leader_until_one_is_back(cluster: Te
     assert [1, 3, 4] == await cluster.wait_for_equal_states()
 
 
+@pytest.mark.slow
 @consensus_test("simulated", size=7, consistent=SEVEN)
 async def test_three_of_seven_followers_killed_change_nothing(cluster: TestCluster) -> None:
     """C6: the same leader, in the same term, and it goes on."""
@@ -159,6 +160,7 @@ async def test_three_of_seven_followers_killed_change_nothing(cluster: TestClust
     assert [["before", "after"]] == await read_all(cluster)
 
 
+@pytest.mark.slow
 @consensus_test("simulated", size=5, consistent=FIVE)
 async def test_two_leaders_of_five_can_die_and_not_the_third(cluster: TestCluster) -> None:
     """C7: where nobody takes the place of the dead, three of five are the last majority."""
@@ -179,6 +181,7 @@ async def test_two_leaders_of_five_can_die_and_not_the_third(cluster: TestCluste
     assert await cluster.leader() is None
 
 
+@pytest.mark.slow
 @consensus_test("simulated", size=5)
 async def test_a_third_leader_can_die_when_the_dead_were_given_up(cluster: TestCluster) -> None:
     """C7: the leader takes the votes of those that are dead for `replace_after`; two of three are enough."""
@@ -196,6 +199,7 @@ async def test_a_third_leader_can_die_when_the_dead_were_given_up(cluster: TestC
 # -- replication ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @consensus_test("simulated", size=5)
 async def test_a_hundred_records_are_the_same_on_five_members(cluster: TestCluster) -> None:
     """C8: in the state of each, in what each reads, and by the digests of the whole state."""
@@ -236,6 +240,7 @@ async def test_a_follower_that_was_down_catches_up_in_order(cluster: TestCluster
         assert list(range(20)) == await read(member)
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @settings(max_examples=15)
 @given(messages=st.lists(st.binary(min_size=1, max_size=1024), min_size=1, max_size=50))
@@ -359,6 +364,7 @@ async def test_voters_grow_to_five_and_shrink_to_three(cluster: TestCluster) -> 
     assert [["three", "five", "three again"]] == await read_all(cluster)
 
 
+@pytest.mark.slow
 @consensus_test("simulated", size=3, data_dir=DISK, consistent=COMPACT)
 async def test_all_restart_from_a_snapshot_and_the_log_behind_it(cluster: TestCluster) -> None:
     """C26: the log is cut off; what is in neither place twice is there once."""

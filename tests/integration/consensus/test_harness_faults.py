@@ -68,6 +68,7 @@ async def test_three_of_five_go_on_and_two_do_not(cluster: TestCluster) -> None:
     assert [0, 1, 2, 3, 4] == await cluster.wait_for_equal_states()
 
 
+@pytest.mark.slow
 @consensus_test("simulated", size=3, operation_timeout=1.0)
 async def test_an_isolated_leader_steps_down_and_what_it_did_not_commit_is_gone(
     cluster: TestCluster,
@@ -91,6 +92,7 @@ async def test_an_isolated_leader_steps_down_and_what_it_did_not_commit_is_gone(
     assert ["before", "after"] == await held(cluster.member(leader))
 
 
+@pytest.mark.slow
 @consensus_test("simulated", size=6, operation_timeout=1.0)
 async def test_of_two_halves_of_six_only_the_one_with_more_voters_commits(
     cluster: TestCluster,
@@ -116,6 +118,7 @@ async def test_of_two_halves_of_six_only_the_one_with_more_voters_commits(
     assert [["large"]] == await read_all(cluster)
 
 
+@pytest.mark.slow
 @consensus_test("simulated", size=6, operation_timeout=1.0)
 async def test_of_three_thirds_of_six_none_commits(cluster: TestCluster) -> None:
     """C13: no leader, nothing committed; healed, one leader and equal logs."""
@@ -134,6 +137,7 @@ async def test_of_three_thirds_of_six_none_commits(cluster: TestCluster) -> None
     assert [["before", "after"]] == await read_all(cluster)
 
 
+@pytest.mark.slow
 @consensus_test("simulated", size=7, consistent=SEVEN)
 async def test_members_of_one_side_still_talk(cluster: TestCluster) -> None:
     """C14: four of seven have a leader; the three see each other, and have none."""
@@ -194,6 +198,7 @@ async def test_a_leader_that_nobody_hears_is_replaced(cluster: TestCluster) -> N
     await cluster.wait_for_consensus()
 
 
+@pytest.mark.slow
 @consensus_test("simulated", size=5, consistent=FIVE)
 async def test_a_follower_that_hears_nobody_raises_no_term(cluster: TestCluster) -> None:
     """C15, reliability 19: for a minute, and when it is back: it asks before it campaigns."""
@@ -212,6 +217,7 @@ async def test_a_follower_that_hears_nobody_raises_no_term(cluster: TestCluster)
     assert term == await term_of(cluster, deaf)
 
 
+@pytest.mark.slow
 @consensus_test("simulated", size=5, consistent=FIVE)
 async def test_a_network_that_flaps_leaves_one_leader_that_stays(cluster: TestCluster) -> None:
     """C16: five times; one election for each at most, and none when it is over."""
@@ -255,6 +261,7 @@ async def test_latency_is_felt_by_each_append(cluster: TestCluster) -> None:
     assert [["quick", "quick", "slow"]] == await read_all(cluster)
 
 
+@pytest.mark.slow
 @consensus_test("simulated", size=3)
 async def test_loss_and_narrow_links_lose_nothing(cluster: TestCluster) -> None:
     """C17: a fifth of all packets lost, 100 kB a second."""
@@ -284,6 +291,7 @@ def test_a_seed_gives_one_run() -> None:
     assert traces[0] == traces[1] != traces[2]
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @settings(max_examples=15, phases=(Phase.explicit, Phase.reuse, Phase.generate))
 @example(
@@ -407,6 +415,7 @@ GOES_ON = 6 * LOCAL.raft.election_timeout_max
 """Seconds in which a majority has a leader: a replica that restarted keeps quiet for one timeout."""
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 def test_elections_take_as_long_as_their_timeouts() -> None:
     """C20: local, LAN and WAN settings, from the leader's death to the next leader."""

@@ -56,6 +56,7 @@ async def test_names_spread_over_four_groups(cluster: TestCluster) -> None:
         assert infos[group].commit > before[group]
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=5, consistent=FOUR)
 async def test_every_group_goes_on_when_members_die(cluster: TestCluster) -> None:
     """Those that lead, one after the other, are two of five: nothing that was counted is lost."""
@@ -97,6 +98,7 @@ async def _host(node: Node) -> RaftHost:
     return node._services.consensus.host
 
 
+@pytest.mark.slow
 @consensus_test("simulated", size=4, consistent=TOO_SMALL)
 async def test_two_groups_that_meet_stay_apart_and_are_reported(cluster: TestCluster) -> None:
     """Two halves each founded one, as `expected_size` let them; restarts of one half heal it."""

@@ -40,6 +40,7 @@ COMPACT = RaftConfig(snapshot_interval=50, snapshot_trailing=10)
 # -- elections -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("seed", range(10))
 def test_three_members_elect_one_leader_in_time(seed: int) -> None:
@@ -105,6 +106,7 @@ async def test_a_killed_leader_has_one_successor_and_two_kills_have_none(
     assert not await cluster.has_quorum()
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("seed", range(4))
 def test_no_term_has_two_leaders(seed: int) -> None:
@@ -215,6 +217,7 @@ async def test_terms_and_records_survive_the_restart_of_all(cluster: TestCluster
     assert [0, 1, 2] == await cluster.wait_for_equal_states()
 
 
+@pytest.mark.slow
 @consensus_test(
     "simulated",
     size=3,

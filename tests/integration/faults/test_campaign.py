@@ -26,6 +26,7 @@ USED: Final = {
 SCHEDULES: Final = sorted((Path(__file__).parent / "schedules").glob("*.faults"))
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("path", SCHEDULES, ids=lambda path: path.stem)
 def test_a_schedule_that_once_failed_holds(path: Path) -> None:
@@ -37,6 +38,7 @@ def test_a_schedule_that_once_failed_holds(path: Path) -> None:
     assert sum(result.faults.values()) > 0
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("load", ["entries", *NAMES])
 def test_the_same_seed_gives_the_same_trace_in_any_process(load: str) -> None:
@@ -63,6 +65,7 @@ def _traces_with_hash_seed(seed: str, load: str) -> str:
     ).stdout
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("name", NAMES)
 def test_the_load_of_a_feature_uses_it_while_faults_happen(name: str) -> None:
@@ -75,6 +78,7 @@ def test_the_load_of_a_feature_uses_it_while_faults_happen(name: str) -> None:
     assert sum(sum(result.faults.values()) for result in results) > 3
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 def test_another_seed_gives_another_trace() -> None:
     """The hash does depend on what happens."""

@@ -229,6 +229,7 @@ def _install(patch: pytest.MonkeyPatch, watch: Watch) -> None:
     patch.setattr(InboundConnection, "receive", watched)
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("victim", ["source", "target", "coordinator"])
 @pytest.mark.parametrize("name", SCENARIOS)

@@ -22,6 +22,7 @@ def total(results: list[Result]) -> Counter[str]:
     return sum((Counter(result.counts) for result in results), Counter[str]())
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("first", range(0, 24, BLOCK))
 def test_groups_keep_their_word_under_random_faults(first: int) -> None:

@@ -347,7 +347,7 @@ async def test_a_test_that_fails_half_way_leaves_nothing(
     make: type[SocketsWorld | ProcessesWorld],
 ) -> None:
     """C23: no task, no open file or socket, no process; with cuts, slow links and calls under way."""
-    before, files = asyncio.all_tasks(), set(descriptors())
+    before, files, earlier = asyncio.all_tasks(), set(descriptors()), children()
 
     async def fail() -> None:
         world = make(faults=True)
@@ -364,7 +364,7 @@ async def test_a_test_that_fails_half_way_leaves_nothing(
 
     assert before == asyncio.all_tasks()
     assert [] == [name for name in set(descriptors()) - files if "socket" in name]
-    assert [] == children()
+    assert set(children()) <= set(earlier)
 
 
 def descriptors() -> list[str]:

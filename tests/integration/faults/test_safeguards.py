@@ -466,6 +466,7 @@ async def test_a_merged_version_keeps_its_age(cluster: TestCluster) -> None:
     assert ["later"] * 2 == [await member.map("users").get(KEY) for member in cluster.members]
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=4, partition_count=16)
 async def test_a_resumed_coordinator_follows_those_who_went_on(cluster: TestCluster) -> None:
     """It is the oldest, and stopped with a table that it had told to nobody: a branch of its own."""

@@ -229,6 +229,7 @@ async def is_value(cluster: TestCluster, index: int, key: str, value: object) ->
     return bool(await cluster.member(index).map("m").get(key) == value)
 
 
+@pytest.mark.slow
 @cluster_test("simulated", "sockets", size=3)
 async def test_of_clients_and_members_one_loads(cluster: TestCluster) -> None:
     """Single flight in the cluster."""
@@ -337,6 +338,7 @@ async def works(client: ClientHandle) -> bool:
     return bool(await client.map("m").get("k") == "again")
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=5, member_quorum=3)
 async def test_a_split_of_the_members_is_survived(cluster: TestCluster) -> None:
     """The client reaches both sides; the one with the quorum serves it, and it follows the merge."""

@@ -87,6 +87,7 @@ async def test_a_silent_member_is_suspected_before_it_is_gone(cluster: TestClust
     assert [victim] * 3 == [event.member.id for event in about]
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=5, replica_count=4)
 async def test_a_split_that_healed_is_reported(cluster: TestCluster) -> None:
     """By the owners that merged something."""

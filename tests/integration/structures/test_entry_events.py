@@ -260,6 +260,7 @@ async def test_a_reader_goes_on_where_another_stopped(cluster: TestCluster) -> N
     assert [2, 3, 4, 5, 6] == [value for _, value in seen(listener, "key")]
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=2)
 async def test_nothing_is_noted_when_nobody_listens(cluster: TestCluster) -> None:
     """Writes without listeners cost nothing; those who left are forgotten after a minute."""

@@ -69,6 +69,7 @@ async def _begun(cluster: TestCluster, loads: Loads, count: int = 1) -> None:
     await cluster.eventually(begun, what=f"{count} loads begun")
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=3, partition_count=8)
 async def test_a_thousand_callers_on_each_member_load_once(cluster: TestCluster) -> None:
     """All get the value; it is stored on every copy."""

@@ -533,6 +533,7 @@ async def test_numbers_rise_over_owners_whose_clocks_are_behind(cluster: TestClu
     assert await Caller(cluster, others[1], wait=10).acquire() > ahead.token
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=4, partition_count=8, replica_count=3)
 async def test_200_acquisitions_through_dying_owners_exclude_each_other(
     cluster: TestCluster,

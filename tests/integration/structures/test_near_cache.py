@@ -362,6 +362,7 @@ async def test_one_read_may_ask_the_owner(cluster: TestCluster) -> None:
             await reader.get(max_staleness=bad)
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=3, partition_count=8)
 async def test_nobody_polls_for_nothing(cluster: TestCluster) -> None:
     """Once no copy is left, its owner is left alone, and after a time notes nothing any more."""

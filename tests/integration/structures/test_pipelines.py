@@ -78,6 +78,7 @@ async def test_each_member_gets_one_message(cluster: TestCluster) -> None:
     assert sum(sent) == 3 * len(others) > 60
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=3, replica_count=2)
 async def test_every_operation_on_one_key_is_there(cluster: TestCluster) -> None:
     """With the same results as one by one, in order."""

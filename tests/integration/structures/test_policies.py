@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from typing import Any
 
+import pytest
+
 from cache.cluster.config import MapPolicy
 from cache.cluster.near.settings import NearCache
 from cache.testing import TestCluster, cluster_test
@@ -134,6 +136,7 @@ async def test_reads_of_near_copies_count(cluster: TestCluster) -> None:
     assert near.stats().near_misses <= len(asked) / NEAR_BOUND + 2
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=3, replica_count=2, partition_count=8, maps=MAPS)
 async def test_no_member_holds_more_of_a_map_than_its_policy_says(cluster: TestCluster) -> None:
     """Entries in one map, bytes in another; a third one is left alone, and copies stay equal."""
@@ -155,6 +158,7 @@ async def test_no_member_holds_more_of_a_map_than_its_policy_says(cluster: TestC
     await equal_copies(cluster, within=10.0)
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=3, replica_count=2, partition_count=8, maps=MAPS)
 async def test_lru_keeps_what_is_read(cluster: TestCluster) -> None:
     """A scan of new keys washes out what nobody reads, and leaves what somebody does."""
@@ -173,6 +177,7 @@ async def test_lru_keeps_what_is_read(cluster: TestCluster) -> None:
     assert 0 == len(await cluster.member(0).map("few").get_many(wanted))
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=1, partition_count=64, maps=MAPS)
 async def test_a_hundred_thousand_ends_free_their_memory_within_two_seconds(
     cluster: TestCluster,

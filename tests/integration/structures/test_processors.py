@@ -306,6 +306,7 @@ async def test_names_of_functions_are_checked(cluster: TestCluster) -> None:
         node.register_processor("append", take)
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=4, replica_count=3, setup=SETUP)
 async def test_a_function_takes_effect_once_while_owners_die(cluster: TestCluster) -> None:
     """Acknowledged items are there once; unknown ones once or not at all; others not."""

@@ -111,6 +111,7 @@ async def test_a_scan_is_in_order_within_a_partition(cluster: TestCluster) -> No
             assert mine == sorted(mine)
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=1, partition_count=1)
 async def test_a_scan_does_no_quadratic_work(cluster: TestCluster) -> None:
     """Every key is put in order once and looked at once, though it takes 400 pages."""
@@ -195,6 +196,7 @@ async def test_an_index_is_known_everywhere_and_for_ever(cluster: TestCluster) -
         await listed(cluster, index, lambda: heir.find(home_zip=1))
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=3, partition_count=8)
 async def test_a_find_after_a_write_sees_it(cluster: TestCluster) -> None:
     """Written, overwritten, touched, expired, deleted, cleared: through any member."""

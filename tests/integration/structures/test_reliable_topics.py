@@ -199,6 +199,7 @@ async def test_what_was_overwritten_is_reported_with_its_number(cluster: TestClu
     assert (15, 15) == (moved.items[0].value, moved.items[0].missed)
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=4, replica_count=2)
 async def test_no_acknowledged_message_is_lost_when_owners_die(cluster: TestCluster) -> None:
     """Publishers retry, readers go on with the next owner; nothing is missing or comes twice."""
@@ -242,6 +243,7 @@ async def test_messages_move_with_their_partition(cluster: TestCluster) -> None:
     assert 0 == sum(message.missed for message in listener.items)
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=5, replica_count=4)
 async def test_both_sides_of_a_split_are_merged(cluster: TestCluster) -> None:
     """Each side's readers read the other side's messages after the heal, late and once."""

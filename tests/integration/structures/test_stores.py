@@ -617,6 +617,7 @@ async def test_a_store_that_is_down_for_a_while_gets_everything_later(cluster: T
     assert [] == await cluster.copies("users", refused[0])
 
 
+@pytest.mark.slow
 @cluster_test("simulated", partition_count=8, **behind(delay=20.0))
 async def test_a_full_queue_moves_with_its_partitions(cluster: TestCluster) -> None:
     """To a member that joins, and on from one that dies then."""
@@ -724,6 +725,7 @@ async def test_what_is_not_confirmed_is_not_brought_to_the_store(cluster: TestCl
     assert [{"ada": 1}, {"ada": 2}] == rows.writes
 
 
+@pytest.mark.slow
 @cluster_test("simulated", partition_count=8, **behind(delay=0.2))
 async def test_a_key_that_is_always_being_written_reaches_the_store(cluster: TestCluster) -> None:
     """Some write of it is always on its way to its copies; what was found is waited for."""
@@ -747,6 +749,7 @@ async def test_a_key_that_is_always_being_written_reaches_the_store(cluster: Tes
     assert brought > 5
 
 
+@pytest.mark.slow
 @cluster_test("simulated", partition_count=8, replica_count=1, **behind(delay=90.0))
 async def test_what_a_side_of_a_split_loads_yields_to_writes_that_waited_on_the_other(
     cluster: TestCluster,
@@ -977,7 +980,7 @@ def test_a_removal_during_a_load_does_not_restart_a_stored_counter(
     write: str, tag: str | None
 ) -> None:
     rows = RecordingStore()
-    rows.rows["visits"], rows.before = Loaded(100, tags=["own"]), 0.2
+    rows.rows["visits"], rows.before = Loaded(100, tags=("own",)), 0.2
 
     async def scene(cluster: TestCluster) -> None:
         users = cluster.member(0).map("users")

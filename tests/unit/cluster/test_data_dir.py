@@ -223,6 +223,7 @@ def test_a_second_process_is_refused(tmp_path: Path) -> None:
 # -- the node ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_a_node_that_is_refused_its_folder_listens_nowhere(tmp_path: Path) -> None:
     """One of two with one folder: nobody hears of it, and the other one is not disturbed."""
     config = ClusterConfig.local(name="a", data_dir=str(tmp_path))

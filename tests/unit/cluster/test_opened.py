@@ -70,6 +70,7 @@ async def test_open_it_costs_nothing() -> None:
     assert awaited - {"cached", "namespace", "stats", "close"} == {*BOUND}
 
 
+@pytest.mark.slow
 async def test_a_start_that_fails_is_tried_again() -> None:
     """Everybody who waits is told; the next call is another try."""
     with socket.create_server(("127.0.0.1", 0)) as server:  # No member of a cluster.

@@ -136,6 +136,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(VALUES, VALUES)
 def test_texts_are_equal_where_repr_is(a: object, b: object) -> None:
     """Against a dumb twin; dicts, whose order does not count, are compared by their sorted form."""

@@ -10,6 +10,7 @@ import pytest
 from cache.demo.source import TooFewLinesError, count_files, load_records
 
 
+@pytest.mark.slow
 def test_records_are_lines_of_the_standard_library() -> None:
     """Each key names the file and line that its value holds."""
     records = load_records(500)
@@ -22,6 +23,7 @@ def test_records_are_lines_of_the_standard_library() -> None:
         assert record["text"] == path.read_text("utf-8").splitlines()[record["line"] - 1]
 
 
+@pytest.mark.slow
 def test_more_keys_than_lines_are_refused() -> None:
     """Says how many there are."""
     with pytest.raises(TooFewLinesError, match="are needed"):

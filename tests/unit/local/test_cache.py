@@ -140,6 +140,7 @@ async def test_expired_keys_are_freed_while_nobody_uses_the_cache() -> None:
         assert turn_count >= 4
 
 
+@pytest.mark.slow
 async def test_a_dropped_cache_does_not_live_on_in_its_timer() -> None:
     """Its timer knows it weakly."""
     cache: LocalCache[int] = LocalCache()

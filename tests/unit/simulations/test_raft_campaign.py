@@ -15,6 +15,7 @@ from tests.simulations.raft.nemesis import FAULTS, NOISES, Nemesis
 from tests.simulations.raft.world import Links, World
 
 
+@pytest.mark.slow
 def test_random_faults_break_nothing(capsys: pytest.CaptureFixture[str]) -> None:
     """The whole campaign is `task sim-raft`."""
     assert 0 == main(["--seeds", "12"]), capsys.readouterr().out
@@ -25,6 +26,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
     assert run_seed(4).counts == run_seed(4).counts
 
 
+@pytest.mark.slow
 def test_every_fault_happens_and_is_counted() -> None:
     """A fault that nothing suffers from tests nothing."""
     counts = sum((run_seed(seed).counts for seed in range(8)), run_seed(8).counts)

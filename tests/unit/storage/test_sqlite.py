@@ -70,6 +70,7 @@ def run(program: str, folder: Path, *, before: tuple[str, ...] = ()) -> Any:  # 
     return json.loads(output)
 
 
+@pytest.mark.slow
 def test_no_kill_loses_an_acknowledged_commit_or_tears_one(tmp_path: Path) -> None:
     """A real process, killed again and again between and inside of commits of four writers."""
     rng = Random(5)

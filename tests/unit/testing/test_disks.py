@@ -63,6 +63,7 @@ async def load_log(storage: Storage) -> Persisted | None:
 # -- kept or not -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @cluster_test("simulated", "sockets", size=2, data_dir="asked for")
 async def test_a_restarted_member_finds_its_disk(cluster: TestCluster) -> None:
     """After a crash, unless the test says otherwise; each member has its own."""
@@ -125,6 +126,7 @@ def test_folders_of_real_members_end_with_the_cluster() -> None:
     assert not Path("asked for").exists()
 
 
+@pytest.mark.slow
 def test_folders_of_processes_outlive_them_and_end_with_the_cluster() -> None:
     """Killed and started again, each on its own; nothing is left."""
     folders: list[Path] = []

@@ -275,6 +275,7 @@ def small_histories(draw: st.DrawFn, name: str) -> list[Operation]:
     return operations
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(SMALL))
 @settings(deadline=None, max_examples=200)
 @given(data=st.data())
@@ -368,6 +369,7 @@ def test_one_operation_applied_twice_is_found(seed: int) -> None:
     assert not verdict(operations, Counter())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_one_element_delivered_twice_is_found(seed: int) -> None:
     """A queue that hands one out again."""
@@ -440,6 +442,7 @@ def test_a_violation_is_no_matter_of_how_many_are_accepted_as_undecided() -> Non
 # -- what people see -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_violation_is_printed_as_a_timeline_of_what_matters() -> None:
     """Out of three hundred operations, the three that cannot be."""
     operations = execute(

@@ -202,6 +202,7 @@ TURNS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("name", TURNS)
 def test_histories_under_faults_are_linearizable(name: str, seed: int) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
@@ -335,9 +336,9 @@ class Logs(Base):
         assert held == self.scene.ask(LogRead(b"x", offset, limit, True, page.generation))
 
 
-TestRegisters = Registers.TestCase
-TestGrants = Grants.TestCase
-TestLogs = Logs.TestCase
+TestRegisters = pytest.mark.slow(Registers.TestCase)
+TestGrants = pytest.mark.slow(Grants.TestCase)
+TestLogs = pytest.mark.slow(Logs.TestCase)
 TestRegisters.settings = settings(max_examples=40, stateful_step_count=30, deadline=None)
 TestLogs.settings = settings(max_examples=40, stateful_step_count=30, deadline=None)
 TestGrants.settings = settings(max_examples=100, stateful_step_count=40, deadline=None)

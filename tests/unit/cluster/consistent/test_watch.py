@@ -26,6 +26,7 @@ async def read_impatiently(changes: AsyncIterator[T]) -> list[T]:
     return items
 
 
+@pytest.mark.slow
 def test_readers_go_on_after_timeouts() -> None:
     """Each change arrives once."""
 

@@ -111,6 +111,7 @@ def test_refused_update_is_not_counted_as_told() -> None:
     assert ["b"] == names(taken)
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.integers(1, 60), min_size=1, max_size=12, unique=True),
     st.integers(0, 800),

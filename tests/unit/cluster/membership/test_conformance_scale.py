@@ -43,6 +43,7 @@ def test_half_of_all_packets_lost_for_half_a_minute_lose_nobody(seed: int) -> No
     assert [] == world.deaths()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [4, 3])
 def test_survivors_of_many_crashes_at_once_agree_on_exactly_the_survivors(share: int) -> None:
     """C78: a quarter, then a third of 24 members stop in the same instant."""
@@ -57,6 +58,7 @@ def test_survivors_of_many_crashes_at_once_agree_on_exactly_the_survivors(share:
     assert {host.member.id for host in victims} == {about for about, _ in world.deaths()}
 
 
+@pytest.mark.slow
 def test_joins_and_crashes_at_the_same_time_end_in_one_view() -> None:
     """C78: eight join while four of sixteen stop."""
     world = a_world(16, 5)
@@ -69,6 +71,7 @@ def test_joins_and_crashes_at_the_same_time_end_in_one_view() -> None:
     assert world.until(lambda: world.complete(20), limit=60) < 60
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cut", "limit"), [(5.0, 35.0), (30.0, 35.0), (120.0, 65.0), (600.0, 65.0)]
 )

@@ -190,6 +190,7 @@ def times(world: World, event: str, member: MemberId) -> int:
     return len({round(at / 60) for at, _ in world.noted.get((event, member), [])})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_two_seconds_a_minute_for_an_hour_bury_nobody_and_are_suspected_once(seed: int) -> None:
     """The first stall comes as a surprise; before this was told, two of three led to a suspicion."""
@@ -200,6 +201,7 @@ def test_two_seconds_a_minute_for_an_hour_bury_nobody_and_are_suspected_once(see
     assert 1.0 <= host.member.lag <= 2.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_five_seconds_a_minute_for_an_hour_are_a_death_once_at_most(seed: int) -> None:
     """Four members, so that suspicion is short; before this was told, two of three stalls were a death."""

@@ -95,6 +95,7 @@ def shares(takers: list[Candidate], size: int) -> list[Fraction]:
 # -- properties of every table -------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(st.data(), CANDIDATES, st.integers(0, 4), st.integers(1, 24))
 @settings(max_examples=250, deadline=None)
 def test_any_history_leads_to_a_sound_table_that_is_a_fixpoint(
@@ -113,6 +114,7 @@ def test_any_history_leads_to_a_sound_table_that_is_a_fixpoint(
     assert assign(rows, candidates, replica_count) == rows
 
 
+@pytest.mark.slow
 @given(st.lists(CANDIDATES, min_size=2, max_size=6), st.integers(1, 4))
 @settings(max_examples=60, deadline=None)
 def test_changes_of_labels_weights_and_members_keep_tables_sound(
@@ -125,6 +127,7 @@ def test_changes_of_labels_weights_and_members_keep_tables_sound(
         check(rows, candidates, replica_count)
 
 
+@pytest.mark.slow
 @given(st.integers(1, 12), st.integers(1, 4), st.integers(1, 64), st.data())
 @settings(max_examples=100, deadline=None)
 def test_owners_never_exceed_an_even_share(
@@ -216,6 +219,7 @@ def test_the_work_of_a_dead_owner_is_spread() -> None:
     assert max(backups.values()) <= 2 * owners(before)[member(0)] / 9
 
 
+@pytest.mark.slow
 def test_300_joins_and_leaves_keep_every_property() -> None:
     """Fixed seed; 4 to 25 members, as in §4.2: caps hold at each step, movement stays optimal."""
     rng = Random(4)

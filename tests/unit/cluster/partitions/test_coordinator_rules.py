@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 from unittest.mock import patch
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -177,6 +178,7 @@ def test_every_cluster_settles_once_nothing_happens(steps: list[Step]) -> None:
     assert [min(2, staying)] * 4 == [len(row.replicas) for row in world.coordinator.table.rows]
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(ALL_STEPS)
 def test_rows_that_are_not_looked_at_again_are_what_they_would_be(steps: list[Step]) -> None:

@@ -142,6 +142,7 @@ def usable(query: dict[str, Any]) -> bool:
     return all(kind(value) != "nothing" for value in (*ends, *flat))
 
 
+@pytest.mark.slow
 @given(steps, queries.filter(usable), st.sampled_from([b"", *KEYS]), st.sampled_from([0, 3, 1000]))
 def test_what_is_found_is_what_looking_finds(
     changes: list[tuple[bytes, Any]], query: dict[str, Any], after: bytes, few: int

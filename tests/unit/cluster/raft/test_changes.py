@@ -49,6 +49,7 @@ def test_agreed_is_the_highest_index_that_majorities_hold(
     assert expected == value
 
 
+@pytest.mark.slow
 @given(some_members, st.dictionaries(st.sampled_from(NAMES), st.booleans()))
 def test_votes_are_counted_in_each_half(members: Members, votes: dict[str, bool]) -> None:
     """Paper §6: elections need separate majorities; learners have no say."""
@@ -149,5 +150,5 @@ class ChangesMachine(RuleBasedStateMachine):
             assert [self.twin_at(index), *later] == list(self.changes.since(index))
 
 
-TestChangesAgainstTheirTwin = ChangesMachine.TestCase
+TestChangesAgainstTheirTwin = pytest.mark.slow(ChangesMachine.TestCase)
 TestChangesAgainstTheirTwin.settings = settings(max_examples=60, deadline=None)

@@ -158,7 +158,7 @@ class Foundings(RuleBasedStateMachine):
         assert len(living) <= 1, "four members are fewer than 3 + 2"
 
 
-TestFoundings = Foundings.TestCase
+TestFoundings = pytest.mark.slow(Foundings.TestCase)
 
 
 def test_a_group_that_was_given_up_is_not_learned_of_again() -> None:

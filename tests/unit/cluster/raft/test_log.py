@@ -187,5 +187,5 @@ class LogMachine(RuleBasedStateMachine):
         assert 64 * uncommitted == self.log.uncommitted_bytes
 
 
-TestLogAgainstItsTwin = LogMachine.TestCase
+TestLogAgainstItsTwin = pytest.mark.slow(LogMachine.TestCase)
 TestLogAgainstItsTwin.settings = settings(max_examples=60, deadline=None)

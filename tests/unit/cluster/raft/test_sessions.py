@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -228,5 +229,5 @@ class SessionsMachine(RuleBasedStateMachine):
         assert self.x == self.scene.registers.values.get("x", "")
 
 
-TestSessionsAgainstTheirTwin = SessionsMachine.TestCase
+TestSessionsAgainstTheirTwin = pytest.mark.slow(SessionsMachine.TestCase)
 TestSessionsAgainstTheirTwin.settings = settings(max_examples=80, deadline=None)

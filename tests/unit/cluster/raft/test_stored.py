@@ -90,6 +90,7 @@ class Recorder(Disk):
         self.history.append((persist, self.read()))
 
 
+@pytest.mark.slow
 def test_what_real_replicas_write_comes_back(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every write of a few campaigns, with elections, conflicts, snapshots and restarts."""
     monkeypatch.setattr("tests.simulations.raft.world.Disk", Recorder)
@@ -260,6 +261,7 @@ def crash(
     return runs[0]
 
 
+@pytest.mark.slow
 def test_a_loss_of_power_keeps_what_was_acknowledged_and_whole_writes_only() -> None:
     """What was acknowledged, and the one write under way wholly or not: over seeds, both, and torn ones."""
     extra: list[bool] = []
@@ -277,6 +279,7 @@ def test_a_loss_of_power_keeps_what_was_acknowledged_and_whole_writes_only() -> 
     assert 5 < sum(extra) < len(extra) - 5
 
 
+@pytest.mark.slow
 def test_a_disk_that_lies_gives_back_an_older_state_but_a_whole_one() -> None:
     """Nothing can keep what the disk did not; term, vote and log are of one and the same moment."""
     lost: list[bool] = []

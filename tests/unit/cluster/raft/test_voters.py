@@ -159,6 +159,7 @@ def is_agreeable(voters: Sequence[Voter]) -> bool:
     return living * 2 > len(voters)
 
 
+@pytest.mark.slow
 @given(clusters(), st.sampled_from(("auto", 1, 3, 5, 7)))
 def test_nobody_who_stays_loses_its_vote(
     cluster: tuple[list[Voter], list[VoterCandidate]], wanted: object
@@ -171,6 +172,7 @@ def test_nobody_who_stays_loses_its_vote(
     assert {one.replica for one in voters if one.fate is Fate.LIVE} <= set(chosen.keep)
 
 
+@pytest.mark.slow
 @given(clusters())
 def test_those_that_live_are_a_majority_of_the_voters_to_be(
     cluster: tuple[list[Voter], list[VoterCandidate]],
@@ -185,6 +187,7 @@ def test_those_that_live_are_a_majority_of_the_voters_to_be(
     assert unchanged or here * 2 > len(chosen.keep) + len(chosen.add)
 
 
+@pytest.mark.slow
 @given(clusters())
 def test_there_are_as_many_voters_as_there_should_be(
     cluster: tuple[list[Voter], list[VoterCandidate]],
@@ -209,6 +212,7 @@ def test_the_seat_of_a_missing_voter_that_has_to_go_is_given_away_at_once() -> N
     assert VoterPlan((ReplicaId("m0/1"), ReplicaId("m1/1")), ("m5",)) == chosen
 
 
+@pytest.mark.slow
 @given(clusters())
 def test_a_plan_that_was_carried_out_is_followed_by_none(
     cluster: tuple[list[Voter], list[VoterCandidate]],

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -59,6 +60,7 @@ def entries_in(message: CopyEntries, now: float = 0.0) -> list[tuple[str, bytes,
     return list(zip(names, message.keys, entries, strict=True))
 
 
+@pytest.mark.slow
 @given(CONTENTS)
 def test_every_entry_is_in_one_message(content: Content) -> None:
     """Whole and once, with what is left of its life."""

@@ -82,6 +82,7 @@ def test_the_total_is_that_of_the_buckets(items: list[Item]) -> None:
     assert reduce(xor, buckets_of(items)) == digest_of(items)
 
 
+@pytest.mark.slow
 @given(st.text(max_size=3), st.binary(max_size=3))
 def test_an_entry_changes_only_the_bucket_of_its_key(map_name: str, key: bytes) -> None:
     """Buckets narrow a difference down."""
@@ -140,6 +141,7 @@ def test_keys_of_one_partition_spread_over_all_buckets(partition_count: int) -> 
     assert set(range(BUCKET_COUNT)) == used
 
 
+@pytest.mark.slow
 @given(ITEMS)
 def test_adding_many_is_adding_each(items: list[Item]) -> None:
     """One map at a time, as entries are copied; what comes second finds something there."""

@@ -94,6 +94,7 @@ def at_once(
     return replica.fill(name, [key for key, _ in pairs], [entry for _, entry in pairs])
 
 
+@pytest.mark.slow
 @given(BATCHES, st.sampled_from([None, 10**6]))
 def test_it_is_as_if_they_had_come_one_after_the_other(
     batches: list[tuple[str, list[tuple[bytes, Entry]]]], limit: int | None
@@ -111,6 +112,7 @@ def test_it_is_as_if_they_had_come_one_after_the_other(
         assert summary(one) == summary(two)
 
 
+@pytest.mark.slow
 @given(BATCHES)
 def test_a_listener_is_told_of_the_same_changes(
     batches: list[tuple[str, list[tuple[bytes, Entry]]]],
@@ -129,6 +131,7 @@ def test_a_listener_is_told_of_the_same_changes(
     assert told == told_at_once
 
 
+@pytest.mark.slow
 @given(BATCHES)
 def test_a_view_is_told_of_the_same_changes(
     batches: list[tuple[str, list[tuple[bytes, Entry]]]],

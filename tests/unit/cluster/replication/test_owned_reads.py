@@ -264,6 +264,7 @@ def outcome(call: Any) -> object:  # Any: what to call
         return type(error)
 
 
+@pytest.mark.slow
 @given(STEPS)
 def test_both_twins_do_the_same(steps: list[tuple[str, Any, Any]]) -> None:
     """The same answers, the same questions to those below, the same counts."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -167,6 +168,7 @@ def _text(error: CacheError | None) -> str:
     return "" if error is None else str(error)
 
 
+@pytest.mark.slow
 @given(WRITES, EVENTS)
 def test_writes_that_are_confirmed_as_one_fare_as_each_by_itself(
     first: list[Write], events: list[tuple[object, ...]]

@@ -97,6 +97,7 @@ class Twin:
         return found
 
 
+@pytest.mark.slow
 @given(OPERATIONS)
 def test_what_is_remembered_is_what_the_copy_holds(operations: list[tuple[str, str, int]]) -> None:
     """Invariant of `recent.py`, against the dumb twin: a read of the copy itself."""

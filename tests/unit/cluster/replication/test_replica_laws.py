@@ -98,6 +98,7 @@ def summary(replica: PartitionReplica) -> tuple[object, ...]:
 # -- merge laws ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(UPDATES)
 def test_a_copy_holds_what_the_dumb_twin_holds(updates: list[Update]) -> None:
     """The later (hlc, origin) wins; see the module."""
@@ -106,6 +107,7 @@ def test_a_copy_holds_what_the_dumb_twin_holds(updates: list[Update]) -> None:
     assert dumb(updates) == content(replica)
 
 
+@pytest.mark.slow
 @given(UPDATES, st.randoms(use_true_random=False))
 def test_order_and_repeats_make_no_difference(updates: list[Update], random: Random) -> None:
     """Commutative and idempotent: equal content, digests and counts."""
@@ -115,6 +117,7 @@ def test_order_and_repeats_make_no_difference(updates: list[Update], random: Ran
     assert summary(replica_of(updates)) == summary(replica_of(shuffled))
 
 
+@pytest.mark.slow
 @given(UPDATES, UPDATES, UPDATES)
 def test_it_does_not_matter_which_copies_merge_first(
     one: list[Update], two: list[Update], three: list[Update]
@@ -372,6 +375,7 @@ def test_a_sweep_does_no_more_than_its_limit(limit: int) -> None:
     assert (3 - limit, 0) == replica.sweep(11.0, 10)[:2]
 
 
+@pytest.mark.slow
 @given(UPDATES, st.lists(st.floats(0.0, 499.0), max_size=4))
 def test_sweeping_before_tombstones_end_changes_no_digest(
     updates: list[Update], instants: list[float]

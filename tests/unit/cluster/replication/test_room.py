@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -24,6 +25,7 @@ ROWS = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.dictionaries(st.integers(0, PARTITIONS - 1), ROWS), max_size=6))
 def test_the_share_is_that_of_the_member_with_the_most_copies(
     changes: list[dict[int, Row]],

@@ -601,6 +601,7 @@ async def test_a_crowd_of_silent_streams_keeps_nobody_out(endpoints: Endpoints) 
 # -- the end -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_close_fails_calls_and_refuses_new_ones(endpoints: Endpoints) -> None:
     """A closed endpoint says so."""
     caller, server = await _pair(endpoints)
