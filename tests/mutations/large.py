@@ -1,18 +1,18 @@
-"""Planted mutations of large values: detached from their message, received in place."""
+"""Planted mutations of large values, which are sent out of band and received in place."""
 
 from __future__ import annotations
 
 from typing import Final
 
 from tests.mutations.catalogue import Mutation
-
-FRAMES: Final = "cluster/wire/frames.py"
-DETACHED: Final = "cluster/wire/detached.py"
-CONNECTION: Final = "cluster/transport/connection.py"
-IN_PLACE: Final = "cluster/transport/in_place.py"
-LINK: Final = "cluster/transport/link.py"
-INBOUND: Final = "cluster/transport/inbound.py"
-READS: Final = "cluster/routing/gather.py"
+from tests.mutations.faults import (
+    assign,
+    condition,
+    drop,
+    instead,
+    never,
+    skip,
+)
 
 FRAME_TESTS: Final = "tests/unit/cluster/wire/test_frames.py"
 DETACHED_TESTS: Final = "tests/unit/cluster/wire/test_detached.py"
@@ -22,128 +22,99 @@ READS_TESTS: Final = "tests/unit/cluster/routing/test_reads.py"
 LARGE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "large: Python 3.13.0 does not pause a writer of large values",
-        CONNECTION,
-        "            stream.set_write_buffer_limits(high, low)\n",
-        "",
+        "write_apart",
+        skip("set_write_buffer_limits"),
         TESTS,
     ),
     Mutation(
         "large: memory for whatever a header announces",
-        FRAMES,
-        "        self.room = min(size, ROOM_FIRST)\n",
-        "        self.room = size\n",
+        "Body.__init__",
+        assign("room ROOM_FIRST", "size"),
         FRAME_TESTS,
     ),
     Mutation(
         "large: a body that grows loses what it had",
-        FRAMES,
-        "            larger.getbuffer()[: self.received] = self._store.getbuffer()\n",
-        "",
+        "Body.rest",
+        skip("larger getbuffer"),
         FRAME_TESTS,
     ),
     Mutation(
         "large: a value overwrites what a message has",
-        DETACHED,
-        '        if index >= len(column) or _value(column[index]) != b"":\n',
-        "        if index >= len(column):\n",
+        "attach",
+        drop("value column"),
         DETACHED_TESTS,
     ),
     Mutation(
-        "large: a value without a place is an error of ours",
-        DETACHED,
-        '        if index >= len(column) or _value(column[index]) != b"":\n',
-        '        if _value(column[index]) != b"":\n',
-        DETACHED_TESTS,
+        "large: a value without a place is an error of ours", "attach", drop("len"), DETACHED_TESTS
     ),
     Mutation(
         "large: values without a message are kept without end",
-        CONNECTION,
-        "        if self._detached_bytes > self.context.limits.frame_bytes_max:\n",
-        "        if False:\n",
+        "Connection.take_detached",
+        never("frame_bytes_max"),
         TESTS,
     ),
     Mutation(
         "large: values of any small size are taken",
-        CONNECTION,
-        "        if len(value) < DETACHED_BYTES_MIN:\n",
-        "        if False:\n",
+        "Connection.take_detached",
+        never("DETACHED_BYTES_MIN"),
         TESTS,
     ),
-    Mutation(
-        "large: an ended connection keeps its memory",
-        CONNECTION,
-        "        self._parser.body = None\n",
-        "",
-        TESTS,
-    ),
+    Mutation("large: an ended connection keeps its memory", "Connection.end", skip("body"), TESTS),
     Mutation(
         "large: TLS streams change their protocol",
-        CONNECTION,
-        "        if sock is not None and not is_tls:\n",
-        "        if sock is not None:\n",
+        "transport:Connection.connection_made",
+        drop("not is_tls"),
         TESTS,
     ),
     Mutation(
-        "large: nothing is received in place",
-        CONNECTION,
-        "            self._in_place.begin()\n",
-        "            pass\n",
-        TESTS,
+        "large: nothing is received in place", "Connection._begin_large", skip("begin"), TESTS
     ),
     Mutation(
         "large: the stream is not given back",
-        IN_PLACE,
-        "            self._active = False\n",
-        "            return\n",
+        "InPlace.buffer_updated",
+        instead("active", "return"),
         TESTS,
     ),
     Mutation(
         "large: a body on its way is no sign of life",
-        IN_PLACE,
-        "            self._on_progress()\n",
-        "",
+        "InPlace.buffer_updated",
+        skip("on_progress"),
         TESTS,
     ),
     Mutation(
         "large: a whole body waits for the next frame",
-        IN_PLACE,
-        "            if body.advance(nbytes) and body.kind != DETACHED:\n",
-        "            if body.advance(nbytes) and False:\n",
+        "InPlace.buffer_updated",
+        condition("advance", "body.advance(nbytes) and False"),
         TESTS,
     ),
     Mutation(
         "large: detached bytes of a request are not counted",
-        LINK,
-        "        size = len(body) + bytes_of(detached) if detached else len(body)\n",
-        "        size = len(body)\n",
+        "Link.call",
+        assign("size bytes_of", "len(body)"),
         TESTS,
     ),
     Mutation(
         "large: detached bytes of a reply are not counted",
-        INBOUND,
-        "            size = len(body) + bytes_of(detached) if detached else len(body)\n",
-        "            size = len(body)\n",
+        "InboundConnection._reply",
+        assign("size", "len(body)"),
         TESTS,
     ),
     Mutation(
         "large: a call that waits for its link forgets its value",
-        LINK,
-        "            self.send_apart(frames.REQUEST, request_id, body, detached)\n",
-        "            self.send(frames.REQUEST, request_id, body)\n",
+        "Link.established",
+        instead("send_apart", "self.send(frames.REQUEST, request_id, body)"),
         TESTS,
     ),
     Mutation(
         "large: a notice takes no heed of a value before it",
-        INBOUND,
-        "            notice = self.attached(notice)\n",
-        "            pass\n",
+        "InboundConnection._take_notice",
+        skip("notice attached"),
         TESTS,
     ),
     Mutation(
         "large: reads are gathered however large",
-        READS,
-        "        is_alone = len(batch.keys) == 1 or map_name in self._large_maps\n",
-        "        is_alone = len(batch.keys) == 1\n",
+        "Reads._send_batch",
+        drop("large_maps"),
         READS_TESTS,
     ),
 )

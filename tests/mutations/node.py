@@ -1,185 +1,151 @@
-"""Planted mutations of what carries consensus on a node: notices, stored logs, disks that survive."""
+"""Planted mutations of a node's support for consensus: one-way messages, stored logs and disks."""
 
 from __future__ import annotations
 
 from typing import Final
 
 from tests.mutations.catalogue import Mutation
+from tests.mutations.faults import (
+    always,
+    assign,
+    condition,
+    drop,
+    instead,
+    never,
+    skip,
+    swap,
+)
 
-LINK: Final = "cluster/transport/link.py"
-RPC: Final = "cluster/transport/rpc.py"
-INBOUND: Final = "cluster/transport/inbound.py"
 NOTICES: Final = "tests/unit/cluster/transport/test_notices.py"
 
-STORED: Final = "cluster/raft/stored.py"
 STORED_TESTS: Final = "tests/unit/cluster/raft/test_stored.py"
 
-DATA_DIR: Final = "cluster/data_dir.py"
 DATA_DIR_TESTS: Final = "tests/unit/cluster/test_data_dir.py"
 
-CLUSTER: Final = "testing/cluster.py"
 DISK_TESTS: Final = "tests/unit/testing/test_disks.py"
 
 NODE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "transport: a stream that is just being accepted stays open",
-        "cluster/transport/sockets.py",
-        "            await asyncio.sleep(0)\n        finally:\n",
-        "            pass\n        finally:\n",
+        "SocketTransport.close",
+        skip("sleep", at=(1, 2)),
         "tests/unit/cluster/transport/test_sockets.py",
     ),
     Mutation(
-        "notices: a drop is not counted",
-        RPC,
-        "            self._context.notices_dropped.add()\n",
-        "",
-        NOTICES,
+        "notices: a drop is not counted", "RpcEndpoint.notify", skip("notices_dropped add"), NOTICES
     ),
     Mutation(
         "notices: those lost with a link are not counted",
-        LINK,
-        "        self.context.notices_dropped.add(len(self._unsent_notices))\n",
-        "",
+        "Link._drop_notices",
+        skip("add"),
         NOTICES,
     ),
     Mutation(
         "notices: no bound while a link opens",
-        LINK,
-        "        self._check_limits(len(body), len(self._unsent_notices))\n",
-        "        self._check_limits(len(body), 0)\n",
+        "Link.notify",
+        swap("len(self._unsent_notices)", "0"),
         NOTICES,
     ),
     Mutation(
-        "notices: nobody watches the link",
-        LINK,
-        "        is_noticed = self._arrived_count < self._notice_count\n",
-        "        is_noticed = False\n",
-        NOTICES,
+        "notices: nobody watches the link", "Link.sweep", assign("is_noticed", "False"), NOTICES
     ),
     Mutation(
         "notices: any PONG confirms everything",
-        LINK,
-        "            self._arrived_count = max(self._arrived_count, request_id)\n",
-        "            self._arrived_count = self._notice_count\n",
+        "Link._receive_rare",
+        assign("arrived_count", "self._notice_count"),
         NOTICES,
     ),
     Mutation(
-        "notices: a PONG from the future",
-        LINK,
-        "        if kind == frames.PONG and request_id <= self._notice_count:\n",
-        "        if kind == frames.PONG:\n",
-        NOTICES,
+        "notices: a PONG from the future", "Link._receive_rare", drop("notice_count"), NOTICES
     ),
     Mutation(
         "notices: a notice with the id of a request",
-        INBOUND,
-        "        if request_id:\n",
-        "        if False:\n",
+        "InboundConnection._take_notice",
+        never("request_id"),
         NOTICES,
     ),
     Mutation(
         "stored log: hard state apart from entries",
-        STORED,
-        "            writes.append(store.SetHardState(group, store.HardState(hard.term, hard.vote)))\n",
-        "            await self._commit(store.SetHardState(group, store.HardState(hard.term, hard.vote)))\n",
+        "StoredLogs._persist",
+        instead(
+            "append SetHardState",
+            "await self._commit(store.SetHardState(group, store.HardState(hard.term, hard.vote)))",
+        ),
         STORED_TESTS,
     ),
     Mutation(
         "stored log: a snapshot apart from what it replaces",
-        STORED,
-        "            writes.append(await self._write_chunks(group, snapshot))\n",
-        "            await self._commit(await self._write_chunks(group, snapshot))\n",
+        "StoredLogs._persist",
+        instead(
+            "append write_chunks", "await self._commit(await self._write_chunks(group, snapshot))"
+        ),
         STORED_TESTS,
     ),
     Mutation(
         "stored log: checksum ignored",
-        "storage/records.py",
-        "    if sealed[:CHECKSUM_BYTES] != xxh3_64_digest(position + content):\n",
-        "    if len(sealed) < CHECKSUM_BYTES:\n",
+        "unseal",
+        condition("CHECKSUM_BYTES", "len(sealed) < CHECKSUM_BYTES"),
         STORED_TESTS,
     ),
     Mutation(
         "stored log: without its state it is a new one",
-        STORED,
-        "        if kept is None or group not in self._storage.groups():\n",
-        "        if kept is None:\n",
+        "StoredLogs.load",
+        condition("or", "kept is None"),
         STORED_TESTS,
     ),
-    Mutation(
-        "stored log: any entry in any place",
-        STORED,
-        "    if found != expected:\n",
-        "    if False:\n",
-        STORED_TESTS,
-    ),
+    Mutation("stored log: any entry in any place", "_check_place", never("expected"), STORED_TESTS),
     Mutation(
         "stored log: acknowledged before it is durable",
-        STORED,
-        "        await future\n",
-        "        await asyncio.sleep(0.0001)\n",
+        "StoredLogs._commit",
+        swap("await future", "await asyncio.sleep(0.0001)"),
         STORED_TESTS,
     ),
     Mutation(
         "stored log: stop where others have to drain",
-        STORED,
-        "                if not self._under_way:\n",
-        "                if True:\n",
+        "StoredLogs._commit",
+        always("under_way"),
         STORED_TESTS,
     ),
     Mutation(
         "data_dir: the last name wins",
-        DATA_DIR,
-        "            os.link(draft, path)\n",
-        "            path.write_bytes(draft.read_bytes())\n",
+        "_write_once",
+        instead("link", "path.write_bytes(draft.read_bytes())"),
         DATA_DIR_TESTS,
     ),
     Mutation(
-        "data_dir: a new name beside old data",
-        DATA_DIR,
-        "    if (folder / DATABASE).exists():\n",
-        "    if False:\n",
-        DATA_DIR_TESTS,
+        "data_dir: a new name beside old data", "_refuse_named", never("exists"), DATA_DIR_TESTS
     ),
     Mutation(
         "data_dir: any text is a name",
-        DATA_DIR,
-        "    if not NAME_PATTERN.fullmatch(name):\n",
-        "    if not name:\n",
+        "kept_name",
+        condition("fullmatch", "not name"),
         DATA_DIR_TESTS,
     ),
     Mutation(
         "data_dir: a node keeps its store open",
-        "cluster/node.py",
-        "        await self._storage.close()\n",
-        "",
+        "Node.abort",
+        (instead("storage close", "self._closed.set()"), skip("set")),
         DATA_DIR_TESTS,
     ),
     Mutation(
         "disks: a restart loses them",
-        CLUSTER,
-        "        if keep_disk is False:\n",
-        "        if keep_disk is not True:\n",
+        "TestCluster.restart",
+        condition("keep_disk", "keep_disk is not True"),
         DISK_TESTS,
     ),
     Mutation(
-        "disks: keep_disk=False keeps them",
-        CLUSTER,
-        "            self._world.drop_disk(index)\n",
-        "",
-        DISK_TESTS,
+        "disks: keep_disk=False keeps them", "TestCluster.restart", skip("drop_disk"), DISK_TESTS
     ),
     Mutation(
         "disks: a fault that never happened passes",
-        CLUSTER,
-        "        missing = [name for name, count in happened.items() if not count]\n",
-        "        missing: list[str] = []\n",
+        "TestCluster.mend_disk",
+        instead("missing items", "missing: list[str] = []"),
         DISK_TESTS,
     ),
     Mutation(
         "disks: a loss of power leaves no torn commit",
-        "testing/sim/disk.py",
-        "            if self.rng.random() < self.faults.torn:\n",
-        "            if self.rng.random() < 0:\n",
+        "SimDisk.crash",
+        condition("random", "self.rng.random() < 0"),
         DISK_TESTS,
     ),
 )

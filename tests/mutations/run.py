@@ -1,7 +1,7 @@
 """Run every planted mutation against its killer: `python -m tests.mutations.run [--jobs 2]`.
 
-`--only TEXT` takes those whose name contains the text, `--share 10` every tenth. Exit code 1 when a mutation
-survives. `--table FILE` writes the Markdown table, `--missing FILE` runs what that one lacks, and adds it.
+`--only TEXT` selects the mutations whose name contains the text, `--share 10` every tenth.
+The exit code is 1 if a mutation survives.
 """
 
 from __future__ import annotations
@@ -38,7 +38,9 @@ from tests.mutations.large import LARGE_MUTATIONS
 from tests.mutations.node import NODE_MUTATIONS
 from tests.mutations.quorums import QUORUM_MUTATIONS
 from tests.mutations.raft import RAFT_MUTATIONS
+from tests.mutations.resilience import RESILIENCE_MUTATIONS
 from tests.mutations.strangers import STRANGER_MUTATIONS
+from tests.mutations.targets import ROOT, locate
 from tests.mutations.writes import WRITE_MUTATIONS
 from tests.simulations.campaign.features import NAMES as FEATURE_LOADS
 from tests.simulations.campaign.groups.schedule import CONSISTENT
@@ -59,10 +61,10 @@ ALL: Final = (
     *HOST_MUTATIONS,
     *GROUP_MUTATIONS,
     *LARGE_MUTATIONS,
+    *RESILIENCE_MUTATIONS,
 )
 
 FEATURES: Final = "features"
-ROOT: Final = Path(__file__).resolve().parents[2]
 SEEDS: Final = 400
 """Seeds that the campaign may take to notice."""
 
@@ -80,7 +82,7 @@ TIMEOUT: Final = 300.0
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What became of one mutation."""
+    """The result of running one mutation against its killer."""
 
     mutation: Mutation
     caught_by: str
@@ -103,10 +105,8 @@ def judge(mutation: Mutation) -> Verdict:
 
 def plant(mutation: Mutation, root: Path) -> None:
     """Change the source below `root`."""
-    path = root / "cache" / mutation.file
-    source = path.read_text()
-    assert source.count(mutation.old) == 1, f"{mutation.name}: no single place in {mutation.file}"
-    path.write_text(source.replace(mutation.old, mutation.new))
+    target = locate(mutation.target)
+    (root / target.path).write_text(target.mutated_module(mutation.faults))
 
 
 def _kill(mutation: Mutation, root: Path) -> str:
@@ -143,12 +143,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument("--only", default="", help="mutations whose name contains this")
     parser.add_argument("--share", type=int, default=1, help="every n-th of them")
-    parser.add_argument("--table", type=Path, help="write the table there")
-    parser.add_argument("--missing", type=Path, help="judge what that table lacks")
     options = parser.parse_args(arguments)
-    known = {} if options.missing is None else _rows(options.missing.read_text())
     chosen = [mutation for mutation in ALL if options.only in mutation.name]
-    chosen = [mutation for mutation in chosen if _place(mutation) not in known]
     chosen = chosen[:: options.share]
     verdicts = []
     with ThreadPoolExecutor(options.jobs) as pool:
@@ -158,40 +154,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             print(f"{verdict.mutation.name}: {said} ({verdict.seconds:.1f} s)", flush=True)
     survivors = [verdict for verdict in verdicts if not verdict.caught_by]
     print(f"{len(verdicts)} mutations, {len(survivors)} survived")
-    rows = known | {_place(verdict.mutation): _row(verdict) for verdict in verdicts}
-    listed = [rows[_place(mutation)] for mutation in ALL if _place(mutation) in rows]
-    if (path := options.missing or options.table) is not None:
-        path.write_text(_table(listed))
     return 1 if survivors else 0
-
-
-def _place(mutation: Mutation) -> str:
-    return f"| {mutation.name} | `{mutation.file}` |"
-
-
-def _row(verdict: Verdict) -> str:
-    caught = verdict.caught_by or "**nothing**"
-    return f"{_place(verdict.mutation)} {caught} | {verdict.seconds:.1f} |"
-
-
-def _rows(table: str) -> dict[str, str]:
-    """Return the rows of a table by how they begin: the mutation and its file."""
-    found = (re.match(r"\| .+? \| `.+?` \|", line) for line in table.splitlines())
-    return {match[0]: match.string for match in found if match is not None}
-
-
-def _table(rows: Sequence[str]) -> str:
-    lines = [
-        "# Planted mutations",
-        "",
-        "`./task mutants` takes one safeguard out of the source at a time and runs what has to notice.",
-        "Seconds include copying the package, on a machine that did other work as well.",
-        "",
-        "| safeguard taken out | file | caught by | seconds |",
-        "| --- | --- | --- | --- |",
-        *rows,
-    ]
-    return "\n".join(lines) + "\n"
 
 
 if __name__ == "__main__":
