@@ -46,15 +46,16 @@ WRITABLE_AGAIN: Final = DETECTION + 2.0
 
 CUT_PERIOD: Final = 30.0
 CUT_WINDOW: Final = 12.0
-"""In so many seconds of each period the network fails, too. In the rest it must be one cluster again: while
-members are divided each side has its own truth, and the checkers can say less."""
+"""Seconds of each period in which the network fails, too. The cluster must converge in the rest, because
+the checkers can verify less during a split.
+"""
 
 ChaosWorld = Literal["processes", "proxied", "namespaces"]
 
 
 @dataclass(slots=True)
 class Findings:
-    """What came of a run."""
+    """The result of a chaos run."""
 
     violations: list[str] = field(default_factory=list)
     faults: dict[str, int] = field(default_factory=dict)
@@ -63,11 +64,11 @@ class Findings:
     slowest: float = 0.0
     """Longest call through a member that was not paused itself, seconds."""
     slowest_write: float = 0.0
-    """Longest of them that was a write, acknowledged or not."""
+    """Longest write through a member that was not paused, acknowledged or not, in seconds."""
     outage: float = 0.0
     """Longest time in which attempts to write a key failed, while members could reach each other."""
     divided: float = 0.0
-    """Seconds in which they could not, up to the convergence after it."""
+    """Seconds that the cluster was split, including the time to converge."""
     lasted: float = 0.0
     story: list[str] = field(default_factory=list)
     """If there is a violation: the faults, and what was done to the keys it names, in order."""
@@ -76,9 +77,9 @@ class Findings:
 
 
 def draw_chaos(seed: int, seconds: float, *, cuts: bool = False) -> Schedule:
-    """Draw kills, restarts, pauses, joins and leaves for so long, one every two seconds or so.
+    """Draw kills, restarts, pauses, joins and leaves for `seconds`, approximately one every two seconds.
 
-    With `cuts` also faults of the network, in the first `CUT_WINDOW` seconds of each `CUT_PERIOD`.
+    `cuts` adds network faults in the first `CUT_WINDOW` seconds of each `CUT_PERIOD`.
     """
     rng = Random(f"chaos/{seed}")
     faults: list[Fault] = []
@@ -164,7 +165,7 @@ def _tell(history: History, nemesis: Nemesis, keys: set[str]) -> list[str]:
 
 
 def _measure(history: History, nemesis: Nemesis, findings: Findings) -> None:
-    """Take the times of calls through members that were not stopped meanwhile themselves."""
+    """Measure the calls whose own member was not paused during the call."""
     calls: list[Operation] = [*history.reads, *history.unanswered, *history.writes]
     for call in calls:
         if nemesis.was_paused(call.member, call.started_at, call.ended_at):
@@ -181,7 +182,7 @@ def _measure(history: History, nemesis: Nemesis, findings: Findings) -> None:
 
 
 def _longest_outage(history: History, nemesis: Nemesis) -> float:
-    """From the first attempt at a key that failed to the end of the next one that succeeded, at most."""
+    """Return the longest time from a failed write of a key to the end of its next successful one."""
     failing_since: dict[str, float] = {}
     longest = 0.0
     for write in history.writes:
@@ -203,7 +204,7 @@ def _is_excused(write: Operation, history: History, nemesis: Nemesis) -> bool:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run for so long; return the exit code."""
+    """Run chaos as the arguments specify; return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=600.0)
     parser.add_argument("--seed", type=int, default=0)
@@ -233,7 +234,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _choose_world() -> ChaosWorld:
-    """Take the world with the most faults that can be made here, and say which."""
+    """Choose the available world that supports the most faults, and print the choice."""
     if reason := why_unavailable():
         print(f"world: processes on loopback, cut by the proxy: {reason}", flush=True)
         return "proxied"

@@ -1,14 +1,13 @@
 """Near caches under faults: `python -m tests.simulations.near --seeds 2000 --jobs 2`.
 
-Each seed is one short run in the simulator: a cluster whose entries move, die and are written all the time, a
-reader that owns nothing, and a member that reads and writes near as well. Every answer is held against
-`staleness.py`, which knows nothing of the implementation.
+Each seed is one short simulated run in which entries constantly move, expire and change. A reader that owns
+nothing and a member that also writes both use near caches. `staleness.py` checks every result.
 
-Left out on purpose are faults under which reads *at the owner* are old, too: a split between members that
-hold data (docs/guarantees.md). Only the reader is ever cut off, in one direction or in both, and a member is
-killed or stopped for long only while every copy is whole. Reads do not count from the end of an isolation in
-which the reader took the others for dead (during it they do) until all go by one table: it is one side of a
-split, and for a moment owners may be wrong.
+Splits between members that hold data are left out, because they make reads *at the owner* stale, too
+(docs/guarantees.md). Only the reader is cut off, in one or both directions. A member is killed or paused for
+long only while all replicas are complete. If the isolated reader declared the others dead, it is one side of
+a split, and owners may briefly be wrong. Reads are then unchecked from the end of the isolation until all
+members use one table.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ from tests.simulations.staleness import Read, Record, Write, check
 MAP: Final = "near"
 SIZE: Final = 3
 PARTITIONS: Final = (4, 8, 16)
-"""Few, so that those that move have keys that are read."""
+"""Partition counts, small enough that moving partitions contain keys that are read."""
 
 KEYS_PER_WRITER: Final = 4
 READERS: Final = 2
@@ -49,7 +48,7 @@ SHORT_JOURNAL: Final = 8
 READ_PACE: Final = 0.02
 WRITE_PACE: Final = 0.05
 PATIENCE: Final = 0.1
-"""Seconds a read may take: whoever waits for a silent owner does not read what is near."""
+"""Seconds a read may take. A client that waits for an unresponsive owner does not exercise the near cache."""
 
 SETTLE_TIMEOUT: Final = 40.0
 RUN_LIMIT: Final = 600.0
@@ -57,10 +56,10 @@ WARM_UP: Final = 0.5
 CALM: Final = 0.7
 
 FAULTS: Final = 3
-"""Of one run; one of them may have stopped nothing."""
+"""Faults per run. One of them may have had no effect."""
 
 BURIED_AFTER: Final = 12.0
-"""Seconds after which a member that hears nobody has buried all others."""
+"""Seconds after which an isolated member has declared all others dead."""
 
 LONG_PAUSE: Final = (2.0, 7.0)
 """Seconds after which a stopped member may have been replaced."""
@@ -82,7 +81,7 @@ KINDS: Final = (
 
 @dataclass(slots=True)
 class Outcome:
-    """What came of one seed."""
+    """The result of one seed."""
 
     seed: int
     violations: list[str] = field(default_factory=list)
@@ -101,7 +100,7 @@ class _Run:
         self.outcome = outcome
         self.stopped = False
         self.keys: dict[str, str] = {}
-        """Present name of each key: a write of unknown fate makes a new one."""
+        """Current name of each key. A write with an unknown outcome changes the name."""
         self.reader = -1
         self.settings = NearCache(
             staleness_bound=self.rng.choice(BOUNDS),
@@ -109,7 +108,7 @@ class _Run:
             policy=self.rng.choice(("s3fifo", "lru", "wtinylfu")),
         )
         self.is_divided = False
-        """A member comes back that was taken for dead: until all agree, nothing is promised of reads."""
+        """Whether a member that was declared dead is rejoining. Reads have no guarantee until all agree."""
         self.excused = 0
         self.maps: dict[int, DistributedMap[int]] = {}
         self.last: dict[int, MapStats] = {}
@@ -155,7 +154,7 @@ class _Run:
             await asyncio.sleep(rng.uniform(0, WRITE_PACE))
 
     def settings_of(self, index: int) -> bool:
-        """Whether this member reads near."""
+        """Return whether a member uses a near cache."""
         return index in (1, self.reader)
 
     def _begin(self, index: int, key: str, version: int, rng: Random) -> Write:
@@ -168,7 +167,7 @@ class _Run:
         return write
 
     async def _carry_out(self, index: int, write: Write, rng: Random) -> bool:
-        """Write; return whether its fate is known."""
+        """Write; return whether the outcome is known."""
         entries, key, value = self.maps[index], write.key, write.version
         ttl = None if write.ttl == float("inf") else write.ttl
         in_batch = rng.random() < 0.3
@@ -183,7 +182,7 @@ class _Run:
                 case _:
                     await entries.set(key, value, ttl=ttl)
         except RejectedError:
-            # A batch tries its keys again one by one: what is rejected is the second attempt.
+            # A batch retries its keys one by one, so only the second attempt was rejected.
             write.is_rejected = not in_batch
             return write.is_rejected
         except CacheError:
@@ -228,7 +227,7 @@ class _Run:
         self._note(index, found, keys, started_at, None)
 
     def _begun_at(self) -> float:
-        """Return the time, or NaN in a division: of such a read nothing is promised."""
+        """Return the time, or NaN during a split, when reads have no guarantee."""
         return math.nan if self.is_divided else self.world.now
 
     def _note(
@@ -250,7 +249,7 @@ class _Run:
     # -- faults ------------------------------------------------------------------------------
 
     async def settled(self) -> bool:
-        """Wait until every copy is whole; False when that takes too long."""
+        """Wait until every replica is complete; return False on timeout."""
         deadline = self.cluster.now() + SETTLE_TIMEOUT
         while not await is_settled(self.cluster.members):
             if self.cluster.now() > deadline:
@@ -263,7 +262,7 @@ class _Run:
         return self.rng.choice([m.index for m in self.cluster.members if m.index != self.reader])
 
     async def fault(self, kind: str) -> None:
-        """Let one thing go wrong, and be over."""
+        """Inject one fault, and wait until it is over."""
         method = {
             "cut to owner": self._cut,
             "cut from owner": self._cut,
@@ -341,7 +340,7 @@ class _Run:
         return await self._refill()
 
     async def _deafen(self, kind: str) -> bool:
-        """The reader hears of one owner only, and of no new table, while partitions move."""
+        """Move partitions while the reader receives from only one owner and gets no new table."""
         heard = self.an_owner()
         others = [m.index for m in self.cluster.members if m.index not in (heard, self.reader)]
         self.cluster.set_cuts([(other, self.reader) for other in others])
@@ -411,7 +410,7 @@ class _Run:
 
 def run_seed(seed: int) -> Outcome:
     """Run one seed; whatever stops it is a violation."""
-    logging.disable(logging.CRITICAL)  # What members say of dead peers is expected here.
+    logging.disable(logging.CRITICAL)  # Warnings about dead peers are expected.
     outcome = Outcome(seed)
     world = World(seed)
     config = ClusterConfig.local(

@@ -1,4 +1,4 @@
-"""What the campaigns share: their options, running one thing after the other or in processes, and figures."""
+"""Shared parts of the campaigns: options, serial or parallel runs, and the formatting of counts."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def seeds_parser(
     prog: str | None = None,
     stop: str = "end at the first failure",
 ) -> argparse.ArgumentParser:
-    """Return a parser of `--seeds`, by default so many, `--first`, `--jobs` and `--stop`."""
+    """Return a parser of `--seeds`, `--first`, `--jobs` and `--stop`."""
     parser = argparse.ArgumentParser(
         prog=prog, description=description, formatter_class=argparse.RawTextHelpFormatter
     )
@@ -39,7 +39,7 @@ def seeds_of(options: argparse.Namespace) -> range:
 
 
 def run_each(run: Callable[[S], R], work: Sequence[S], jobs: int) -> Iterator[R]:
-    """Yield the results of all work in its order, from so many processes; here if it is one."""
+    """Yield the results of `work` in order, from `jobs` processes. A single job runs in this process."""
     if jobs == 1:
         yield from map(run, work)
         return

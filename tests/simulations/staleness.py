@@ -1,7 +1,7 @@
-"""What a near cache promises, checked from the outside: who wrote what when, and who read what when.
+"""Checks the guarantees of a near cache from the times and values of reads and writes.
 
-Versions of a key are 1, 2, 3 …, written one after the other by one client; a version is the value itself, or
-a delete. A write of unknown fate is the last one of its key, so that the order of effects is known.
+One client writes the versions 1, 2, 3 … of a key in order. A version is the value itself, or a delete. A
+write with an unknown outcome is the last one of its key, so the order of effects is known.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ class Write:
     node: int
     started_at: float
     acknowledged_at: float = math.inf
-    """`math.inf` while it is not, and for ever if nobody knows."""
+    """When the write was acknowledged; `math.inf` if it is pending or its outcome is unknown."""
     is_rejected: bool = False
     ttl: float = math.inf
 
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """One answer."""
+    """The result of one read."""
 
     key: str
     value: int | None
@@ -36,27 +36,27 @@ class Read:
     started_at: float
     ended_at: float
     bound: float
-    """Seconds by which it may be behind the owner."""
+    """Seconds by which the read may lag behind the owner."""
 
 
 @dataclass(slots=True)
 class Record:
-    """Everything of one run."""
+    """The reads and writes of one run."""
 
     writes: dict[str, list[Write]] = field(default_factory=dict)
-    """By key, in the order of versions."""
+    """The writes of each key, in version order."""
     reads: list[Read] = field(default_factory=list)
     failed: int = 0
-    """Reads without an answer."""
+    """Number of failed reads."""
 
 
 def check(record: Record, *, expiry_slack: float) -> list[str]:
-    """Return every read that breaks a promise.
+    """Return every read that violates a guarantee.
 
     Args:
-        record: of one run.
-        expiry_slack: seconds by which an owner itself may let a key live too long (a time to live is
-            counted anew on its way to a copy that is promoted later).
+        record: the reads and writes of one run.
+        expiry_slack: seconds by which an owner may expire a key late, because a promoted backup counts the
+            time to live from its arrival.
     """
     violations: list[str] = []
     for read in record.reads:

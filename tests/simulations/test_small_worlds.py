@@ -60,7 +60,7 @@ def test_what_is_no_schedule_is_refused(text: str) -> None:
 
 
 def test_a_share_has_every_setting_and_fault() -> None:
-    """The share that `./task test` runs."""
+    """Covers the share that `./task test-all` runs."""
     chosen = spread(every(), 250)
 
     assert {s.setting for s in every()} == {s.setting for s in chosen}

@@ -1,6 +1,6 @@
-"""Checks of a history against the promises. They know what was asked and answered, nothing of how it is done.
+"""Checks a history against the guarantees, using only the calls and their results.
 
-Each returns the violations it found as sentences; an empty list is what a correct cluster gives.
+Each check returns its violations as sentences. A correct cluster produces none.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from typing import Final
 from cache.testing.history import DELETE, History, Operation, Outcome, Span
 
 STAMP_RESOLUTION: Final = 0.002
-"""Seconds within which two writes on two sides of a split are not ordered by their stamps."""
+"""Seconds within which timestamps do not order two writes on different sides of a split."""
 
 TTL_BOUND: Final = 0.5
-"""Seconds by which an expiry may be off: the way of a copy to another member and the way of the answer."""
+"""Seconds by which an expiry may be off, to allow for replication and for the response."""
 
 Violations = list[str]
 
@@ -114,7 +114,7 @@ def _other_sides(
             values += [w.argument for w in writes if w.outcome is not Outcome.FAIL]
             values.append(None)
         elif base >= 0 and _within(span, writes[base]):
-            # Both sides took a write in one tick of the stamps' clock: either may be the later one.
+            # Both sides accepted a write within one clock tick, so either may win.
             latest = writes[base].started_at - STAMP_RESOLUTION
             values += [
                 w.argument for w in writes[:base] if _within(span, w) and w.ended_at >= latest
@@ -151,7 +151,7 @@ def _check_expiry(history: History, read: Operation, write: Operation) -> Violat
         if write.outcome is Outcome.OK and read.started_at > latest:
             return [f"{_name(read)}: it should have expired by {latest:.3f}"]
         return []
-    # An owner takes the round trip off the times to live that it copies, so that none is ever too long.
+    # An owner subtracts the round trip from the TTLs that it replicates, so that none is too long.
     life = (write.started_at, read.ended_at)
     delay = sum(seconds for span, seconds in history.slow_links if span.overlaps(*life))
     earliest = write.started_at + write.ttl - TTL_BOUND - delay
@@ -197,7 +197,7 @@ def check_ownership(history: History) -> Violations:
 
 
 def check_digests(digests: Iterable[dict[int, tuple[int, int]]]) -> Violations:
-    """All copies of a partition have the same number of entries and the same digest."""
+    """All replicas of a partition have the same number of entries and the same digest."""
     seen: dict[int, dict[tuple[int, int], None]] = {}
     for copies in digests:
         for partition, digest in copies.items():

@@ -1,4 +1,4 @@
-"""What a campaign asks of a load, whichever it is."""
+"""The interface between a campaign and its load."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from cache.testing.members import MemberHandle
 
 
 class Clients(Protocol):
-    """Clients of a cluster that note what they were told, and the checks of that."""
+    """Clients of a cluster that record their results and check them."""
 
     def aim(self, targets: Callable[[], list[MemberHandle]]) -> None:
-        """Let the clients use only these members from now on; whoever makes faults happen knows them."""
+        """Restrict the clients to the members that `targets` returns."""
         ...
 
     async def run(self) -> None:
@@ -22,23 +22,23 @@ class Clients(Protocol):
         ...
 
     def stop(self) -> None:
-        """Let each client end after its present operation."""
+        """Stop each client after its current operation."""
         ...
 
     def keys(self) -> list[str]:
-        """Return every key that lives for ever."""
+        """Return every key that never expires."""
         ...
 
     def partition_of(self, key: str, partition_count: int) -> int:
-        """Return where a key is kept, to tell which keys went with a partition."""
+        """Return the partition of a key, to find the keys that were lost with a partition."""
         ...
 
     async def check(self) -> list[str]:
-        """Ask for everything, once faults are over; return what breaks a promise."""
+        """Read the final state once faults are over; return the violations."""
         ...
 
     def counts(self) -> dict[str, int]:
-        """Return how many operations ended how."""
+        """Return the number of operations by outcome."""
         ...
 
 

@@ -1,8 +1,7 @@
-"""Another load for a campaign: functions that run on owners, compare-and-set, and scans, with their checks.
+"""A campaign load of entry processors, compare-and-set and scans, with their checks.
 
-A ledger is a list that clients append to, each item once, by an entry processor; a ladder is a number that
-they climb by compare-and-set; the constants are keys that nobody writes, so that every scan has to list each
-of them once.
+A ledger is a list to which an entry processor appends unique items. A ladder is a number that clients
+increment by compare-and-set. Constants are keys that nobody writes, so every scan must list each once.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ def setup(node: Node) -> None:
 
 @dataclass(slots=True)
 class Scan:
-    """One scan of the constants that came to its end."""
+    """One completed scan of the constants."""
 
     started_at: float
     ended_at: float
@@ -57,7 +56,7 @@ class Scan:
 
 @dataclass(slots=True)
 class Ledgers:
-    """The clients, and what they were told."""
+    """Clients of ledgers, ladders and scans, and their results."""
 
     cluster: TestCluster
     history: History
@@ -93,7 +92,7 @@ class Ledgers:
                 group.create_task(self._work(f"scanner{number}", self._scan))
 
     def stop(self) -> None:
-        """Let each client end after its present operation."""
+        """Stop each client after its current operation."""
         self._stopped = True
 
     def keys(self) -> list[str]:
@@ -101,7 +100,7 @@ class Ledgers:
         return [*LEDGERS, *LADDERS, *CONSTANTS]
 
     def partition_of(self, key: str, partition_count: int) -> int:
-        """Return where a key is kept."""
+        """Return the partition of a key."""
         return place_of(MAP, key, partition_count)
 
     async def _work(
@@ -137,7 +136,7 @@ class Ledgers:
     # -- the end -----------------------------------------------------------------------------
 
     async def check(self) -> list[str]:
-        """Read everything, once faults are over; return what breaks a promise."""
+        """Read everything once faults are over; return the violations."""
         violations = self._check_scans()
         if self.history.divided or self.history.wipes:
             return violations  # Two sides of a split cannot be merged by "last writer wins".
@@ -159,7 +158,7 @@ class Ledgers:
         return violations
 
     def counts(self) -> dict[str, int]:
-        """Return how many operations ended how."""
+        """Return the number of operations by outcome."""
         outcomes = [outcome for appended in self.appended.values() for outcome in appended.values()]
         outcomes += [one for counts in self.climbed.values() for one in counts.elements()]
         named = Counter(outcome.name.lower() for outcome in outcomes)

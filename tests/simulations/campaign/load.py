@@ -1,4 +1,4 @@
-"""The load of a campaign: clients that write, read, count, let keys expire, and note every answer."""
+"""The default campaign load: clients that write, read, count, let keys expire, and record every result."""
 
 from __future__ import annotations
 
@@ -62,16 +62,16 @@ class Load:
                 group.create_task(self._read(number), name=f"reader{number}")
 
     def stop(self) -> None:
-        """Let each client end after its present operation."""
+        """Stop each client after its current operation."""
         self._stopped = True
 
     def keys(self) -> list[str]:
-        """Return every key that lives for ever, counters included."""
+        """Return every key that never expires, counters included."""
         plain = [f"w{w}-{n}" for w in range(WRITERS) for n in range(KEYS_PER_WRITER)]
         return [*plain, *COUNTERS]
 
     def partition_of(self, key: str, partition_count: int) -> int:
-        """Return where a key is kept."""
+        """Return the partition of a key."""
         return place_of(MAP, key, partition_count)
 
     # -- clients -----------------------------------------------------------------------------
@@ -125,7 +125,7 @@ class Load:
         await self._note(operation, member.map(MAP).incr(key))
 
     async def _note(self, operation: Operation, call: Awaitable[Any]) -> None:
-        """Make the call and note how it ended; until then it counts as under way.  # Any: its answer."""
+        """Make the call and record its outcome. Until then the operation counts as in flight."""
         operation.started_at = self._cluster.now()
         self._history.operations.append(operation)
         operation.outcome, operation.result = await outcome_of(call)
@@ -140,7 +140,7 @@ class Load:
             if recent and way < 0.3:
                 key = rng.choice(recent)
             elif self._written and way < 0.6:
-                key = rng.choice(self._written)  # An old value would be read now, if ever.
+                key = rng.choice(self._written)  # A stale read is most likely now.
             else:
                 key = f"w{rng.randrange(WRITERS)}-{rng.randrange(KEYS_PER_WRITER)}"
             if member is not None:
@@ -148,7 +148,7 @@ class Load:
             await self._cluster.sleep(rng.uniform(0, self._pace / 2))
 
     async def read(self, key: str, member: Caller) -> bool:
-        """Read one key through one member; return whether there was an answer."""
+        """Read one key through one member; return whether the read succeeded."""
         operation = Operation(GET, key, member=member.index)
         await self._note(operation, member.map(MAP).get(key))
         return operation.outcome is Outcome.OK
@@ -160,12 +160,12 @@ class Load:
     # -- the end -----------------------------------------------------------------------------
 
     async def check(self) -> list[str]:
-        """Read every key through every member, once faults are over; return what breaks a promise."""
+        """Read every key through every member once faults are over; return the violations."""
         await self._read_everything()
         return check_history(self._history)
 
     def counts(self) -> dict[str, int]:
-        """Return how many operations ended how."""
+        """Return the number of operations by outcome."""
         return self._history.counts()
 
     async def _read_everything(self) -> None:
@@ -180,7 +180,7 @@ class Load:
 
 
 async def outcome_of(call: Awaitable[Any]) -> tuple[Outcome, Any]:
-    """Await a call; return how it ended, and its answer.  # Any: what the call returns."""
+    """Await a call; return its outcome and its result."""
     try:
         return Outcome.OK, await call
     except RejectedError:

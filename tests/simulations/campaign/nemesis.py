@@ -1,8 +1,8 @@
-"""Makes a fault schedule happen to a cluster, and keeps what only it can know: what was really destroyed.
+"""Injects the faults of a schedule into a cluster, and records which data they destroyed.
 
-A member is killed only while every copy the table promises is there: the promise is that writes
-survive the loss of fewer members than hold a copy, not of any number. `massacre` breaks that on
-purpose; which partitions it destroys is worked out from the table at that instant.
+A member is killed only while all replicas are complete, because writes are only guaranteed to survive the
+loss of fewer members than hold a replica. `massacre` exceeds that on purpose. The table at that instant
+determines which partitions it destroys.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ ROUND_TRIP_MAX: Final = 1.0
 """Seconds above which members may take each other for dead, as docs/guarantees.md says."""
 
 WHOLE_TIMEOUT: Final = 20.0
-"""Seconds to wait for complete copies before a kill is given up."""
+"""Seconds to wait for complete replicas before a kill is skipped."""
 
 RECOVERY: Final = 2.0
 """Seconds after a pause in which calls through that very member may still be late."""
@@ -47,15 +47,15 @@ class Nemesis:
     history: History
     load: Clients
     ranked: bool = False
-    """Whether a fault's members are ranks among those that run then, not indexes: no fault is in vain."""
+    """Whether faults name members by rank among the running ones, not by index, so that none misses."""
     done: dict[str, int] = field(default_factory=dict)
     """Faults that happened, by kind."""
     skipped: dict[str, int] = field(default_factory=dict)
-    """Faults that could not happen: no such member, or copies never complete."""
+    """Faults that were skipped because their member was absent or replicas stayed incomplete."""
     expected_lost: dict[int, None] = field(default_factory=dict)
-    """Partitions of which every copy was destroyed."""
+    """Partitions of which every replica was destroyed."""
     events: list[tuple[float, str]] = field(default_factory=list)
-    """What happened when, to explain a violation: faults, and when members counted as divided."""
+    """The timeline of faults and splits, to explain a violation."""
     _cuts: dict[int, list[Cut]] = field(default_factory=dict)
     _dividing: int = 0
     _divided_since: float | None = None
@@ -63,7 +63,7 @@ class Nemesis:
     _ending: dict[int, None] = field(default_factory=dict)
     _clocks_set: dict[int, None] = field(default_factory=dict)
     _killing: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """Guards "all copies are complete" until the kill that relies on it."""
+    """Held from the check that all replicas are complete until the kill that relies on it."""
     _numbers: Any = field(default_factory=itertools.count)  # Any: itertools.count has no nice type
 
     def __post_init__(self) -> None:
@@ -93,7 +93,7 @@ class Nemesis:
             await self._end_division()
 
     def _by_rank(self, ranks: tuple[int, ...]) -> tuple[int, ...]:
-        """Return as many different members as there are ranks, as far as so many run."""
+        """Return a different member for each rank, as far as enough members run."""
         running = [member.index for member in self.cluster.members]
         enough = ranks[: len(running)]
         return tuple([running.pop(rank % len(running)) for rank in enough])
@@ -112,7 +112,7 @@ class Nemesis:
     async def _drain(self, fault: Fault) -> bool:
         (index,) = fault.members
         if not self._may_end(index) or index in self._paused:
-            return False  # Who stands still would drain later, when nobody expects it any more.
+            return False  # A paused member would drain later, at an unexpected time.
         self._ending[index] = None
         try:
             receipt = await self.cluster.remove_member(index)
@@ -121,7 +121,7 @@ class Nemesis:
             receipt = {"complete": False}
         finally:
             self._ending.pop(index)
-        if not receipt["complete"]:  # It said so: whoever asked can wait and try again.
+        if not receipt["complete"]:  # The member reported it, so the caller can wait and retry.
             self.history.wipes.append(Wipe(self.cluster.now(), frozenset(self.load.keys())))
             self.done["incomplete drain"] = self.done.get("incomplete drain", 0) + 1
         return True
@@ -149,7 +149,7 @@ class Nemesis:
         await self.cluster.kill(index)
 
     async def _massacre(self, fault: Fault) -> bool:
-        """Two at once; with two copies that destroys partitions, and is to be reported."""
+        """Kill two members at once. With two replicas this destroys partitions, which must be reported."""
         async with self._killing:
             if self._dividing:
                 return False
@@ -175,7 +175,7 @@ class Nemesis:
         return self.schedule.config.get("write_quorum", copies)
 
     def _note_lost(self, lost: list[int], partition_count: int) -> None:
-        """Every member with the latest writes to these partitions may be gone."""
+        """Record that every member with the latest writes to these partitions may be gone."""
         gone = dict.fromkeys(lost)
         writes = {write.key: None for write in self.history.writes}
         keys = [
@@ -195,7 +195,7 @@ class Nemesis:
         if len(self._paused) + 1 >= len(self.cluster.members):
             return False
         self._paused[index] = self._paused.get(index, 0) + 1
-        # As many at once as hold each write: the others may take both copies of a key for dead.
+        # As many members stall as hold each write, so all replicas of a key may be declared dead.
         dividing = len(self._paused) >= self._holders()
         if dividing:
             self._begin_division()
@@ -226,7 +226,7 @@ class Nemesis:
             return False
         self._clocks_set[index] = None
         is_seen = abs(fault.settings.get("jump", 0.0)) > TOLERANCE
-        if len(self._clocks_set) > 1 or not is_seen:  # Else the others say what time it is.
+        if len(self._clocks_set) > 1 or not is_seen:  # Otherwise the other members determine the time.
             self.history.clocks_disagree = True
         self.cluster.clock(index, **fault.settings)
         return True
@@ -333,7 +333,7 @@ class Nemesis:
         return [member for member in self.cluster.members if member.index not in self._ending]
 
     async def _until_whole(self, victims: tuple[int, ...]) -> bool:
-        """Wait until every member has complete copies within its side; return whether they have."""
+        """Wait until replicas are complete on every side of a split; return whether they are."""
         deadline = self.cluster.now() + WHOLE_TIMEOUT
         while self.cluster.now() < deadline:
             if not all(map(self._is_there, victims)) or not self._may_lose(len(victims)):
@@ -355,13 +355,13 @@ class Nemesis:
         return True
 
     def _sides(self) -> list[list[MemberHandle]] | None:
-        """Return who can reach whom as groups, or None while that is not symmetric."""
+        """Return the groups of members that reach each other, or None if reachability is asymmetric."""
         cuts = {cut for cuts in self._cuts.values() for cut in cuts}
         members = self.cluster.members
         if any((target, source) not in cuts for source, target in cuts):
             return None
         if self._dividing > len(self._cuts):
-            return None  # Slow members and lossy links divide too, but nobody can say how.
+            return None  # Slow members and lossy links also cause splits, with unknown sides.
         groups: list[list[MemberHandle]] = []
         for member in members:
             near = [g for g in groups if all((member.index, o.index) not in cuts for o in g)]
@@ -393,7 +393,7 @@ class Nemesis:
             await self.cluster.sleep(POLL_INTERVAL)
 
     def close_division(self) -> None:
-        """All members agree again: from now on there is one side."""
+        """Record that the split is over and all members agree again."""
         if self._divided_since is not None and not self._dividing:
             self.history.divided.append(Span(self._divided_since, self.cluster.now()))
             self._note("one again")

@@ -1,4 +1,4 @@
-"""The load of `load.py` through clients that are no members, each of which can never reach one of them."""
+"""The load of `load.py`, sent by external clients. Each client is permanently cut off from one member."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from tests.simulations.campaign.load import MAP, Caller, Load, outcome_of
 
 CLIENTS: Final = 3
 LAST_KEYS: Final = tuple(f"last{number}" for number in range(24))
-"""Written through each client in the end: enough for the member that it cannot reach to own some."""
+"""Keys that each client writes at the end: enough that its unreachable member owns some."""
 
 UNREACHABLE: Final = 1e6
-"""Seconds that anything is on its way between a client and that member."""
+"""Latency in seconds between a client and its unreachable member."""
 
 
 class Outside(Load):
-    """Clients of a cluster, and the history of what they did."""
+    """External clients of a cluster, and their history."""
 
     async def run(self) -> None:
         """Let the clients work until `stop`."""

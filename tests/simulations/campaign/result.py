@@ -1,4 +1,4 @@
-"""What came of one fault schedule."""
+"""The result type that all campaign loads share."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.simulations.campaign.schedule import Schedule
 
 @dataclass(slots=True)
 class Result:
-    """What came of one schedule."""
+    """The result of one fault schedule."""
 
     schedule: Schedule
     violations: list[str] = field(default_factory=list)

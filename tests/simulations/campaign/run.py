@@ -40,13 +40,13 @@ from tests.simulations.campaign.schedule import Schedule, draw, parse
 from tests.simulations.seeds import figures, run_each, seeds_of, seeds_parser
 
 LIVENESS_BOUND: Final = 60.0
-"""Virtual seconds after the last fault within which all members agree and all copies are complete."""
+"""Virtual seconds after the last fault within which all members agree and all replicas are complete."""
 
 EQUAL_BOUND: Final = 10.0
-"""Virtual seconds after that within which all copies are equal."""
+"""Virtual seconds after convergence within which all replicas are equal."""
 
 RUN_LIMIT: Final = 3600.0
-"""Virtual seconds a run may take at all."""
+"""Most virtual seconds of a run."""
 
 SAMPLE_INTERVAL: Final = 0.1
 CALM_BEFORE_END: Final = 0.3
@@ -59,7 +59,7 @@ Bind = Callable[[TestCluster, History], Clients]
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """One run: what happens in it, and what members need for it."""
+    """The body of one run, and the setup that its members need."""
 
     run: Callable[[TestCluster, Result], Awaitable[None]]
     settings: Mapping[str, Any]  # Any: fields of ClusterConfig
@@ -118,7 +118,7 @@ LOADS: Final[Mapping[str, Callable[[Schedule], Work]]] = MappingProxyType(
         **{name: partial(_only, (name,)) for name in (*NAMES, CROWDS, PIPELINES)},
     }
 )
-"""By name, what makes the work of a schedule; "features" draws which features, "consistent" is groups."""
+"""Factories of `Work`, by load name. "features" draws a mix of features; "consistent" uses Raft groups."""
 
 
 def draw_for(load: str, seed: int) -> Schedule:
@@ -130,7 +130,7 @@ def draw_for(load: str, seed: int) -> Schedule:
 
 
 REPEATED_PART: Final = 100
-"""One seed in so many runs twice, to compare the traces."""
+"""Every n-th seed runs twice, to compare the traces."""
 
 SHRINK_RUNS_MAX: Final = 120
 
@@ -199,7 +199,7 @@ async def _copies_are_equal(cluster: TestCluster) -> bool:
 
 
 async def compare_copies(cluster: TestCluster) -> list[str]:
-    """Return in which partitions the copies of a cluster differ."""
+    """Return a violation for each partition whose replicas differ."""
     for_all = [await member.inspect("digests") for member in cluster.members]
     return check_digests(
         {p: (count, digest) for p, (count, digest) in one.items()} for one in for_all
@@ -218,9 +218,9 @@ async def _sample(cluster: TestCluster, history: History) -> None:
 
 
 async def _check_losses(cluster: TestCluster, nemesis: Nemesis) -> list[str]:
-    """What was destroyed is reported by every member; nothing else is, unless sides took over."""
+    """Every member reports the destroyed partitions as lost, and no others unless there was a split."""
     if any(kind in nemesis.done for kind in ("join", "restart", "drain", "pause")):
-        return []  # Who joined later cannot know; who stalled may have missed a table.
+        return []  # A member that joined later cannot know, and a stalled one may have missed a table.
     expected = sorted(nemesis.expected_lost)
     violations = []
     for member in cluster.members:
@@ -259,7 +259,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--trace", action="store_true", help="print the hash of each trace")
     parser.add_argument("--out", type=Path, default=Path(), help="folder for failing schedules")
     options = parser.parse_args(arguments)
-    logging.disable(logging.CRITICAL)  # What members say of dead peers is expected here.
+    logging.disable(logging.CRITICAL)  # Warnings about dead peers are expected.
     if options.replay is not None:
         schedules = [parse(options.replay.read_text())]
     else:

@@ -28,10 +28,10 @@ ENTRIES: Final = "entries"
 
 LOWER_QUORUM_PART: Final = 0.2
 STRICT_QUORUM_PART: Final = 0.1
-"""Parts of the schedules with a `write_quorum` below, or of, `replica_count`."""
+"""Fractions of the schedules whose `write_quorum` is below, or equal to, `replica_count`."""
 
 JUMPS: Final = (-10 * 86_400.0, -3600.0, -60.0, 0.8, 5.0, 2 * 86_400.0)
-"""Seconds by which a wall clock is set."""
+"""Seconds by which a wall clock jumps."""
 
 SINGLE: Final = ("kill", "restart", "drain", "pause", "isolate", "slow", "clock")
 PAIRED: Final = ("cut", "noise", "loss")
@@ -69,7 +69,7 @@ class Schedule:
     config: Mapping[str, int]
     faults: tuple[Fault, ...]
     load: str = ENTRIES
-    """What the clients do: a name of `campaign.LOADS`."""
+    """The name of the load: a key of `run.LOADS`."""
 
     def __str__(self) -> str:
         config = " ".join(f"{name}={value}" for name, value in sorted(self.config.items()))
@@ -83,9 +83,9 @@ class Schedule:
         return replace(self, faults=self.faults[:start] + self.faults[start + count :])
 
     def undivided(self) -> Schedule:
-        """Return the schedule with a death, or a pause of the only copy, for each fault that divides members.
+        """Return the schedule with each dividing fault replaced by a kill, or by a pause of the only replica.
 
-        What two sides of a split did cannot be merged into exact numbers, so such loads check nothing then.
+        Loads that check exact numbers need this, because the two sides of a split cannot be merged exactly.
         """
         instead = "kill" if self.config.get("replica_count", 2) > 1 else "pause"
         faults = [
@@ -98,15 +98,15 @@ class Schedule:
 
     @property
     def end(self) -> float:
-        """Seconds after which nothing more begins and everything lasting is over."""
+        """Seconds after which all faults are over."""
         return max([fault.at + fault.lasting for fault in self.faults], default=0.0)
 
 
 def parse(text: str) -> Schedule:
-    """Read a schedule as `str` writes it; empty lines and lines with # are passed over.
+    """Parse the text form of a schedule, skipping empty lines and comments.
 
     Raises:
-        ValueError: a line is not understood; names it.
+        ValueError: a line is malformed. The message names it.
     """
     seed, size, config, faults, load = 0, 3, {}, [], ENTRIES
     for line in text.splitlines():
@@ -180,7 +180,7 @@ def draw(seed: int) -> Schedule:
 
 
 def _draw_quorum(rng: Random, copies: int) -> dict[str, int]:
-    """Return the settings of writes that are acknowledged before every copy has them; most have none."""
+    """Draw the write quorum settings. Most schedules have none."""
     if rng.random() < LOWER_QUORUM_PART:
         copies = rng.choice((3, 3, 4))
         return {"replica_count": copies, "write_quorum": rng.randint(2, copies - 1)}
@@ -188,7 +188,7 @@ def _draw_quorum(rng: Random, copies: int) -> dict[str, int]:
 
 
 def _draw_lagging(rng: Random, size: int, end: float) -> list[Fault]:
-    """Let a copy lag behind its owner, which then goes: what a lower quorum has to bear."""
+    """Let a backup lag behind its owner and then remove the owner, which a lower quorum must tolerate."""
     faults = []
     for _ in range(rng.randint(1, 3)):
         owner, copy = rng.sample(range(size), 2)
@@ -201,7 +201,7 @@ def _draw_lagging(rng: Random, size: int, end: float) -> list[Fault]:
 
 
 def draw_settings(rng: Random, kind: str) -> dict[str, float]:
-    """Return how bad a fault of the network, of a processor or of a clock is; empty for others."""
+    """Draw the severity of a network, processor or clock fault. Other faults have no settings."""
     match kind:
         case "noise":
             return {

@@ -1,1 +1,1 @@
-"""Raft machines on a virtual network and virtual disks: the campaign, and what transcripts run on."""
+"""Raft machines on a virtual network and virtual disks, for the campaign and the transcripts."""

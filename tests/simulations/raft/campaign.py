@@ -30,12 +30,12 @@ LIVENESS_BOUND: Final = 6.0
 """Virtual seconds after the last fault: twenty of the longest election timeouts."""
 
 STEPS_MAX: Final = 400_000
-"""Of one run; more is a storm of messages, and a violation."""
+"""Most steps of one run. More indicate a message storm, which is a violation."""
 
 
 @dataclass(slots=True)
 class Result:
-    """What came of one seed."""
+    """The result of one seed."""
 
     seed: int
     violation: str = ""

@@ -1,12 +1,12 @@
-"""What must hold at every step of every run; knows the outputs of replicas, and nothing of how they work.
+"""The invariants of Raft, checked at every step from the outputs of the replicas alone.
 
 * *Election safety*: at most one leader in a term (§5.2).
-* *Log matching*: entries of equal index and term are equal, and so is what is before them (§5.3).
-* *Leader completeness*: whoever becomes leader has every committed entry (§5.4).
-* *State-machine safety*: all replicas apply the same entries, and come to the same bytes.
-* *Linearizable registers*: the log is one order of all writes, so each read must show a place in it at or
-  after all that was answered before the read began.
-* *Definite errors*: what was reported as not applied is in no log that commits.
+* *Log matching*: entries of equal index and term are equal, and so are all earlier entries (§5.3).
+* *Leader completeness*: a new leader has every committed entry (§5.4).
+* *State-machine safety*: all replicas apply the same entries and reach the same bytes.
+* *Linearizable registers*: the log orders all writes, so each read must show an index at or after those of
+  all calls that completed before the read began.
+* *Definite errors*: a command that was reported as not applied is never committed.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from cache.cluster.raft.consensus import Consensus
 from cache.cluster.raft.messages import LogEntry
 
 DIGEST_INTERVAL = 8
-"""One applied index in so many has its state compared."""
+"""States are compared at every n-th applied index."""
 
 
 class Violation(AssertionError):  # noqa: N818  (it is what the campaign reports)
@@ -38,7 +38,7 @@ class Checks:
     refused: set[bytes] = field(default_factory=set)
     """Commands that were definitely not applied."""
     answered: int = 0
-    """The highest place in the log that any client has seen."""
+    """The highest log index that any client has seen."""
     violations: list[str] = field(default_factory=list)
 
     def fail(self, text: str) -> None:
@@ -53,7 +53,7 @@ class Checks:
         log = machine._log
         for index in range(log.first_index, self.last_committed + 1):
             entry = self.committed[index]
-            # What a later leader made concerns nobody who was elected before, and hears of it late.
+            # A leader that learns late of its election need not have the entries of later terms.
             if entry.term <= term and log.term_at(index) != entry.term:
                 self.fail(f"leader {name} of term {term} lacks the committed entry {index}")
 
@@ -62,7 +62,7 @@ class Checks:
         log = machine._log
         for entry in entries:
             if log.term_at(entry.index) != entry.term:
-                return  # Overwritten meanwhile.
+                return  # Overwritten during the write.
             before = log.term_at(entry.index - 1)
             if before is None:
                 continue
@@ -89,13 +89,13 @@ class Checks:
             self.fail(f"the state of {name} at {index} differs")
 
     def definite(self, command: bytes) -> None:
-        """A client was told that its command was not applied."""
+        """Record that a command was reported as not applied."""
         if any(entry.data == command for entry in self.committed.values()):
             self.fail(f"reported as not applied, but it was: {command!r}")
         self.refused.add(command)
 
     def read(self, name: str, place: int, floor: int, *, how: str) -> None:
-        """A read that began when `floor` had been answered showed the state at `place`."""
+        """Check a read that showed index `place` and began after a client had seen index `floor`."""
         if place < floor:
             self.fail(f"a {how} read at {name} shows {place}, after {floor} was answered")
         self.answered = max(self.answered, place)

@@ -1,4 +1,4 @@
-"""Clients of a simulated group: they write, read and retry, and tell the checks what they were told."""
+"""Clients of a simulated group. They write, read, retry, and report their results to the checks."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PATIENCE: Final = 0.6
 
 
 class Client:
-    """One client, with one request at a time. Some have a session, and retry what is unknown."""
+    """One client, with one request at a time. A client with a session retries after an unknown outcome."""
 
     def __init__(self, world: World, name: str, *, with_session: bool, pace: float) -> None:
         self._world = world
@@ -31,7 +31,7 @@ class Client:
         self._wait()
 
     def stop(self) -> None:
-        """Ask for nothing more."""
+        """Stop sending requests."""
         self._stopped = True
 
     def _wait(self) -> None:
@@ -44,7 +44,7 @@ class Client:
         host = self._rng.choice(up) if up else None
         leaders = [one for one in up if one.machine.role is Role.LEADER]
         if leaders and self._rng.random() < 0.6:
-            host = self._rng.choice(leaders)  # Perhaps one that was replaced, and does not know.
+            host = self._rng.choice(leaders)  # Possibly a deposed leader that has not noticed.
         if host is None:
             self._wait()
         elif self._retry is None and self._rng.random() < 0.4:

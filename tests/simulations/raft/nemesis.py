@@ -1,4 +1,4 @@
-"""What goes wrong in one run: each seed draws its own subset of faults and their rates (swarm testing).
+"""The faults of one Raft run. Each seed draws its own subset of faults and their rates.
 
 Source: Groce et al., Swarm Testing, ISSTA 2012.
 """
@@ -48,7 +48,7 @@ class Nemesis:
         }
 
     def start(self) -> None:
-        """Begin."""
+        """Start injecting faults."""
         links, rng = self._world.links, self._rng
         links.loss = rng.uniform(0, 0.15) if "loss" in self.noises else 0.0
         links.repeat = rng.uniform(0, 0.2) if "repeat" in self.noises else 0.0
@@ -63,7 +63,7 @@ class Nemesis:
         return 1 + self._rng.choice((-drift, 0.0, drift, self._rng.uniform(-drift, drift)))
 
     def stop(self) -> None:
-        """Undo everything; nothing happens from now on."""
+        """Undo all faults, and inject no more."""
         self._stopped = True
         links = self._world.links
         links.loss = links.repeat = links.slow = 0.0
@@ -147,7 +147,7 @@ class Nemesis:
             leader.post(Transfer(None if target is None else ReplicaId(target)))
 
     def _change_members(self) -> None:
-        """Ask the leader for other members: newcomers learn first, then vote."""
+        """Request a configuration change. New members are learners before they vote."""
         leader = self._world.leader()
         if leader is None:
             return

@@ -12,7 +12,7 @@ from cache.cluster.raft.outputs import Persist, Persisted
 
 
 class Disk:
-    """What survives a crash: whole `Persist`s, those that were synced."""
+    """A simulated disk. Only whole, synced `Persist`s survive a crash."""
 
     def __init__(self, persisted: Persisted) -> None:
         self.hard_state = persisted.hard_state
@@ -40,10 +40,9 @@ class Disk:
 
 
 class Registers:
-    """A state machine: `key=value` sets a register, and the answer is the value before.
+    """A state machine in which `key=value` sets a register and returns its previous value.
 
-    It keeps a hash over all that was ever applied, so that two of them are equal only if they were told
-    the same things in the same order.
+    It hashes all applied commands, so two machines are equal only after the same commands in the same order.
     """
 
     due_at = math.inf
@@ -64,7 +63,7 @@ class Registers:
         return before.encode()
 
     def session_ended(self, session: int, *, index: int, time: float) -> None:
-        """Note it."""
+        """Record the end of a session."""
         self._note(f"{session} ended {index} {time!r}".encode())
 
     def expire(self, *, index: int, time: float) -> None:
@@ -74,13 +73,13 @@ class Registers:
         self.chain = hashlib.blake2b(self.chain + text, digest_size=16).digest()
 
     def snapshot(self) -> bytes:
-        """Return everything, in order."""
+        """Return the whole state, encoded in a fixed order."""
         return msgspec.msgpack.encode(
             (self.chain, sorted(self.values.items()), sorted(self.applied.items()))
         )
 
     def restore(self, data: bytes) -> None:
-        """Take everything over."""
+        """Replace the state with a snapshot."""
         self.chain, values, applied = msgspec.msgpack.decode(
             data, type=tuple[bytes, list[tuple[str, str]], list[tuple[str, int]]]
         )

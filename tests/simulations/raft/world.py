@@ -49,14 +49,14 @@ class Links:
     loss: float = 0.0
     repeat: float = 0.0
     slow: float = 0.0
-    """Part of the messages that take up to `slow_max` seconds, and overtake nobody."""
+    """Fraction of the messages that are delayed by up to `slow_max` seconds."""
     slow_max: float = 0.5
     latency: float = 0.004
     cut: set[tuple[str, str]] = field(default_factory=set)
 
 
 class Host:
-    """One replica with its disk, its clock, and what waits to be done."""
+    """One replica with its disk, its clock and its pending work."""
 
     def __init__(self, world: World, name: str, persisted: Persisted, rate: float) -> None:
         self.name = name
@@ -95,7 +95,7 @@ class Host:
     # -- life ------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Begin from what the disk has."""
+        """Start the replica from its disk."""
         assert not self.up, "it is up"
         self.life += 1
         self.up = True
@@ -119,7 +119,7 @@ class Host:
             answer(Reason.LOST, 0)
 
     def post(self, event: Event) -> None:
-        """Hand over an event."""
+        """Queue an event for the replica."""
         if self.up:
             self._inbox.append(event)
             self.wake()
@@ -133,7 +133,7 @@ class Host:
     # -- the shell -------------------------------------------------------------------------------
 
     def wake(self, delay: float = 0.0) -> None:
-        """Run soon."""
+        """Schedule the shell to run after `delay` seconds."""
         if not self._woken:
             self._woken = True
             delay = max(delay, self.paused_until - self._world.time)
@@ -230,7 +230,7 @@ class Host:
 
 
 class World:
-    """All hosts, one clock, one source of chance."""
+    """All hosts, with one clock and one source of randomness."""
 
     def __init__(self, seed: str, config: RaftConfig, links: Links) -> None:
         self.rng = Random(seed)
@@ -267,7 +267,7 @@ class World:
         return self.rng.uniform(0, self.sync_max)
 
     def send(self, source: str, to: str, message: AnyMessage) -> None:
-        """Bring a message to a host, or lose it, or repeat it, or let it lie for a while."""
+        """Deliver, drop, duplicate or delay a message."""
         rng, links = self.rng, self.links
         if to not in self.hosts or (source, to) in links.cut or rng.random() < links.loss:
             self.counts["lost"] += 1

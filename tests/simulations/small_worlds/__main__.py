@@ -31,7 +31,7 @@ class Report:
         self._first: dict[str, str] = {}
 
     def add(self, verdict: Verdict) -> None:
-        """Count what came of a schedule."""
+        """Count the verdict of a schedule."""
         schedule = verdict.schedule
         world = f"{schedule.setting}/{schedule.fault}"
         self._schedule_count += 1
@@ -78,7 +78,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--replay", help="one schedule as a failure prints it")
     parser.add_argument("--jobs", type=int, default=2, help="schedules at once")
     options = parser.parse_args(arguments)
-    logging.disable(logging.CRITICAL)  # What members say of dead peers is expected here.
+    logging.disable(logging.CRITICAL)  # Warnings about dead peers are expected.
     only = None
     if options.replay is None:
         schedules = [s for s in every() if fnmatchcase(str(s), options.only)]

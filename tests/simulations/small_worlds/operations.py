@@ -18,7 +18,7 @@ TAG: Final = "t"
 """Tag of the value that a key holds at first."""
 
 LIFETIME: Final = 3600
-"""Seconds that `touch` gives an entry; at first entries have no end."""
+"""Time to live that `touch` sets, in seconds. Entries initially have none."""
 
 
 class Entry(NamedTuple):
@@ -34,7 +34,7 @@ class Entry(NamedTuple):
 ABSENT: Final = Entry(None)
 
 Step = tuple[Entry, Any]
-"""State after an operation, and its answer.  # Any: an answer of the map, or `ANY`."""
+"""The state after an operation, and its result or `ANY`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,9 +43,9 @@ class KeyOperation:
 
     method: str
     apply: Callable[[Entry, Any], Step]
-    """Sequential specification: takes the state and the value.  # Any: as methods take it."""
+    """Sequential specification: takes the state and the value."""
     arguments: Callable[[str, Any], tuple[Any, ...]] = lambda key, value: (key, value)
-    """Makes the arguments of the method from key and value.  # Any: as above."""
+    """Builds the arguments of the method from key and value."""
     fits_pipelines: bool = True
     consistent: str = ""
     """Method of a consistent map that does the same; empty if there is none."""
@@ -140,7 +140,7 @@ def register(node: Node) -> None:
 
 
 class OneKey(Model):
-    """A key as one client at a time sees it."""
+    """The sequential model of one key."""
 
     reads = frozenset({"get", "will_end", "stored"})
 
@@ -149,7 +149,7 @@ class OneKey(Model):
         return ABSENT
 
     def apply(self, state: Entry, operation: Operation) -> Step:
-        """Return the state after an operation, and its answer."""
+        """Return the state after an operation, and its result."""
         value = operation.argument
         match operation.name:
             case "get" | "stored":
@@ -167,11 +167,11 @@ class OneKey(Model):
 
 
 def is_explained(history: Sequence[Operation]) -> bool:
-    """Return whether some order of the operations explains all answers.
+    """Return whether some order of the operations explains all results.
 
-    A load is no write. Its value may get lost with the owner at any time, and a load that is repeated may
-    store its value first and return a later one. A load whose owner was silent for `LOAD_PATIENCE` may return
-    its own value without storing it.
+    A load is not a write. Its value may be lost with the owner at any time. A retried load may store its value
+    and then return a later one. A load whose owner did not respond for `LOAD_PATIENCE` may return its own
+    value without storing it.
     """
     for one in history:
         is_own = one.name == "load" and one.result == one.argument

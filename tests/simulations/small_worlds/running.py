@@ -26,7 +26,7 @@ STORE_DELAY: Final = 0.05
 
 
 def explore(schedules: Sequence[Schedule], tell: Callable[[Verdict], None], *, jobs: int) -> None:
-    """Run schedules, `jobs` at once, and tell each verdict in their order."""
+    """Run schedules, `jobs` at once, and report their verdicts in order."""
     for (name, is_present), group in itertools.groupby(
         schedules, lambda schedule: (schedule.setting, schedule.is_present)
     ):
@@ -51,7 +51,7 @@ def _explore_setting(
         if is_present:
             await scene.fill()
         await cluster.sleep(0.2)
-        # A member closes in a forked child. These go on there, for the child has the whole simulated world.
+        # Members normally close in a forked child. These continue, because the child has the whole world.
         forks._watched().clear()
         gc.collect()
         gc.freeze()
@@ -85,12 +85,12 @@ class _Child(NamedTuple):
 
 
 async def _fork(scene: Scene, schedule: Schedule) -> _Child:
-    """Start a child that runs the schedule; this process's own simulated time stands still meanwhile."""
+    """Start a child that runs the schedule. The parent's simulated time does not advance."""
     loop = asyncio.get_running_loop()
     reader, writer = os.pipe()
     process = os.fork()
     if process == 0:
-        asyncio._set_running_loop(loop)  # asyncio forgets it in a child.
+        asyncio._set_running_loop(loop)  # asyncio resets the running loop in a child.
         await _be_a_child(scene, schedule, os.fdopen(writer, "wb"))
     os.close(writer)
     return _Child(schedule, process, os.fdopen(reader, "rb"))
@@ -100,7 +100,7 @@ async def _be_a_child(scene: Scene, schedule: Schedule, answer: BinaryIO) -> NoR
     gc.disable()
     try:
         verdict = await scene.run(schedule)
-    except BaseException as error:  # noqa: BLE001  (whatever it is, the parent tells it)
+    except BaseException as error:  # noqa: BLE001  (the parent reports any error)
         verdict = Verdict(schedule, error=f"{type(error).__name__}: {error}")
     with answer:
         pickle.dump(verdict, answer)

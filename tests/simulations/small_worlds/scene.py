@@ -35,7 +35,7 @@ CALM: Final = 0.5
 
 @dataclass(slots=True)
 class Verdict:
-    """What came of one schedule."""
+    """The result of one schedule."""
 
     schedule: Schedule
     count: int = 0
@@ -43,11 +43,11 @@ class Verdict:
     wrong: dict[Pair, str] = field(default_factory=dict)
     """Timelines of the histories that no order explains."""
     failed: dict[Pair, str] = field(default_factory=dict)
-    """The same of histories in which a call failed although others could have answered it."""
+    """Timelines of the histories in which a call failed although other members could have served it."""
     slowest: tuple[float, str] = (0.0, "")
     """Seconds and name of the longest call."""
     error: str = ""
-    """Why the schedule did not come to its end; empty if it did."""
+    """The error that aborted the schedule, or empty."""
 
 
 class Scene:
@@ -101,7 +101,7 @@ class Scene:
         return verdict
 
     async def _call_both(self, pair: Pair, start: int | None, second_at: float) -> list[Operation]:
-        """Let both callers do their part; return what they know of it."""
+        """Run the operations of both callers; return their history."""
         one, other = self._stage.callers
         values = [_value(caller, pair[caller], start) for caller in (0, 1)]
 
@@ -119,7 +119,7 @@ class Scene:
         return [o for called in await asyncio.gather(first(), second()) for o in called]
 
     async def _last_reads(self, pair: Pair) -> list[Operation]:
-        """Read the key on every member, whether it will end, and what its store has."""
+        """Read the key on every member, whether it expires, and its value in the store."""
         everybody = {one.index: one for one in (*self._cluster.members, *self._stage.callers)}
         reads = [await self._call(one, pair, "get") for one in everybody.values()]
         if not self._setting.is_consistent:
@@ -164,7 +164,7 @@ class Scene:
 
         async def call(node: Node | ClusterClient) -> list[tuple[Outcome, Any]]:
             pending = []
-            with suppress(CacheError):  # Each result tells its own.
+            with suppress(CacheError):  # Each result carries its own error.
                 async with node.map(map_of(pair)).pipeline() as batch:
                     for name, value in zip(pair, values, strict=True):
                         operation = OPERATIONS[name]

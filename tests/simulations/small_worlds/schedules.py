@@ -89,7 +89,7 @@ FAULT_AT_MS: Final = tuple(round(0.1 * step, 1) for step in range(1, 51))
 """Instants of the fault, from the first call on: an operation takes 1 to 3 ms."""
 
 SECOND_AT_MS: Final = (0.0, 0.3)
-"""Instants of the second call: at once, and while the first one is on its way to the copies."""
+"""Instants of the second call: at once, and while the first is being replicated."""
 
 
 class Schedule(NamedTuple):
@@ -141,7 +141,7 @@ def every() -> list[Schedule]:
 
 
 def spread(schedules: Sequence[Schedule], share: int) -> list[Schedule]:
-    """Return one of `share` schedules, from everywhere among them: the same ones each time."""
+    """Return one in `share` schedules, evenly spread and the same on every call."""
     count = -(-len(schedules) // share)
     return [schedules[index] for index in sorted(Random(0).sample(range(len(schedules)), count))]
 

@@ -1,4 +1,4 @@
-"""A small cluster, who plays which part in it, and what can happen to them."""
+"""A small cluster, the roles of its members, and the faults that hit them."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ MOVES: Final = ("leave", "join", "restart")
 Caller = MemberHandle | ClientHandle
 
 Callers = Literal["members", "clients", "clients without the owner"]
-"""Who calls: members without data, or clients; the first of these may never reach the first owner."""
+"""The kind of callers: lite members, clients, or clients of which the first cannot reach the first owner."""
 
 
 @dataclass(slots=True)
 class Stage:
-    """Members by their part: callers own nothing, the owner of `partition` does not coordinate."""
+    """Members by role. Callers own nothing, and the owner of `partition` is not the coordinator."""
 
     cluster: TestCluster
     partition: int
@@ -33,7 +33,7 @@ class Stage:
     coordinator: int
     callers: tuple[Caller, Caller]
     witness: MemberHandle
-    """A member without data, which no fault ends."""
+    """A lite member that survives every fault."""
     is_group: bool
     """Whether faults aim at a group of consensus."""
     _lasting: list[tuple[int, int]] = field(default_factory=list)
@@ -41,14 +41,14 @@ class Stage:
     _moves: list[asyncio.Future[Any]] = field(default_factory=list)  # Any: receipts and members
 
     def part(self, one: int, other: int) -> None:
-        """Cut two off from each other for good."""
+        """Cut two nodes off from each other permanently."""
         self._lasting += [(one, other), (other, one)]
         self._cut([])
 
     async def holders(self) -> list[int]:
-        """Return who owns the partition now, then who has copies of it.
+        """Return the current owner of the partition, followed by its backups.
 
-        Of a group these are its leader and the others that hold data.
+        For a Raft group, return the leader, followed by the other members that hold data.
         """
         if self.is_group:
             leader = await self.cluster.wait_for_leader()
@@ -127,7 +127,7 @@ class Stage:
                 await self.cluster.kill(owner, power_loss=True)
                 await self.cluster.restart(owner)
         except (CacheError, ProcessKilledError):
-            pass  # The next step killed the member, or whom it needed.
+            pass  # The next step killed the member, or a peer that it needed.
 
     def key_in_partition(self, map_name: str) -> str:
         """Return a key of the map that the owner owns."""
@@ -137,7 +137,7 @@ class Stage:
 
 
 async def set_up(cluster: TestCluster, *, callers: Callers, is_group: bool) -> Stage:
-    """Add who calls, and choose a partition whose owner does not coordinate."""
+    """Add the callers, and choose a partition whose owner is not the coordinator."""
     lite = [await cluster.add_member(data=False) for _ in range(2)]
     await cluster.wait_for_convergence()
     node = cluster.member(0).node

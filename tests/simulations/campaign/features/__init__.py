@@ -1,4 +1,4 @@
-"""Loads of a campaign that use features, each with the checks of what its card promises."""
+"""Campaign loads that use features and check their documented guarantees."""
 
 from tests.simulations.campaign.features.load import (
     CROWDS,

@@ -1,4 +1,4 @@
-"""What the loads of features have in common: clients with their own randomness, that work until stopped."""
+"""The base of feature loads: clients that have their own randomness and work until stopped."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from cache.testing.history import History
 from cache.testing.members import MemberHandle
 
 Act = Callable[[Random], Awaitable[None]]
-"""One thing that a client does, from beginning to end."""
+"""One complete action of a client."""
 
 LEAVE_BOUND: Final = 30.0
-"""Seconds by which the news that a leave was incomplete may come after what it destroyed."""
+"""Seconds by which the report of an incomplete leave may follow the loss that it caused."""
 
 Violations = list[str]
 
 Wiped = Callable[[str, float, float], bool]
-"""Whether every copy of a key may have been destroyed between two instants."""
+"""Whether every replica of a key may have been destroyed between two instants."""
 
 
 class Feature(ABC):
-    """Clients of one feature, and the history of what they were told. See `Clients` for the methods."""
+    """Clients of one feature, and the history of their results. See `Clients` for the methods."""
 
     def __init__(self, cluster: TestCluster, history: History, seed: int, pace: float) -> None:
         self.cluster = cluster
@@ -38,7 +38,7 @@ class Feature(ABC):
 
     @abstractmethod
     def clients(self) -> Mapping[str, Act]:
-        """Return what each client does, again and again, by its name."""
+        """Return the action that each client repeats, by client name."""
 
     @abstractmethod
     def names(self) -> list[str]:
@@ -46,15 +46,15 @@ class Feature(ABC):
 
     @abstractmethod
     def partition_of(self, key: str, partition_count: int) -> int:
-        """Return where one of them is kept."""
+        """Return the partition of one of `names()`."""
 
     @abstractmethod
     async def check(self) -> Violations:
-        """Look at the end, once faults are over; return what breaks a promise."""
+        """Read the final state once faults are over; return the violations."""
 
     @abstractmethod
     def counts(self) -> dict[str, int]:
-        """Return how many operations ended how."""
+        """Return the number of operations by outcome."""
 
     async def run(self) -> None:
         """Let the clients work until `stop`."""
@@ -63,7 +63,7 @@ class Feature(ABC):
                 group.create_task(self._work(name, act), name=name)
 
     def stop(self) -> None:
-        """Let each client end after its present operation."""
+        """Stop each client after its current operation."""
         self.stopped = True
 
     async def _work(self, name: str, act: Act) -> None:
@@ -78,10 +78,10 @@ class Feature(ABC):
         return rng.choice(members) if members else None
 
     def was_wiped(self, key: str, start: float, end: float) -> bool:
-        """Return whether every copy of a key may have been destroyed between start and end."""
+        """Return whether every replica of a key may have been destroyed between `start` and `end`."""
         return self.history.was_wiped(key, start, end + LEAVE_BOUND)
 
 
 def tally(prefix: str, names: list[str]) -> dict[str, int]:
-    """Count names, each after a prefix."""
+    """Count each name, under a key that begins with `prefix`."""
     return {f"{prefix} {name}": count for name, count in sorted(Counter(names).items())}

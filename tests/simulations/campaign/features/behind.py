@@ -1,15 +1,14 @@
-"""Clients of a map that is written behind to a store that fails or is slow at times; what its card promises.
+"""Clients of a write-behind map whose store sometimes fails or is slow, and checks of these guarantees.
 
-* A read through any member is answered as by any map; one of a row that only the store has gives that row or
-  an error, never a miss.
-* What was refused is never brought to the store.
-* Versions of a key rise from write to write.
-* No more waits on a member than `queue_max` for each member that takes writes.
-* A member that left, and said that its leave was complete, left no write behind.
+* Reads behave as on any map. A read of a row that only the store has returns the row or fails, and never
+  misses.
+* A rejected write never reaches the store.
+* Versions of a key increase from write to write.
+* A member queues at most `queue_max` writes for each member that accepts writes.
+* A member that reported a complete leave has no unflushed writes.
 
-At the end, when all faults are over, the queues are empty soon, and the store's last value of each key is the
-map's, which is the last that was acknowledged, or one of unknown end. A store that does not compare versions
-is held to that only where nobody stood still and nothing was split.
+After the faults, the queues soon empty and the store equals the map. Each key has its last acknowledged value
+or one with an unknown outcome. A store that ignores versions must match only in runs without stall or split.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ ROWS: Final = tuple(f"row-{number}" for number in range(10))
 """Keys that are in the store from the beginning, and that nobody writes."""
 
 TROUBLE_MAX: Final = 3.0
-"""Seconds that the store fails or is slow, at most, and that it is well."""
+"""Longest period in which the store is failing, slow or healthy, in seconds."""
 
 SAMPLE_INTERVAL: Final = 0.2
 BACKOFF_MAX: Final = 1.0
@@ -49,13 +48,13 @@ EMPTY_BOUND: Final = 10.0
 
 
 class Database(RecordingStore):
-    """A store that remembers which version brought which value."""
+    """A store that records the version of each value."""
 
     def __init__(self, *, compares: bool) -> None:
         super().__init__(compares=compares)
         self.rows.update(dict.fromkeys(ROWS, "constant"))
         self.brought: dict[Key, dict[Any, int]] = {}  # Any: values of the map
-        """The lowest version under which each value of a key came."""
+        """The lowest version with which each value of a key arrived."""
 
     async def store_many(self, items: Mapping[Key, Any], versions: Mapping[Key, int]) -> None:
         """See `MapStore`."""
@@ -67,7 +66,7 @@ class Database(RecordingStore):
 
 
 def draw_store(seed: int) -> tuple[Database, StoreConfig]:
-    """Draw how a map goes with its store."""
+    """Draw a store and its configuration."""
     rng = Random(f"store/{seed}")
     database = Database(compares=rng.random() < 0.7)
     config = StoreConfig(
@@ -83,7 +82,7 @@ def draw_store(seed: int) -> tuple[Database, StoreConfig]:
 
 
 class Behind(Feature):
-    """The clients, and what they were told."""
+    """Clients of a write-behind map, and their results."""
 
     def __init__(
         self,
@@ -102,7 +101,7 @@ class Behind(Feature):
         self.violations: Violations = []
         self._value = 0
         self._members: dict[int, None] = {}
-        """Who may have taken writes."""
+        """Members that may have accepted writes."""
 
     def clients(self) -> Mapping[str, Act]:
         """See `Feature`."""
@@ -172,7 +171,7 @@ class Behind(Feature):
             case 2:
                 database.after = rng.uniform(0.0, 0.3)
             case _:
-                pass  # It is well.
+                pass  # The store is healthy.
         await self.cluster.sleep(rng.uniform(0.0, TROUBLE_MAX))
         database.is_down = False
         database.before = database.after = 0.0
@@ -225,7 +224,7 @@ def _keys_of(writer: int) -> list[str]:
 
 
 def check_rows(finals: Mapping[str, Any], rows: Mapping[Key, Any]) -> Violations:
-    """The store has what the map has.  # Any: values of the map."""
+    """The store has the same values as the map."""
     return [
         f"the store ends with {rows.get(key)} for {key}, the map with {value}"
         for key, value in finals.items()
@@ -234,7 +233,7 @@ def check_rows(finals: Mapping[str, Any], rows: Mapping[Key, Any]) -> Violations
 
 
 def check_brought(brought: Mapping[Key, Mapping[Any, int]], history: History) -> Violations:
-    """What was refused was never brought to the store, and versions rise.  # Any: values of the map."""
+    """No rejected write reached the store, and versions increase."""
     violations: Violations = []
     by_key: dict[Key, list[Operation]] = {}
     for write in history.writes:
@@ -255,7 +254,7 @@ def check_brought(brought: Mapping[Key, Mapping[Any, int]], history: History) ->
 
 
 def check_receipts(history: History) -> Violations:
-    """Who left completely left no write behind."""
+    """A member whose leave was complete has no unflushed writes."""
     return [
         f"a complete leave says that {receipt['queued']} writes wait"
         for receipt in history.receipts

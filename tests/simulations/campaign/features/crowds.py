@@ -1,8 +1,8 @@
-"""Thousands of operations at once on one partition, whose owner dies: each has to take effect once.
+"""Thousands of concurrent operations on one partition whose owner dies. Each must take effect once.
 
-Members remember what came of operations, so that a retry is answered and not done again. A crowd asks for
-more of that than was ever planned for. What is forgotten too early shows as a counter that is too high, or as
-an `add` that tells its only caller that somebody else was first.
+Members store the results of operations, so that a retry is not applied again. A crowd exceeds the planned
+number of results. If one is discarded too early, a counter ends too high, or an `add` reports to its only
+caller that the key already existed.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ from tests.simulations.campaign.schedule import Fault
 
 MAP: Final = "crowds"
 COUNTER: Final = "counter"
-"""Beginning of the names of counters; each partition has one."""
+"""Prefix of the names of counters. Each partition has one counter."""
 
 SIZES: Final = (300, 1500)
-"""Operations that one client has under way at once: fewer than a member remembers, and more."""
+"""Concurrent operations of one client: fewer than the results that a member stores, and more."""
 
 LEAD_MAX: Final = 0.004
 """Seconds by which a crowd begins before a fault, at most."""
 
 CROWDS_MAX: Final = 3
-"""Crowds of each client, for the sake of a run's duration."""
+"""Most crowds per client, to keep runs short."""
 
 
 @dataclass(slots=True)
@@ -50,7 +50,7 @@ class Call:
 
 
 class Crowds(Feature):
-    """The clients, and what they were told."""
+    """Clients that send bursts of operations, and their results."""
 
     def __init__(
         self,
@@ -126,7 +126,7 @@ class Crowds(Feature):
         try:
             await member.run(there)
         except (CacheError, ProcessKilledError):
-            return  # What had no answer stays unknown.
+            return  # Calls without a response stay unknown.
 
     # -- the end -----------------------------------------------------------------------------
 
@@ -150,7 +150,7 @@ class Crowds(Feature):
 
 
 def check_counter(key: str, calls: list[Call], final: int) -> Violations:
-    """Each acknowledged increment counts once, each unknown one at most once, and no two have one answer."""
+    """Each acknowledged increment counts once, each unknown one at most once, and no result repeats."""
     outcomes = Counter(call.outcome for call in calls)
     certain, unknown = outcomes[Outcome.OK], outcomes[Outcome.UNKNOWN]
     violations = []
@@ -164,7 +164,7 @@ def check_counter(key: str, calls: list[Call], final: int) -> Violations:
 
 
 def check_added(calls: list[Call], present: Mapping[str, Any]) -> Violations:
-    """A key that only one caller adds is told to be new, and is there if and only if it was added."""
+    """A key that only one caller adds is reported as new, and exists if and only if it was added."""
     refused = [c.key for c in calls if c.outcome is Outcome.OK and not c.answer]
     lost = [c.key for c in calls if c.outcome is Outcome.OK and c.answer and c.key not in present]
     seen = [c.key for c in calls if c.outcome is Outcome.FAIL and c.key in present]

@@ -1,13 +1,13 @@
-"""Clients that write to a map or listen to it, stop, and go on elsewhere; what the card of events promises.
+"""Clients that write to a map, listeners that stop and resume on other members, and checks of their events.
 
 Each key has one writer. While members can reach each other, between two reports of a gap:
 
-* a key's acknowledged values come in order and each once; what is repeated after a listener went on from
-  a token was told before;
-* none of them is left out: after one value comes the next;
-* kinds fit each other: what is created was absent, what is updated or removed was there.
+* a key's acknowledged values arrive once and in order, but a listener that resumes from a token may receive
+  earlier events again;
+* no value is skipped;
+* kinds are consistent: a created key was absent, an updated or removed key was present.
 
-At the end, when all faults are over, every listener is told of a last write of each key.
+After the faults, every listener receives a final write of each key.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ LISTENERS: Final = 2
 LISTEN_MAX: Final = 4.0
 REST_MAX: Final = 1.0
 LAST_BOUND: Final = 20.0
-"""Seconds within which a listener is told of a last write once faults are over."""
+"""Seconds within which a listener receives a final write once faults are over."""
 
 GAP: Final = "missed"
 RESUMED: Final = "resumed"
-"""What stands for no event among those that were heard: a gap was told; the listener went on from a token."""
+"""Markers among the received events: a gap was reported, or the listener resumed from a token."""
 
 ENDS: Final = ("removed", "expired", "evicted", "invalidated")
 
@@ -60,19 +60,19 @@ class Written:
 
 @dataclass(frozen=True, slots=True)
 class Heard:
-    """One thing that a listener was told."""
+    """One event or marker that a listener received."""
 
     at: float
     kind: str
     key: str = ""
     value: int = 0
     count: int | None = None
-    """Of a gap: at most how many were missed."""
+    """For a gap, an upper bound of the missed events."""
 
 
 @dataclass(slots=True)
 class Listener:
-    """One listener, on whichever member."""
+    """One listener, which may move between members."""
 
     name: str
     heard: list[Heard] = field(default_factory=list)
@@ -80,7 +80,7 @@ class Listener:
 
 
 class Events(Feature):
-    """The clients, and what they were told."""
+    """Writers and listeners of a map, and their results."""
 
     def __init__(self, cluster: TestCluster, history: History, seed: int, pace: float) -> None:
         super().__init__(cluster, history, seed, pace)
@@ -222,7 +222,7 @@ def _has_last(listener: Listener, last: Mapping[str, Written]) -> bool:
 def check_key(
     listener: Listener, key: str, written: Sequence[Written], history: History
 ) -> Violations:
-    """What a listener was told of one key, see the head of this file."""
+    """Check that a listener received the events of one key once, in order and with consistent kinds."""
     followed = _Followed(listener.name, key, written, history)
     for heard in listener.heard:
         if heard.kind == GAP:
@@ -251,17 +251,17 @@ class _Followed:
         self._resumed = self._missed = False
 
     def miss(self) -> None:
-        """Something may be left out, but what comes still comes later than what came."""
+        """Allow skipped events. Later events must still be in order."""
         self._last = None
         self._missed = True
 
     def resume(self) -> None:
-        """A few events may come again."""
+        """Allow a few repeated events."""
         self._last = None
         self._resumed = True
 
     def hear(self, heard: Heard) -> None:
-        """Take in one event."""
+        """Check and record one event."""
         written = self._all.get(heard.value)
         if written is None:
             self._complain(heard, "nobody wrote that")

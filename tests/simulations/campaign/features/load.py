@@ -1,6 +1,6 @@
-"""The load of a campaign that uses features: locks, reliable topics, events of entries, a store behind a map.
+"""The campaign load that combines locks, reliable topics, entry events and a write-behind store.
 
-Which of them a run uses is drawn from its seed, so that some runs have one thing to fear, others all of them.
+The seed chooses the features, so that some runs stress one of them and others all.
 
 Source: Groce et al., Swarm Testing, ISSTA 2012.
 """
@@ -29,19 +29,19 @@ NAMES: Final = ("locks", "topics", "events", "behind")
 """Features that one run may use together."""
 
 CROWDS: Final = "crowds"
-"""A load of its own: thousands of operations at once leave no time for others."""
+"""A load that runs alone, because its thousands of operations leave no time for others."""
 
 PIPELINES: Final = "pipelines"
-"""A load of its own: members have limits that others would reach, too."""
+"""A load that runs alone, because others would reach its small limits, too."""
 
 
 class Features:
     """The clients of some features; see `Clients` for the methods.
 
     Args:
-        names: which features.
-        seed: of everything random.
-        faults: what will break.
+        names: the features to use.
+        seed: determines all random choices.
+        faults: the faults of the run.
     """
 
     def __init__(self, names: Sequence[str], seed: int, *, faults: Sequence[Fault] = ()) -> None:
@@ -53,7 +53,7 @@ class Features:
         self._targets: Callable[[], list[MemberHandle]] = list
 
     def settings(self) -> dict[str, Any]:
-        """Return the settings of members.  # Any: fields of ClusterConfig."""
+        """Return the `ClusterConfig` fields that the features need."""
         if PIPELINES in self._names:
             return draw_limits(self._seed)
         return {"stores": {BEHIND_MAP: self._store}} if "behind" in self._names else {}
@@ -96,7 +96,7 @@ class Features:
                 group.create_task(feature.run(), name=name)
 
     def stop(self) -> None:
-        """Let each client end after its present operation."""
+        """Stop each client after its current operation."""
         for feature in self._features.values():
             feature.stop()
 
@@ -105,19 +105,19 @@ class Features:
         return [key for feature in self._features.values() for key in feature.names()]
 
     def partition_of(self, key: str, partition_count: int) -> int:
-        """Return where one of them is kept."""
+        """Return the partition of one of `keys()`."""
         name = next(name for name, f in self._features.items() if key in f.names())
         return self._features[name].partition_of(key, partition_count)
 
     async def check(self) -> list[str]:
-        """Look at the end, once faults are over; return what breaks a promise."""
+        """Read the final state once faults are over; return the violations."""
         violations = []
         for feature in self._features.values():
             violations += await feature.check()
         return violations
 
     def counts(self) -> dict[str, int]:
-        """Return how many operations ended how."""
+        """Return the number of operations by outcome."""
         return {
             name: count
             for feature in self._features.values()

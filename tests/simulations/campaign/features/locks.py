@@ -1,15 +1,13 @@
-"""Clients that take locks, hold them, renew them or not, and give them back; and what their cards promise.
+"""Clients that acquire, hold, sometimes renew and release locks, and checks of the guarantees.
 
-While members can reach each other, and a copy of a lock lives:
+While members can reach each other and a replica of a lock survives:
 
-* no two clients take themselves for its holder at once, whatever dies or moves; one that stood still may
-  believe it until it goes on;
-* its numbers rise from holder to holder, and none is given twice, also after a split that has healed;
-* whoever asks is answered within the time it was ready to wait and the one that an operation may take.
+* at most one client considers itself the holder, except that a stalled one may do so until it resumes;
+* fencing tokens increase from holder to holder and never repeat, also after a split has healed;
+* a caller gets a response within its waiting time plus the operation timeout.
 
-In a split each side has a holder; once it has healed one of the two is told. At the end, when all faults are
-over, every lock is to be had, a lock that was given back is free, and those who wait get it in the
-order in which they began to.
+In a split each side has a holder, and one of them is notified when it heals. After the faults, every lock can
+be acquired, a released lock is free, and waiters get the lock in order of arrival.
 """
 
 from __future__ import annotations
@@ -42,16 +40,16 @@ HOLDS_MAX: Final = 2.0
 RENEW_INTERVAL: Final = 0.1
 OPERATION_TIMEOUT: Final = 5.0
 ANSWER_SLACK: Final = 0.5
-"""Seconds by which an answer may come after the time for it is over."""
+"""Seconds by which a response may miss its deadline."""
 
 RESUME_SLACK: Final = 0.05
-"""Seconds within which one that stood still knows that its lease is over."""
+"""Seconds within which a resumed holder notices that its lease has expired."""
 
 QUEUE_GAP: Final = 0.2
-"""Seconds between two that begin to wait in the last check: longer than a request is on its way."""
+"""Seconds between two waiters in the final check: longer than a request travels."""
 
 FINAL_WAIT: Final = 10.0
-"""Seconds within which every lock is to be had once faults are over: longer than any lease."""
+"""Seconds within which every lock can be acquired once faults are over: longer than any lease."""
 
 
 @dataclass(slots=True)
@@ -64,13 +62,13 @@ class Hold:
     wait: float
     started_at: float = 0.0
     ended_at: float = math.inf
-    """When the answer came."""
+    """When the response arrived."""
     outcome: Outcome = Outcome.UNKNOWN
     token: int = 0
     leased_at: float = 0.0
     """When the request was sent that got the lock, or renewed it last."""
     until: float = math.inf
-    """When the client no longer took itself for the holder: it was told, or began to give it back."""
+    """When the client learned that it had lost the lock, or began to release it."""
 
     def __str__(self) -> str:
         when = f"{self.ended_at:.3f} to {self.until:.3f}"
@@ -78,7 +76,7 @@ class Hold:
 
 
 class Locks(Feature):
-    """The clients, and what they were told."""
+    """Clients of locks, and their results."""
 
     def __init__(self, cluster: TestCluster, history: History, seed: int, pace: float) -> None:
         super().__init__(cluster, history, seed, pace)
@@ -113,11 +111,11 @@ class Locks(Feature):
         try:
             await member.run(lambda node: self._hold(node, hold, seconds, renews=renews))
         except ProcessKilledError:
-            # Nobody else may have it before its lease is over: that its member is dead is no proof.
+            # Nobody else may get the lock before the lease expires, even if the member is dead.
             hold.until = min(hold.until, hold.leased_at + lease)
 
     async def _hold(self, node: Node, hold: Hold, seconds: float, *, renews: bool) -> None:
-        """Get a lock, keep it for a while, give it back; runs on a member."""
+        """Acquire a lock, hold it for a while and release it. Runs on a member."""
         now = self.cluster.now
         hold.started_at = hold.leased_at = now()
         lock = node.map(MAP).lock(hold.key, lease=hold.lease, wait=hold.wait)
@@ -170,7 +168,7 @@ class Locks(Feature):
         """See `Feature`."""
         before = list(self.holds)
         members, violations = self.cluster.members, list[str]()
-        if len(members) >= (members[0].node.config.write_quorum or 1):  # Else to refuse is right.
+        if len(members) >= (members[0].node.config.write_quorum or 1):  # Otherwise a rejection is correct.
             violations += await self._check_free()
             violations += await self._check_turns()
         return [
@@ -181,7 +179,7 @@ class Locks(Feature):
         ]
 
     async def _check_free(self) -> Violations:
-        """Every lock is to be had through every member; once given back it is free."""
+        """Every member can acquire every lock, and a released lock is free."""
         violations: Violations = []
         for key in KEYS:
             for number, member in enumerate(self.targets()):
@@ -198,7 +196,7 @@ class Locks(Feature):
         return hold
 
     async def _check_turns(self) -> Violations:
-        """Those who wait get a lock in the order in which they began to."""
+        """Waiters get a lock in order of arrival."""
         members, key = self.targets(), KEYS[0]
         waiting = [Hold(key, member.index, 3.0, FINAL_WAIT) for member in members]
         first = Hold(key, members[0].index, 3.0, 0.0)
@@ -228,7 +226,7 @@ def _granted(holds: list[Hold], key: str) -> list[Hold]:
 
 
 def check_one_holder(holds: list[Hold], history: History, was_wiped: Wiped) -> Violations:
-    """No two clients take themselves for the holder of a lock at one instant."""
+    """No two clients consider themselves the holder of a lock at one instant."""
     violations: Violations = []
     for key in KEYS:
         granted = _granted(holds, key)
@@ -246,7 +244,7 @@ def _may_overlap(earlier: Hold, later: Hold, history: History, was_wiped: Wiped)
     if was_wiped(earlier.key, earlier.started_at, at):
         return True
     if history.was_stalled(earlier.member, at - RESUME_SLACK, at):
-        return True  # Only its number protects.
+        return True  # Only the fencing token protects.
     spans = [span for span in history.divided if span.overlaps(earlier.started_at, at)]
     if not spans:
         return False
@@ -255,13 +253,13 @@ def _may_overlap(earlier: Hold, later: Hold, history: History, was_wiped: Wiped)
 
 
 def check_numbers(holds: list[Hold], history: History, was_wiped: Wiped) -> Violations:
-    """Numbers of a lock rise from holder to holder; none is given twice."""
+    """Fencing tokens increase from holder to holder and never repeat."""
     violations: Violations = []
     for key in KEYS:
         granted = _granted(holds, key)
         for number, later in enumerate(granted):
             if history.was_divided(later.started_at, later.ended_at):
-                continue  # Clocks decide which side's numbers are higher.
+                continue  # Clocks decide which side's tokens are higher.
             before = [
                 hold
                 for hold in granted[:number]
@@ -273,7 +271,7 @@ def check_numbers(holds: list[Hold], history: History, was_wiped: Wiped) -> Viol
 
 
 def check_waits(holds: list[Hold], history: History) -> Violations:
-    """Whoever asks is answered in time, unless its own member stalled."""
+    """Every caller gets a response in time, unless its own member stalled."""
     violations: Violations = []
     for hold in holds:
         latest = hold.started_at + hold.wait + OPERATION_TIMEOUT + ANSWER_SLACK

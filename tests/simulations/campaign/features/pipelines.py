@@ -1,7 +1,7 @@
-"""Pipelines that are cut into several messages, some of which are refused: limits are small, and owners die.
+"""Pipelines that span several messages, some of which are rejected because of small limits or dead owners.
 
-Each pipeline appends its items to lists that others append to as well. An operation that overtakes another
-one shows as items out of order, one that is repeated as an item that is there twice.
+Each pipeline appends items to shared lists. A reordered operation shows as items out of order, and a repeated
+one as a duplicate.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ LENGTHS: Final = (2, 5, 12)
 
 @dataclass(slots=True)
 class Appended:
-    """What one pipeline appended to one list, and what its caller was told."""
+    """The items that one pipeline appended to one list, and their outcomes."""
 
     key: str
     items: list[str]
@@ -49,7 +49,7 @@ class Appended:
 
 
 class Pipelines(Feature):
-    """The clients, and what they were told."""
+    """Clients that send pipelines, and their results."""
 
     appended: list[Appended]
 
@@ -106,7 +106,7 @@ class Pipelines(Feature):
         try:
             await member.run(there)
         except (CacheError, ProcessKilledError):
-            return  # What had no answer stays unknown.
+            return  # Appends without a response stay unknown.
 
     # -- the end -----------------------------------------------------------------------------
 
@@ -130,7 +130,7 @@ async def _result(pending: Any) -> Any:  # Any: the outcome of an operation
 
 
 def check_list(appended: Sequence[Appended], items: Sequence[str]) -> Violations:
-    """Acknowledged items are there once and in the order of their pipeline, refused ones are not there."""
+    """Acknowledged items appear once and in pipeline order. Rejected items do not appear."""
     violations = []
     places = {item: items.index(item) for item in dict.fromkeys(items)}
     if twice := [item for item, count in Counter(items).items() if count > 1]:
@@ -150,7 +150,7 @@ def check_list(appended: Sequence[Appended], items: Sequence[str]) -> Violations
 
 
 def draw_limits(seed: int) -> dict[str, Any]:
-    """Draw limits that pipelines reach.  # Any: fields of ClusterConfig."""
+    """Draw `ClusterConfig` fields with limits that pipelines reach."""
     rng = Random(f"limits/{seed}")
     limits = LimitsConfig(
         batch_keys_max=rng.choice((1, 3, 20)),

@@ -1,14 +1,14 @@
-"""Clients that publish to reliable topics or read them, stop, and go on elsewhere; what the card promises.
+"""Publishers of reliable topics, readers that stop and resume on other members, and checks of delivery.
 
-One topic has room for everything, one for its latest messages only. While members can reach each other:
+One topic retains everything, the other only its latest messages. While members can reach each other:
 
-* every reader is given every acknowledged message, or is told how many it missed; of the roomy topic it
-  misses none unless all copies died;
-* a message comes once, under the id that its publisher was told, and one that was refused never comes;
-* a publisher's messages come in its order, and all readers have one order.
+* every reader receives every acknowledged message or learns how many it missed, and misses none of the first
+  topic unless all replicas died;
+* a message arrives once, with the id that its publisher got, and a rejected one never arrives;
+* a publisher's messages keep their order, and all readers see the same order.
 
-After a split what one owner took is in order still, and only what was being published in the split may come
-twice. A reader that goes on from a position, on any member, is the same reader.
+After a split, the messages that one owner accepted are still in order. Only those published during the split
+may arrive twice. A reader that resumes from a position, on any member, counts as the same reader.
 """
 
 from __future__ import annotations
@@ -37,26 +37,26 @@ SMALL: Final = "topic-small"
 CAPACITIES: Final[Mapping[str, int]] = {ROOMY: 1_000_000, SMALL: 30}
 PUBLISHERS: Final = 3
 READERS: Final = 2
-"""Of each topic."""
+"""Readers per topic."""
 
 SEGMENT_DIGITS: Final = 24
-"""What messages that one owner took have in common: the beginning of their ids."""
+"""Length of the id prefix shared by the messages that one owner accepted."""
 
 READ_MAX: Final = 3.0
-"""Seconds that a reader reads before it goes on through another member, at most."""
+"""Most seconds before a reader moves to another member."""
 
 COUNTS: Final = (1, 10, 1_000_000)
-"""Messages after which it does so at the latest: also in the middle of what its owner sent it."""
+"""Most messages before a reader moves to another member, possibly in the middle of a batch."""
 
 REST_MAX: Final = 2.0
 END: Final = -1
 """Number of the message after which a topic is read to its end."""
 
 END_BOUND: Final = 60.0
-"""Seconds within which a topic is read to its end: each message that is gone is waited for first."""
+"""Seconds within which a topic is read to its end. A reader first waits for each lost message."""
 
 AFTER_END: Final = 1.0
-"""Seconds for what comes after the end: the last messages of the other side of a split."""
+"""Seconds to read past the end, for the last messages from the other side of a split."""
 
 
 @dataclass(slots=True)
@@ -73,13 +73,13 @@ class Publication:
 
     @property
     def value(self) -> tuple[str, int]:
-        """What was published."""
+        """The published value."""
         return (self.publisher, self.number)
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """One message as a reader was given it."""
+    """One message that a reader received."""
 
     value: tuple[str, int]
     id: str
@@ -88,19 +88,19 @@ class Message:
 
 @dataclass(slots=True)
 class Reader:
-    """One reader of a topic, on whichever member."""
+    """One reader of a topic, which may move between members."""
 
     name: str
     topic: str
     messages: list[Message] = field(default_factory=list)
     position: str | None = BEGINNING
-    """Where it goes on; None: from when it begins."""
+    """The position to resume from. None reads only new messages."""
     began_at: float = 0.0
-    """What was published later is for it."""
+    """The reader must receive the messages published after this instant."""
 
 
 class Topics(Feature):
-    """The clients, and what they were told."""
+    """Publishers and readers of reliable topics, and their results."""
 
     def __init__(self, cluster: TestCluster, history: History, seed: int, pace: float) -> None:
         super().__init__(cluster, history, seed, pace)
@@ -170,7 +170,7 @@ class Topics(Feature):
         seconds: float,
         is_done: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Let a reader go on through a member, for so long or until it is done."""
+        """Resume a reader on a member, until its time is up or it is done."""
         try:
             await member.run(lambda node: self._read_there(node, reader, seconds, is_done))
         except (CacheError, ProcessKilledError):
@@ -236,7 +236,7 @@ def _is_at_end(reader: Reader) -> bool:
 def check_reader(
     reader: Reader, publications: Sequence[Publication], history: History, was_wiped: Wiped
 ) -> Violations:
-    """What one reader was given is what was published: each once, in order, and no gap untold."""
+    """A reader received each published message once and in order, except in reported gaps."""
     by_value = {publication.value: publication for publication in publications}
     known = [message for message in reader.messages if message.value in by_value]
     violations = [
@@ -285,13 +285,13 @@ def _check_order(
     by_value: Mapping[tuple[str, int], Publication],
     history: History,
 ) -> Violations:
-    """A publisher's messages rise: all of them, or after a split those that one owner took."""
+    """A publisher's messages keep their order. After a split this holds per owner."""
     latest: dict[tuple[str, str], int] = {}
     violations: Violations = []
     for message in messages:
         publisher, number = message.value
         if number == END or by_value[message.value].outcome is not Outcome.OK:
-            continue  # One of unknown end may take effect at any time.
+            continue  # A message with an unknown outcome may appear at any time.
         segment = message.id[:SEGMENT_DIGITS] if history.divided else ""
         if latest.get((publisher, segment), END) > number:
             violations.append(
@@ -323,7 +323,7 @@ def _check_gaps(
 
 
 def check_one_order(readers: Sequence[Reader]) -> Violations:
-    """What two readers of a topic both were given they were given in one order."""
+    """Two readers of a topic received their common messages in the same order."""
     violations: Violations = []
     first = readers[-1]
     places = {message.id: place for place, message in enumerate(first.messages)}

@@ -1,1 +1,1 @@
-"""Groups of consensus on whole nodes under random faults: what happens, who calls, what has to hold."""
+"""The campaign of Raft groups on whole nodes: its faults, clients and checks."""

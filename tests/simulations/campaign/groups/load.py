@@ -1,7 +1,7 @@
-"""Clients of `node.consistent` through all members, and what they were told: one history for each structure.
+"""Clients of `node.consistent` on all members, with one history for each structure.
 
-A call that raised `RejectedError` was not applied, one that raised anything else may have been, and so may
-one whose member died under it. The models of `cache.testing.models` say what one client at a time would see.
+A call that raised `RejectedError` was not applied. A call that raised anything else, or whose member died,
+may have been. `cache.testing.models` has the sequential specifications.
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ OPERATION_TIMEOUT: Final = 2.0
 """Seconds; short, so that some calls end before the group has a leader again."""
 
 ANSWER_SLACK: Final = 0.5
-"""Seconds by which an answer may come after the time for it is over."""
+"""Seconds by which a response may miss its deadline."""
 
 LEASE_PART: Final = 0.3
-"""Part of the reads that go by the leader's lease."""
+"""Fraction of the reads that use the leader's lease."""
 
 KEYS: Final = ("a", "b", "c")
 LATCH_COUNT: Final = 1_000_000
 STEPS_MAX: Final = 300_000
-"""Of the check of one key; more is undecided."""
+"""Most steps in the check of one key. A key that needs more counts as undecided."""
 
 MODELS: Final[Mapping[str, Callable[[], Model]]] = MappingProxyType(
     {"register": Register, "map": CasMap, "counter": Counter, "log": Log, "latch": Counter}
@@ -55,7 +55,7 @@ async def _get(node: Node) -> int:
 _FINALLY: Final[Mapping[str, Callable[[Node], Coroutine[Any, Any, int]]]] = MappingProxyType(
     {"add": _add, "get": _get}
 )
-"""What has to be done by every member in the end.  Any: what coroutines send and yield."""
+"""The calls that every member must complete after the faults."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +94,7 @@ class GroupClients:
                 group.create_task(self._caller(number), name=f"caller{number}")
 
     def stop(self) -> None:
-        """Let each client end after its present operation."""
+        """Stop each client after its current operation."""
         self._stopped = True
 
     def keys(self) -> list[str]:
@@ -149,10 +149,10 @@ class GroupClients:
     # -- the end -----------------------------------------------------------------------------
 
     async def finish(self) -> None:
-        """Write, read and lock through every member, once faults are over; each has to be done.
+        """Write, read and lock through every member, once faults are over.
 
         Raises:
-            CacheError: something is not.
+            CacheError: a call failed.
         """
         for member in self.cluster.members:
             client = f"end{member.index}"
@@ -164,11 +164,11 @@ class GroupClients:
             await self.locks.finish(member)
 
     def operations(self, structure: str) -> list[Operation]:
-        """Return what was called of one structure."""
+        """Return the history of one structure."""
         return [one for recorder in self._recorders[structure] for one in recorder.operations]
 
     async def check(self) -> list[str]:
-        """Return what breaks a promise of the structures."""
+        """Return the violations of the structures' guarantees."""
         violations = self.locks.check()
         for name, model in MODELS.items():
             report = check(self.operations(name), model(), steps_max=STEPS_MAX)
@@ -177,7 +177,7 @@ class GroupClients:
         return [*violations, *self._check_times()]
 
     def _check_times(self) -> list[str]:
-        """Whoever calls is answered in time, unless its own member stalled."""
+        """Every caller gets a response in time, unless its own member stalled."""
         latest = OPERATION_TIMEOUT + ANSWER_SLACK
         return [
             f"{one} through member {one.member}: answered after {one.ended_at - one.started_at:.2f} s"
@@ -188,7 +188,7 @@ class GroupClients:
         ]
 
     def counts(self) -> dict[str, int]:
-        """Return how many operations ended how, and how many keys nobody could decide about."""
+        """Return the number of operations by outcome, and of undecided keys."""
         counts = self.locks.counts()
         keys = 0
         for name in MODELS:
@@ -201,7 +201,7 @@ class GroupClients:
 
 
 class _Caller:
-    """What one client calls, and what it remembers of the answers."""
+    """Draws the calls of one client, using its earlier results."""
 
     def __init__(self, rng: Random, number: int) -> None:
         self.key = KEYS[0]
@@ -210,7 +210,7 @@ class _Caller:
         self._count = 0
         self._seen: dict[tuple[str, str], Any] = {}  # Any: values
         self._end = 0
-        """Of the log, as far as known."""
+        """The last known end of the log."""
 
     def told(self, call: Call, result: Any) -> None:  # Any: the answer
         """Remember what a key held last, for the next exchange."""

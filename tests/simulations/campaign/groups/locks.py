@@ -1,7 +1,7 @@
-"""Clients of a lock, an election and a semaphore: never too many holders, and tokens that only rise.
+"""Clients of a lock, an election and a semaphore. Checks the number of holders, and that tokens increase.
 
-A holder counts as one until it is told that its session is lost, begins to give the lock back, or its
-process is dead. One that stands still may believe it until it goes on: only the token protects then.
+A client counts as a holder until it learns that its session is lost, begins to release, or dies. A stalled
+client may consider itself the holder until it resumes. Only the fencing token protects then.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ HOLDS_MAX: Final = 1.5
 """Seconds that a lock is held, at most."""
 
 FINAL_WAIT: Final = 15.0
-"""Seconds within which every lock is to be had once faults are over: longer than a session lives."""
+"""Seconds within which every lock can be acquired once faults are over: longer than a session's TTL."""
 
 RESUME_SLACK: Final = 0.05
-"""Seconds within which one that stood still knows what it lost."""
+"""Seconds within which a resumed holder notices its loss."""
 
 DRIFT_SLACK: Final = 0.02
 """Seconds by which a holder may learn of its loss too late when clocks run unequally fast."""
@@ -48,11 +48,11 @@ class Hold:
     member: int
     started_at: float
     ended_at: float = math.inf
-    """When the answer came."""
+    """When the response arrived."""
     outcome: Outcome = Outcome.UNKNOWN
     token: int = 0
     until: float = math.inf
-    """When its client no longer took itself for the holder."""
+    """When the client stopped considering itself the holder."""
 
     def __str__(self) -> str:
         when = f"{self.ended_at:.3f} to {self.until:.3f}"
@@ -60,7 +60,7 @@ class Hold:
 
 
 class LockCallers:
-    """What the clients of the locks do, and what they were told."""
+    """Clients of the locks, and their results."""
 
     def __init__(self, cluster: TestCluster, history: History) -> None:
         self._cluster = cluster
@@ -68,7 +68,7 @@ class LockCallers:
         self.holds: list[Hold] = []
 
     async def call(self, member: MemberHandle, rng: Random) -> None:
-        """Take a lock through a member, hold it for a while, give it back."""
+        """Acquire a lock through a member, hold it for a while and release it."""
         key, wait = rng.choice((*LOCKS, SEMAPHORE)), rng.choice(WAITS)
         seconds = rng.uniform(0.0, HOLDS_MAX) if rng.random() < 0.5 else 0.0
         hold = Hold(key, member.index, self._cluster.now())
@@ -79,10 +79,10 @@ class LockCallers:
             hold.until = min(hold.until, self._cluster.now())
 
     async def finish(self, member: MemberHandle) -> None:
-        """Take every lock through a member: what the dead held is free once their sessions are over.
+        """Acquire every lock through a member. Locks of dead holders are free once their sessions expire.
 
         Raises:
-            CacheError: it is not to be had.
+            CacheError: a lock cannot be acquired.
         """
 
         async def take(node: Node) -> None:
@@ -112,7 +112,7 @@ class LockCallers:
         return [key for key in is_taken if is_taken[key]]
 
     async def _hold(self, node: Node, hold: Hold, wait: float, seconds: float) -> None:
-        """Get a lock, keep it, give it back; runs on a member."""
+        """Acquire, hold and release a lock. Runs on a member."""
         now = self._cluster.now
         acquire, release = _verbs(node, hold.key)
         try:
@@ -141,12 +141,12 @@ class LockCallers:
         hold.until = self._cluster.now()
 
     def counts(self) -> dict[str, int]:
-        """Return how many attempts ended how."""
+        """Return the number of attempts by outcome."""
         told = Counter(hold.outcome.value for hold in self.holds)
         return {f"lock {name}": count for name, count in sorted(told.items())}
 
     def check(self) -> list[str]:
-        """Return what breaks the promise of a lock."""
+        """Return the violations of the locks' guarantees."""
         violations: list[str] = []
         for key in LOCKS:
             granted = [h for h in self.holds if h.key == key and h.outcome is Outcome.OK]
@@ -161,7 +161,7 @@ class LockCallers:
         return violations
 
     def _compare(self, earlier: Hold, later: Hold) -> list[str]:
-        """Look at two holds whose tokens follow each other."""
+        """Check two holds with successive tokens."""
         if earlier.token == later.token:
             return [f"one token for two: {earlier}; {later}"]
         if later.ended_at < earlier.started_at:

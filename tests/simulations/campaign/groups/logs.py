@@ -1,8 +1,7 @@
-"""Which logs of a group are left, and whether they are enough for it to go on.
+"""Finds the surviving logs of a group, and whether they form a quorum.
 
-A log is there if a running member takes part with it, or if it is on the disk of a member that is down and
-will be back. A group can go on exactly if the logs that are there hold a majority of its voters, of both sets
-while they are being changed.
+A log survives if a running member uses it, or if it is on the disk of a member that will restart. A group
+makes progress exactly if a majority of its voters' logs survives: of both sets, in a joint configuration.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from cache.testing.cluster import TestCluster
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """One log, and the members in force as it has them."""
+    """One log, and its current configuration."""
 
     log: str
     voters: tuple[str, ...]
@@ -46,12 +45,12 @@ async def replicas_of(cluster: TestCluster) -> dict[int, Replica]:
 
 
 def can_go_on(replicas: list[Replica]) -> bool:
-    """Return whether these logs are a majority by what every one of them says."""
+    """Return whether the replicas form a majority in each of their configurations."""
     logs = frozenset(replica.log for replica in replicas)
     return bool(replicas) and all(replica.has_majority(logs) for replica in replicas)
 
 
 def is_lost(replicas: list[Replica]) -> bool:
-    """Return whether these logs are a majority by what none of them says."""
+    """Return whether the replicas form a majority in none of their configurations."""
     logs = frozenset(replica.log for replica in replicas)
     return not any(replica.has_majority(logs) for replica in replicas)

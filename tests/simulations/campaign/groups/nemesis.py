@@ -1,7 +1,7 @@
-"""Makes faults happen to members with groups, and keeps account of the logs that are left.
+"""Injects faults into members with Raft groups, and tracks the surviving logs.
 
-A log is destroyed (its member without a disk dies, or its disk is replaced) only while the others can go on
-without it; with `may_lose` all but that of the first member may go. What is on a disk survives all else.
+A log is destroyed when its diskless member dies or its disk is replaced. This happens only if the others keep
+a quorum. With `may_lose`, any log but the first member's may go. A log on disk survives all other faults.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ class GroupNemesis(Nemesis):
     downs: dict[int, Replica | None] = field(default_factory=dict)
     """Members that are down and will be back, with the log that is on their disks."""
     dead: dict[int, None] = field(default_factory=dict)
-    """Members that died for good."""
+    """Members that died permanently."""
     _faulty: dict[int, None] = field(default_factory=dict)
     _destroying: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """Guards "the others can go on" until the log is destroyed that this was asked for."""
+    """Held from the check that a log is dispensable until the log is destroyed."""
 
     @property
     def has_disks(self) -> bool:
@@ -52,7 +52,7 @@ class GroupNemesis(Nemesis):
         counts[fault.kind] = counts.get(fault.kind, 0) + 1
 
     async def _with_leader(self, members: tuple[int, ...]) -> tuple[int, ...]:
-        """Return as many members, the first of which leads, if anybody does."""
+        """Return the same number of members, with the leader first if there is one."""
         leader = await self.cluster.leader()
         first = () if leader is None else (leader,)
         chosen = [*members, *(member.index for member in self.cluster.members)]
@@ -60,10 +60,10 @@ class GroupNemesis(Nemesis):
         return (*first, *others, LEADER)[: len(members)]
 
     def _begin_division(self) -> None:
-        """Who takes whom for dead makes no difference to a group."""
+        """Do nothing, because a group's guarantees also hold during a split."""
 
     async def _end_division(self) -> None:
-        """As above."""
+        """Do nothing, because this nemesis records no splits."""
 
     # -- members come and go -----------------------------------------------------------------
 
@@ -127,7 +127,7 @@ class GroupNemesis(Nemesis):
         return True
 
     async def _clone(self, fault: Fault) -> bool:
-        """Start a member with a copy of a running voter's disk, which has to be refused."""
+        """Start a member with a copy of a running voter's disk. The cluster must reject it."""
         (index,) = fault.members
         async with self._destroying:
             if not self._may_stop(index) or await replica_of(self.cluster, index) is None:
@@ -142,7 +142,7 @@ class GroupNemesis(Nemesis):
         return False
 
     async def _blackout(self, fault: Fault) -> bool:
-        """Let all die at once, and start them again."""
+        """Kill all members at once, and restart them."""
         async with self._destroying:
             if self._paused or self._ending or not self.cluster.members:
                 return False
@@ -167,7 +167,7 @@ class GroupNemesis(Nemesis):
         return True
 
     async def restore(self) -> None:
-        """Start what is down, and what stopped taking part because of its disk; faults are over."""
+        """After the faults, restart the members that are down or that a disk failure stopped."""
         for index in [*self.downs, *(self.dead if self.may_lose else ())]:
             await self.cluster.restart(index, keep_disk=self.has_disks and index in self.downs)
         self.downs.clear()
@@ -197,7 +197,7 @@ class GroupNemesis(Nemesis):
         return True
 
     async def _is_spare(self, index: int) -> bool:
-        """Return whether the group can go on without a member's log."""
+        """Return whether the group keeps a quorum without a member's log."""
         running = await replicas_of(self.cluster)
         running.pop(index, None)
         kept = [replica for replica in self.downs.values() if replica is not None]

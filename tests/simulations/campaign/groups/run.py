@@ -1,7 +1,7 @@
-"""One run of the campaign of groups: faults and clients, then none, and whether the group keeps its word.
+"""One run of the campaign of groups: clients work under faults, then the faults stop and the checks run.
 
 A group that keeps a majority of its logs has a leader and commits within `LIVENESS_BOUND`, on every member.
-One that really lost it never says that something is done, and every call says what it is.
+A group that lost its majority acknowledges nothing, and every call reports the failure.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ CONVERGENCE_BOUND: Final = 60.0
 """Virtual seconds after the last fault within which members see each other."""
 
 LIVENESS_BOUND: Final = 3.0
-"""Virtual seconds after that until a leader is there: ten of the longest election timeouts."""
+"""Virtual seconds from convergence until there is a leader: ten of the longest election timeouts."""
 
 EQUAL_BOUND: Final = 10.0
 REPORT_BOUND: Final = 20.0
-"""Seconds after which whoever has a replica of a group that is lost knows it."""
+"""Seconds within which every replica of a lost group knows of the loss."""
 
 QUIET_AFTER: Final = 120.0
 """Idle seconds after which sessions have expired and dead voters are replaced."""
@@ -61,7 +61,7 @@ def settings_of(schedule: Schedule) -> Mapping[str, Any]:  # Any: fields of Clus
 
 
 async def run_groups(cluster: TestCluster, result: Result) -> None:
-    """Run one schedule; what breaks a promise is added to the result."""
+    """Run one schedule, and add its violations to the result."""
     schedule, history = result.schedule, History()
     clients = GroupClients(cluster, history, schedule.seed, PACE)
     nemesis = GroupNemesis(cluster, schedule, history, clients)
@@ -91,7 +91,7 @@ async def run_groups(cluster: TestCluster, result: Result) -> None:
 async def _under_faults(
     cluster: TestCluster, clients: GroupClients, nemesis: GroupNemesis, watch: Watch
 ) -> None:
-    """Let faults and clients at it until the last fault is over."""
+    """Run faults and clients until the last fault is over."""
     watching = True
 
     async def look() -> None:
@@ -111,7 +111,7 @@ async def _under_faults(
 
 
 async def _idles(cluster: TestCluster, clients: GroupClients, seconds: float) -> list[str]:
-    """While nobody calls, what the dead held becomes free, and the log stops growing."""
+    """In an idle group, the locks of dead holders become free and the log stops growing."""
     if not seconds:
         return []
     await cluster.sleep(min(seconds, QUIET_AFTER))
@@ -132,7 +132,7 @@ async def _goes_on(cluster: TestCluster, clients: GroupClients) -> None:
 
 
 async def _says_lost(cluster: TestCluster, replicas: list[Replica]) -> list[str]:
-    """Every member refuses in time; those with a replica say why."""
+    """Every member rejects calls in time. Members with a replica give the reason."""
     logs = [replica.log for replica in replicas]
 
     async def add(node: Node) -> str:

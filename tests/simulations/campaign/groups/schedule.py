@@ -1,14 +1,14 @@
-"""What goes wrong with groups: drawn from a seed, in the text form of `tests.simulations.campaign.schedule`.
+"""Draws fault schedules for Raft groups, in the text form of `tests.simulations.campaign.schedule`.
 
-Member -1 is who leads when the fault begins. `config` is not of members, but of the run:
+Member -1 is the leader when the fault begins. `config` configures the run, not the members:
 
 | name | means |
 | --- | --- |
-| disk | 1: members have disks, that survive them |
+| disk | 1: members have disks that survive them |
 | expected | `expected_size` |
 | snapshots | entries between two snapshots of the state |
-| may_lose | 1: a majority of the logs may be destroyed; the group is lost then, and says so |
-| idle | seconds after the faults in which nobody calls |
+| may_lose | 1: a majority of the logs may be destroyed, and the group must then report its loss |
+| idle | seconds without calls after the faults |
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What members say of a group under faults: one leader a term, nothing goes back, equal states."""
+"""Checks members' reports on a group: one leader per term, no decreasing term or commit, equal states."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ GROUP: Final = "main"
 
 @dataclass(slots=True)
 class Watch:
-    """Everything that was seen of one group, and what of it must not be."""
+    """The observations of one group, and the violations among them."""
 
     cluster: TestCluster
     violations: list[str] = field(default_factory=list)
     leaders: dict[tuple[str, int], str] = field(default_factory=dict)
-    """By group and term."""
+    """The leader, by group and term."""
     uuids: dict[str, None] = field(default_factory=dict)
     """Groups in which something was committed."""
     _latest: dict[tuple[str, str], tuple[int, int]] = field(default_factory=dict)
-    """By life of a member and log: the last term and commit index."""
+    """The last term and commit index, by member instance and log."""
     _digests: dict[tuple[str, int], tuple[int, str]] = field(default_factory=dict)
-    """By group and index: the digest of the state, and whose it was."""
+    """The digest of the state and its source, by group and index."""
 
     async def look(self, *, states: bool) -> None:
-        """Take in what members say now; `states`: also how they look."""
+        """Check the members' current reports. With `states`, also compare their digests."""
         for member in self.cluster.members:
             try:
                 info = await member.raft(GROUP)
