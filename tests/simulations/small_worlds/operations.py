@@ -169,7 +169,7 @@ class OneKey(Model):
 def is_explained(history: Sequence[Operation]) -> bool:
     """Return whether some order of the operations explains all results.
 
-    A load is not a write. Its value may be lost with the owner at any time. A retried load may store its value
+    A load is not a write. Its value may vanish with the owner at any time. A retried load may store its value
     and then return a later one. A load whose owner did not respond for `LOAD_PATIENCE` may return its own
     value without storing it.
     """
