@@ -38,6 +38,8 @@ class Frames:
     def __init__(self, mark: bytes) -> None:
         self._mark = mark
         self._rest = b""
+        self._behind = b""
+        """The last bytes before `_rest`, in which a mark may begin."""
 
     @property
     def has_damaged_end(self) -> bool:
@@ -49,8 +51,8 @@ class Frames:
 
     def cut(self, data: bytes) -> list[bytes | None]:
         """Parse the next bytes of the file; return the completed records, with None for damaged ones."""
-        data, at, found = self._rest + data, 0, list[bytes | None]()
-        while len(data) - at >= HEAD_BYTES:
+        data, at, found = self._behind + self._rest + data, len(self._behind), list[bytes | None]()
+        while len(data) - (at := self._align(data, at)) >= HEAD_BYTES:
             length, checksum = _HEAD.unpack_from(data, at + MARK_BYTES)
             end = at + HEAD_BYTES + length
             is_frame = data.startswith(self._mark, at) and length <= FRAME_BYTES_MAX
@@ -69,5 +71,12 @@ class Frames:
                 break  # Its rest may still come, or a mark that shows it to be torn.
             else:
                 at = len(data) - MARK_BYTES + 1  # The beginning of a mark may be there.
-        self._rest = data[at:]
+        self._behind, self._rest = data[max(0, at - MARK_BYTES + 1) : at], data[at:]
         return found
+
+    def _align(self, data: bytes, at: int) -> int:
+        """Return `at`, or the start of a mark across it: its first bytes completed a torn frame by chance."""
+        if data.startswith(self._mark, at):
+            return at
+        across = data.find(self._mark, max(0, at - MARK_BYTES + 1), at + MARK_BYTES - 1)
+        return at if across < 0 else across

@@ -47,9 +47,18 @@ def test_torn_records_are_skipped(seed: int, sizes: list[int]) -> None:
     """Wherever their writers were killed, and they are no damage."""
     rng, data = Random(seed), b""
     for record in RECORDS:
-        torn = frame(MARK, rng.randbytes(rng.randrange(1, 80)))
+        torn = frame(MARK, rng.randbytes(rng.randrange(80)) + b"!")
         data += torn[: rng.randrange(len(torn))] + frame(MARK, record)
     assert cut(data, sizes)[0] == RECORDS
+
+
+@pytest.mark.parametrize("missing", range(1, len(MARK)))
+def test_a_torn_record_that_the_next_mark_completes_hides_no_other(missing: int) -> None:
+    torn = b"torn" + MARK[:missing]
+    data = frame(MARK, torn)[:-missing] + frame(MARK, b"next")
+
+    for size in range(len(data)):
+        assert [torn, b"next"] == cut(data, [size])[0]
 
 
 @given(st.integers(0, 2**32))
