@@ -324,6 +324,9 @@ class Nemesis:
     def _may_lose(self, count: int) -> bool:
         alive = len(self.cluster.members) - len(self._ending)
         least = max(MEMBERS_MIN, self.schedule.config.get("member_quorum", 1))
+        # Other loads must be able to write once the faults are over.
+        if self.schedule.load != "entries":
+            least = max(least, self.schedule.config.get("write_quorum", 1))
         return alive - count >= least
 
     def was_paused(self, index: int, start: float, end: float) -> bool:
