@@ -181,6 +181,8 @@ class Removals:
         gone: list[Change] = [(message.map, key, stamper.tombstone()) for key in left]
         if isinstance(message, ClearEntries):  # Invalidation does not delete from the store.
             gone = [change for one in gone for change in self._stores.changes(*one)]
+        elif message.map in self._stores.through:
+            gone = [self._through.below_intent(ownership, change) for change in gone]
         operations = [done]  # Sent with the first keys; replicas receive writes in order.
         for changes, is_repeated in ((removed, True), (gone, False)):
             for start in range(0, len(changes), BATCH):

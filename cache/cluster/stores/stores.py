@@ -262,7 +262,10 @@ class Stores:
         for place in dict.fromkeys(places):
             ownership = self._replication.serve(place[0])
             waiting = ownership.replica.entry(queue_of(map_name), place[1])
-            if waiting is not None and waiting.value is not None:
+            present = ownership.replica.get(map_name, place[1], self._replication.clock.monotonic())
+            if present is not None:  # A write came between the request and this task.
+                found[place] = present
+            elif waiting is not None and waiting.value is not None:
                 found[place] = self._from_queue(map_name, place, ownership, waiting)
             elif (token := self._begin(map_name, place, ownership)) is None:
                 others.append(place)
@@ -403,7 +406,9 @@ class Stores:
                 async with asyncio.timeout(self.reading[map_name].config.timeout):
                     turn, value = await answer
             except TimeoutError as error:
-                raise StoreError(f"a load of map {map_name!r} takes too long") from error
+                raise UnavailableError(
+                    f"another caller still loads the key of map {map_name!r}"
+                ) from error
             finally:
                 lease.waiters.pop(wake, None)
             if turn == LOAD_PRESENT:
@@ -412,8 +417,4 @@ class Stores:
                 raise StoreError(f"the store of map {map_name!r} failed for another caller")
             if value == ABSENT:
                 return None
-        held = self._replication.serve(place[0]).replica
-        present = held.get(map_name, place[1], self._replication.clock.monotonic())
-        if present is not None:
-            return present
         return (await self.load(map_name, [place]))[place]

@@ -246,6 +246,17 @@ class WriteThrough:
             ]
             self._leave(map_name, self._begun(map_name, places))
 
+    def below_intent(self, ownership: Ownership, invalidation: Change) -> Change:
+        """Return `invalidation` with a version below the key's unfinished write, if there is one.
+
+        A later version would discard that write although the store may have it. Its retry would count twice.
+        """
+        map_name, key, tombstone = invalidation
+        if ownership.replica.peek(intents_of(map_name), key, self._now()) is None:
+            return invalidation
+        version = loaded_above(ownership.replica.version(map_name, key), *tombstone.version)
+        return map_name, key, Entry(None, *version, tombstone.expires_at)
+
     def _leave(self, map_name: str, writes: Sequence[Decided]) -> None:
         """Invalidate keys whose writes may or may not be in the store, and finish those writes later.
 

@@ -12,7 +12,10 @@ import pytest
 
 from cache.cluster import MapStore, Node
 from cache.cluster.config import LimitsConfig, MapPolicy, StoreConfig
+from cache.cluster.maps.messages import Get
 from cache.cluster.near.settings import NearCache
+from cache.cluster.owner.answers import confirmed
+from cache.codec import encode_key
 from cache.errors import BatchError, CacheError, IndeterminateError, RejectedError, StoreError
 from cache.flights import Loaded
 from cache.keys import Key
@@ -1046,3 +1049,34 @@ async def test_a_read_that_loads_shows_no_unconfirmed_delete(cluster: TestCluste
 
     assert not any(read.done() for read in reads)
     await asyncio.gather(deleting, *reads)
+
+
+@cluster_test("simulated", partition_count=8, **through())
+async def test_an_invalidation_during_a_store_call_does_not_count_twice(
+    cluster: TestCluster,
+) -> None:
+    rows, member = _fresh(cluster), cluster.member(0)
+    await member.map("users").set("visits", 10, tags=["t"])
+    rows.after = 5.0  # The store applies the write, and its response is late.
+    counting = asyncio.ensure_future(member.map("users").incr("visits"))
+    await cluster.sleep(0.1)
+    rows.after = 0.0
+
+    await member.run(lambda node: node.map("users").invalidate_tags("t"))
+
+    assert 11 == await counting == rows.rows["visits"]
+
+
+@cluster_test("simulated", partition_count=8, **behind())
+async def test_a_load_that_starts_after_a_write_leaves_it_alone(cluster: TestCluster) -> None:
+    _fresh(cluster).rows["ada"] = "old"
+
+    async def race(node: Node) -> None:
+        users = node.map("users")
+        place = ("users", users.partition_of("ada"), encode_key("ada"))
+        reading = node._services.structures.dispatch(Get(*place, False))
+        await users.set("ada", "new", ttl=60)
+        await confirmed(reading, None)
+        assert pytest.approx(60, abs=1) == await users.ttl("ada")
+
+    await cluster.member(await _owner(cluster, "ada")).run(race)
