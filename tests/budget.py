@@ -1,7 +1,8 @@
 """Keeps the quick suite quick: a test over one processor second needs `@pytest.mark.slow`.
 
 The count leaves out what depends on the order of tests: fixtures, garbage collection, and tests that import a
-module first. On a slow or busy machine the second is longer, by as much as a reference loop is slower.
+module first. Hypothesis tests are exempt, because they fill caches and draw their examples at random.
+On a slow or busy machine the second is longer, by as much as a reference loop is slower.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ def slowdown() -> float:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
     """Fail an unmarked test that exceeds the budget."""
-    if item.get_closest_marker("slow") or item.get_closest_marker("smoke") or sys.gettrace():
+    if any(map(item.get_closest_marker, ("slow", "smoke", "hypothesis"))) or sys.gettrace():
         return (yield)
     module_count, seconds = len(sys.modules), -time.process_time()
 

@@ -66,6 +66,7 @@ async def test_a_disk_that_moved_to_another_machine_keeps_its_vote(cluster: Test
     assert 2 == await Counter(cluster, moved.index).add(timeout=30.0)
 
 
+@pytest.mark.slow
 @consensus_test("simulated", size=3, data_dir="kept")
 async def test_clones_that_met_vote_on_neither_side_of_a_split(cluster: TestCluster) -> None:
     """The copy started while the original stood still."""
@@ -85,6 +86,7 @@ async def test_clones_that_met_vote_on_neither_side_of_a_split(cluster: TestClus
     assert 2 == await Counter(cluster, 1).add(timeout=30.0)
 
 
+@pytest.mark.slow
 @consensus_test("simulated", size=3)
 async def test_namesakes_do_not_call_each_others_logs_lost(cluster: TestCluster) -> None:
     """Otherwise an operator could give up a group that goes on beyond a split."""

@@ -291,6 +291,7 @@ async def test_a_request_of_an_earlier_term_to_take_over_is_refused(cluster: Tes
     assert term == (await cluster.member(leader).raft()).term
 
 
+@pytest.mark.slow
 @consensus_test("simulated", size=3)
 async def test_joiners_never_disturb_the_term(cluster: TestCluster) -> None:
     """A13: three more members come, one of them twice; leader and term stay what they were."""

@@ -135,6 +135,7 @@ async def _check(cluster: TestCluster, listener: Listener, writer: Writer) -> No
         assert values == sorted(values), "in order"
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=3, replica_count=2)
 async def test_nothing_is_missed_when_partitions_move(cluster: TestCluster) -> None:
     """A member joins: its events come after those of the former owners, each once."""

@@ -149,6 +149,7 @@ async def test_a_block_that_raises_sends_nothing(cluster: TestCluster) -> None:
         results[0].result()
 
 
+@pytest.mark.slow
 @cluster_test("simulated", size=4, replica_count=2)
 async def test_a_pipeline_goes_on_when_an_owner_dies(cluster: TestCluster) -> None:
     """What its batch did not do is done alone, once, in order."""
