@@ -58,6 +58,7 @@ from cache.cluster.partitions.messages import (
     Fenced,
     FetchTable,
     PushTable,
+    RelayRequest,
     Released,
     ReleasePartitions,
     TableAnswer,
@@ -126,6 +127,7 @@ Request = (
     | Unreachable
     | CheckTable
     | Fenced
+    | RelayRequest
     | Replicate
     | ReplicateEach
     | CopyEntries

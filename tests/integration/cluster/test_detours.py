@@ -125,3 +125,17 @@ async def _cut_off_from_an_owner(cluster: TestCluster) -> tuple[MapHandle, str]:
     key = next(key for key in KEYS if node.map("shop").owner_of(key) == node.id)
     cluster.partition([client.index], [2])
     return client.map("shop"), key
+
+
+@cluster_test("simulated", size=3, partition_count=16)
+async def test_writes_continue_on_a_member_that_cannot_reach_the_coordinator(
+    cluster: TestCluster,
+) -> None:
+    users, items = cluster.member(1).map("users"), dict.fromkeys(range(100), 1)
+    cluster.set_cuts([(0, 2), (2, 0)])
+    await cluster.sleep(10)
+
+    await users.set_many(items)
+
+    assert items == await users.get_many(list(items))
+    cluster.heal()
