@@ -23,7 +23,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Final, NoReturn
 
 import msgspec
 
@@ -48,6 +48,7 @@ from cache.cluster.consistent.shared_state import (
 from cache.cluster.discovery.private import make_private_folder
 from cache.cluster.raft.sessions import Applied
 from cache.cluster.scope import Scope
+from cache.cluster.threads import in_thread
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -59,7 +60,6 @@ from cache.errors import (
 
 logger = logging.getLogger(__name__)
 
-R = TypeVar("R")
 
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 """Bytes of records after which the file is rotated; twice the state's size if that is more."""
@@ -634,17 +634,3 @@ def _reject(futures: Iterable[asyncio.Future[Applied]], error: CacheError) -> No
     for future in futures:
         if not future.done():
             future.set_exception(error)
-
-
-async def in_thread(function: Callable[..., R], *arguments: Any) -> R:
-    """Run `function` in another thread, so that it does not block the event loop.
-
-    During interpreter shutdown it runs in this thread, because no thread can start then. Blocking caches are
-    closed that late.
-    """
-    # Any: the function's arguments
-    try:
-        running = asyncio.get_running_loop().run_in_executor(None, function, *arguments)
-    except RuntimeError:
-        return function(*arguments)
-    return await running

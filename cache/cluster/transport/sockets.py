@@ -24,6 +24,7 @@ from typing import Any, Final, cast
 
 from cache.cluster.config import TlsConfig
 from cache.cluster.ids import Address, format_address, parse_address
+from cache.cluster.threads import in_thread
 from cache.cluster.transport.base import PacketHandler, ProtocolFactory, StreamPaths
 from cache.cluster.transport.inherited import HasDescriptor, let_go
 from cache.cluster.transport.tls import TlsContexts
@@ -371,14 +372,11 @@ def _bound_socket(host: str, port: int) -> socket.socket:
 async def _resolve(
     host: str, port: int, kind: socket.SocketKind, *, passive: bool = False
 ) -> list[SocketAddress]:
-    """Return the host's socket addresses, IPv4 first, as users expect of "localhost".
-
-    A numeric address bypasses the resolver, whose threads are already gone when exit handlers run.
-    """
+    """Return the host's socket addresses, IPv4 first, as users expect of "localhost"."""
     with contextlib.suppress(ValueError):
         return [(str(ipaddress.ip_address(host)), port)]
-    found = await asyncio.get_running_loop().getaddrinfo(
-        host, port, type=kind, flags=socket.AI_PASSIVE if passive else 0
+    found = await in_thread(
+        socket.getaddrinfo, host, port, 0, kind, 0, socket.AI_PASSIVE if passive else 0
     )
     found.sort(key=lambda entry: entry[0] != socket.AF_INET)
     return [entry[4] for entry in found]
@@ -424,7 +422,6 @@ class _Packets(asyncio.DatagramProtocol):
         self._look_up(to, payload)
 
     def _look_up(self, to: Address, payload: bytes) -> None:
-        loop = asyncio.get_running_loop()
         numeric = socket.AI_NUMERICHOST
         try:
             host, port = parse_address(to)
@@ -438,7 +435,7 @@ class _Packets(asyncio.DatagramProtocol):
                 return
             self._waiting[to] = [payload]
             ask = partial(socket.getaddrinfo, host, port, self._family, socket.SOCK_DGRAM)
-            loop.run_in_executor(None, ask).add_done_callback(partial(self._looked_up, to))
+            in_thread(ask).add_done_callback(partial(self._looked_up, to))
             return
         self._remember(to, found[0][4])
         self._send_resolved(found[0][4], payload)

@@ -426,7 +426,7 @@ def test_a_large_state_is_written_and_read_in_a_thread(
     monkeypatch.setattr(shared_replica, "INLINE_BYTES_MAX", 1000)
     monkeypatch.setattr(shared_replica, "FILE_BYTES_MAX", 3000)
     threads = list[str]()
-    in_thread = shared_replica.in_thread
+    in_thread = threads.in_thread
 
     async def noted(call: Callable[..., object], *arguments: object) -> object:
         threads.append(call.__name__)
