@@ -48,10 +48,11 @@ class LoopThread:
     def __init__(self) -> None:
         self._renew()
         watch(self, LoopThread._forked)
-        atexit.register(self.stop)
+        atexit.register(self.exit)
 
     def _renew(self) -> None:
         self._lock = threading.Lock()  # guards the start
+        self.has_exited = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._stopping: asyncio.Event | None = None
@@ -72,7 +73,7 @@ class LoopThread:
                 )
                 self._thread.start()
                 ready.wait()
-                call_at_child_exit(self.stop)
+                call_at_child_exit(self.exit)
             assert self._loop is not None, "the thread said that it was ready"
             return self._loop
 
@@ -98,6 +99,11 @@ class LoopThread:
     def adopt(self, cache: Closable) -> None:
         """Register a cache on this loop to be closed at exit. The reference is weak."""
         self._adopted.add(cache)
+
+    def exit(self) -> None:
+        """Stop because the process ends. Nothing would close a cache that starts after this."""
+        self.has_exited = True
+        self.stop()
 
     def stop(self) -> None:
         """Close the adopted caches and stop the thread. A later call of `loop` starts a new one."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 import math
 import queue
 import threading
@@ -21,12 +22,14 @@ from weakref import WeakKeyDictionary
 from cache.background import check_may_wait, loop_thread, submit, wait_for
 from cache.durations import Default
 from cache.errors import CacheError, ClosedError
-from cache.exits import call_at_sigterm
+from cache.exits import call_at_sigterm, is_child_exiting
 from cache.flights import Flight, Loaded, check_factory
 from cache.forks import watch
 from cache.interface import Cache, CacheEntry, CacheStats, NamespacedCache
 from cache.keys import Key, Ttl, check_plain_key, check_tags
 from cache.local import LocalCache, NullCache
+
+logger = logging.getLogger(__name__)
 
 R = TypeVar("R")
 
@@ -351,14 +354,15 @@ class LoopEngine:
     def __init__(self, root: Cache[Any], loop: asyncio.AbstractEventLoop | None) -> None:
         self.root = root
         self._given_loop = loop
+        self._is_member = bool(getattr(root, "is_member", False))
         self._loading = threading.local()  # keys whose factories run in this thread
+        self._has_warned = False
         watch(self, LoopEngine._in_child)
         if loop is None:  # The first call may come from a thread that cannot set a handler.
             self._leave_at_sigterm()
 
-    def _leave_at_sigterm(self) -> None:
-        if getattr(self.root, "is_member", False):
-            call_at_sigterm(loop_thread().stop)
+    def _leave_at_sigterm(self) -> bool:
+        return not self._is_member or call_at_sigterm(loop_thread().exit)
 
     def _in_child(self) -> None:
         self._given_loop = None  # That loop belongs to the parent.
@@ -371,8 +375,19 @@ class LoopEngine:
                 found: asyncio.AbstractEventLoop = loop
                 return found
         thread = loop_thread()
+        if self._is_member and (thread.has_exited or is_child_exiting()):
+            # The member would load the dump, remove it, and never write a new one.
+            raise ClosedError(
+                "this process is exiting; register exit handlers that use the cache after opening it, and"
+                " join threads that use it"
+            )
         thread.adopt(self.root)
-        self._leave_at_sigterm()
+        if not self._leave_at_sigterm() and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "cache.no_sigterm_handler: SIGTERM will end this member like a crash; open the cache in the"
+                " main thread, for example in wsgi.py"
+            )
         return thread.loop()
 
     def run(self, method: Method[R], *args: object, **kwargs: object) -> R:

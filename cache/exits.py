@@ -10,9 +10,9 @@ import os
 import signal
 import sys
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
-from functools import partial
 from typing import Final
 
 HANDLER_PATIENCE: Final = 2.0
@@ -28,26 +28,55 @@ def call_at_child_exit(leave: Callable[[], None]) -> None:
         util.Finalize(None, leave, exitpriority=0)
 
 
-def call_at_sigterm(leave: Callable[[], None]) -> None:
-    """Call `leave` before SIGTERM ends this process. A handler of the application stays in place."""
+def is_child_exiting() -> bool:
+    """Return whether this is a child of `multiprocessing` that has run its finalizers."""
+    util = sys.modules.get("multiprocessing.util")
+    return (
+        util is not None and util.process.parent_process() is not None and bool(util.is_exiting())
+    )
+
+
+def call_at_sigterm(leave: Callable[[], None]) -> bool:
+    """Call `leave` before SIGTERM ends this process. A handler of the application stays in place.
+
+    Returns:
+        False if SIGTERM will kill the process at once, because only the main thread can set a handler.
+    """
     handler = signal.getsignal(signal.SIGTERM)
     server = getattr(handler, "__self__", None)
     if server is not None and hasattr(server, "_captured_signals"):
         # uvicorn has no setting for this. Without a signal to raise again it returns, and `atexit` runs.
         server._captured_signals = deque(maxlen=0)
     elif handler is signal.SIG_DFL and threading.current_thread() is threading.main_thread():
-        signal.signal(signal.SIGTERM, partial(_on_sigterm, leave))
+        signal.signal(signal.SIGTERM, _SigtermHandler(leave))
+    return signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
 
 
-def _on_sigterm(leave: Callable[[], None], *_: object) -> None:
-    def leave_and_exit() -> None:
-        try:
-            leave()
-        finally:
+class _SigtermHandler:
+    """Leaves the cluster in a thread, and then lets SIGTERM end the process. Repeated signals wait."""
+
+    def __init__(self, leave: Callable[[], None]) -> None:
+        self._leave = leave
+        self._is_leaving = self._has_left = False
+
+    def __call__(self, *_: object) -> None:
+        if not isinstance(signal.getsignal(signal.SIGTERM), _SigtermHandler):
+            return  # The application's handler calls its predecessor, and ends the process itself.
+        if self._has_left:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.raise_signal(signal.SIGTERM)
-            os._exit(128 + signal.SIGTERM)  # The first process of a container ignores the signal.
+        elif not self._is_leaving:
+            self._is_leaving = True
+            thread = threading.Thread(target=self._leave_and_exit, name="cache.exit")
+            thread.start()
+            thread.join(HANDLER_PATIENCE)
 
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    thread = threading.Thread(target=leave_and_exit, name="cache.exit")
-    thread.start()
-    thread.join(HANDLER_PATIENCE)
+    def _leave_and_exit(self) -> None:
+        try:
+            self._leave()
+        finally:
+            self._has_left = True
+            os.kill(os.getpid(), signal.SIGTERM)
+            # The main thread may be stuck in C code, and the first process of a container ignores the signal.
+            time.sleep(HANDLER_PATIENCE)
+            os._exit(128 + signal.SIGTERM)

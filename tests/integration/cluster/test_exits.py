@@ -33,6 +33,30 @@ HANDLED: Final = """
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
 """
 
+TWICE: Final = """
+from cache.cluster import Node
+
+async def close(node, close=Node.close):
+    os.kill(os.getpid(), signal.SIGTERM)
+    await close(node)
+
+Node.close = close
+"""
+
+TOO_LATE: Final = """
+import atexit
+atexit.register(lambda: print(shop.incr("n")))
+shop = open_shop()
+"""
+
+RESOLVING: Final = """
+import atexit
+from cache.cluster.transport.sockets import _resolve
+loop = asyncio.new_event_loop()
+loop.run_until_complete(_resolve("localhost", 1, 1))
+atexit.register(lambda: print(bool(loop.run_until_complete(_resolve("localhost", 1, 1)))))
+"""
+
 UVICORN: Final = """
 import uvicorn
 
@@ -82,8 +106,13 @@ def run() -> Iterator[Run]:
 
 @pytest.mark.parametrize(
     ("program", "status"),
-    [(TERMINATED, -signal.SIGTERM), (HANDLED + TERMINATED, 7), (UVICORN, 0)],
-    ids=["no handler", "the application's handler", "uvicorn"],
+    [
+        (TERMINATED, -signal.SIGTERM),
+        (HANDLED + TERMINATED, 7),
+        (UVICORN, 0),
+        (TWICE + TERMINATED, -signal.SIGTERM),
+    ],
+    ids=["no handler", "the application's handler", "uvicorn", "twice"],
 )
 def test_sigterm_keeps_the_entries(run: Run, program: str, status: int) -> None:
     """The next process counts on."""
@@ -95,3 +124,15 @@ def test_sigterm_keeps_the_entries(run: Run, program: str, status: int) -> None:
 def test_a_forked_child_joins_its_parent_and_hands_its_entries_back(run: Run) -> None:
     """There is one copy of each key, and `multiprocessing` runs no `atexit`."""
     assert (0, "0 201") == run(CHILD)
+
+
+def test_a_first_call_after_the_exit_hook_leaves_the_dump_alone(run: Run) -> None:
+    run("open_shop().incr('n')")
+
+    assert (0, "") == run(TOO_LATE)
+
+    assert (0, "2") == run("print(open_shop().incr('n'))")
+
+
+def test_host_names_are_resolved_while_the_interpreter_exits(run: Run) -> None:
+    assert (0, "True") == run(RESOLVING)
