@@ -461,6 +461,12 @@ class LoopEngine:
 
     def close(self) -> None:
         """Close the cache."""
+        if (
+            self._is_member
+            and loop_thread().has_exited
+            and getattr(self.root, "loop", None) is None
+        ):
+            return  # The exit hook has closed it, or it never started.
         self.run(self.root.close)
 
 

@@ -18,6 +18,7 @@ from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.consistent.shared_group import SharedGroup
 from cache.cluster.consistent.shared_log import SharedLog
 from cache.cluster.scope import Scope
+from cache.cluster.threads import in_thread
 from cache.errors import ConfigError, IndeterminateError, RejectedError, UnavailableError
 from cache.testing.sim import World, run_simulation
 from tests.unit.cluster.consistent.groups import pause
@@ -426,7 +427,6 @@ def test_a_large_state_is_written_and_read_in_a_thread(
     monkeypatch.setattr(shared_replica, "INLINE_BYTES_MAX", 1000)
     monkeypatch.setattr(shared_replica, "FILE_BYTES_MAX", 3000)
     threads = list[str]()
-    in_thread = threads.in_thread
 
     async def noted(call: Callable[..., object], *arguments: object) -> object:
         threads.append(call.__name__)
