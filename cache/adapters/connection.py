@@ -85,6 +85,7 @@ class _Batch:
 
     def end(self) -> None:
         """Report that the batch is no longer in flight."""
+        self.missing = 0
         if self.on_end is not None:
             self.on_end()
 
@@ -279,7 +280,7 @@ class Server:
             self._call_count -= 1
             if self._is_retired:
                 self.retire()
-            if batch is not None and batch.future.cancelled():
+            if batch is not None and batch.future.cancelled() and batch.missing:
                 batch.on_end = self._in_flight.release  # The batch is still in flight.
             else:
                 self._in_flight.release()
