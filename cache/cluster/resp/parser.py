@@ -110,6 +110,9 @@ class RequestParser:
                         raise ProtocolError(
                             "Protocol error: binary inline request; this port has no TLS"
                         )
+                    if line.rstrip().endswith((b" HTTP/1.0", b" HTTP/1.1")):
+                        # A page chooses the method, and `DEL /index HTTP/1.1` is a valid command.
+                        return [b"host:"]  # The connection treats this line as a web request.
                     if arguments := split_line(line.removesuffix(b"\r")):
                         return arguments
                     continue

@@ -60,7 +60,7 @@ async def test_a_web_page_cannot_execute_commands(cluster: TestCluster) -> None:
     """A browser sends what a page tells it to, with commands in the body of its request."""
     node = cluster.member(0).node
     assert node.resp_address is not None
-    for request in (b"POST / HTTP/1.1", b"GET / HTTP/1.1\r\nHost: 127.0.0.1", b"host: a"):
+    for request in (b"POST / HTTP/1.1", b"SET owned HTTP/1.1\r\nHost: 127.0.0.1", b"host: a"):
         async with RawClient(node.resp_address) as browser:
             await browser.send(request + b"\r\nContent-Length: 14\r\n\r\nSET owned yes\r\n")
             await browser.end()
