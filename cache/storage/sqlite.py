@@ -25,6 +25,7 @@ import contextlib
 import logging
 import os
 import sqlite3
+import stat
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -145,6 +146,7 @@ class SqliteStorage(RecordedStorage):
         if not HAS_FILE_LOCKS:
             raise StorageFailedError(f"{self.directory}: a store needs flock, which Windows lacks")
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        _check_owners(self.directory)
         descriptor = os.open(self.directory / LOCK, os.O_RDWR | os.O_CREAT, 0o600)
         if not lock_file(descriptor):
             owner = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip()
@@ -383,6 +385,21 @@ class _SqliteReader:
             "ORDER BY position LIMIT ?"
         )
         return self._connection.execute(query, (first, end, limit)).fetchall()
+
+
+def _check_owners(directory: Path) -> None:
+    """Raise `StorageMismatchError` if another user could have prepared the folder in order to read it."""
+    if (
+        not directory.parent.stat().st_mode & stat.S_IWOTH
+        and not directory.stat().st_mode & stat.S_IWOTH
+    ):
+        return  # An administrator chose the owner, as with a volume of a container.
+    for path in (directory, *directory.glob(f"{DATABASE}*")):
+        if (owner := path.stat().st_uid) not in (0, os.geteuid()):
+            raise StorageMismatchError(
+                f"{path} belongs to user {owner}, who could read or change the log; give it to user"
+                f" {os.geteuid()} with chown, or choose another data_dir"
+            )
 
 
 def _apply(connection: sqlite3.Connection, change: Change) -> None:
