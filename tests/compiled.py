@@ -28,7 +28,7 @@ PATHS: Final = (
     "tests/contract/test_contract.py",
 )
 CHOSEN: Final = ("-k", "not contract or two or opened")
-"""Of the caches of the contract: a map of two members, and an opened cache."""
+"""Selects two caches of the contract tests: a map of two members, and an opened cache."""
 
 
 def missing() -> str:

@@ -1,4 +1,4 @@
-"""What every test shares: Hypothesis settings, and the markers that follow from where a test is.
+"""Shared test set-up: Hypothesis settings, and markers that depend on a test's folder.
 
 Nothing here starts anything: nodes, clocks and networks are made by the tests that use them.
 """

@@ -1,4 +1,4 @@
-"""What every `Cache` does, whichever it is. Source: the docstrings of `cache/interface.py`."""
+"""The contract of every `Cache` implementation. Source: the docstrings of `cache/interface.py`."""
 
 from __future__ import annotations
 
@@ -122,7 +122,6 @@ async def test_ttl_touch_and_persist(keeping: Subject) -> None:
 
 
 async def test_set_replaces_the_time_to_live(keeping: Subject) -> None:
-    """What was there is replaced, its time to live included."""
     cache = keeping.cache
     await cache.set("k", 1, ttl=5)
     await cache.set("k", 2)
@@ -263,7 +262,7 @@ async def test_a_write_during_the_load_wins(keeping: Subject) -> None:
 
 
 async def test_a_delete_during_the_load_is_not_undone(keeping: Subject) -> None:
-    """What was loaded before the delete may be old."""
+    """A value that was loaded before the delete may be stale."""
     cache, loader = keeping.cache, Loader()
     async with asyncio.TaskGroup() as group:
         group.create_task(cache.get_or_set("k", loader))
@@ -462,7 +461,7 @@ async def test_errors_reach_all_and_are_not_kept(every: Subject) -> None:
 async def test_who_comes_after_a_write_does_not_join_an_older_load(
     every: Subject, write: str
 ) -> None:
-    """What it loads may be what was true before the write."""
+    """The older load may return the value from before the write."""
     cache, old, new = every.cache, Loader("old"), Loader("new")
     waiting = asyncio.ensure_future(cache.get_or_set("k", old))
     await old.started.wait()
@@ -499,7 +498,7 @@ async def test_a_single_text_is_no_list_of_keys(every: Subject, keys: Any) -> No
 
 
 async def test_a_value_is_no_factory(every: Subject) -> None:
-    """As other caches allow; it says what to use instead."""
+    """Other caches accept a value here, so the error names the method to use."""
     with pytest.raises(TypeError, match="not int; to store a value itself, use add"):
         await every.cache.get_or_set("k", cast(Any, 5))  # Any: wrong on purpose
 

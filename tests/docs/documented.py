@@ -170,7 +170,7 @@ async def _nightly(names: Names) -> None:
 BEFORE: Final[Mapping[str, Callable[[Names], None]]] = {
     "docs/recipes.md, Django": _django_settings,
 }
-"""What must be there first: by place."""
+"""Set-up functions that run before a section's examples, by place."""
 
 AFTERWARDS: Final[Mapping[str, Callable[[Names], Any]]] = {  # Any: None, or an awaitable of None
     "docs/recipes.md, FastAPI": _fastapi,
@@ -182,7 +182,7 @@ AFTERWARDS: Final[Mapping[str, Callable[[Names], Any]]] = {  # Any: None, or an 
     "docs/quick_start.md, Worker processes": _lifespan,
     "README.md, top": _lifespan,
 }
-"""What uses what a section has made: by place."""
+"""Functions that exercise the objects that a section's examples created, by place."""
 
 
 def run(blocks: list[Block]) -> None:

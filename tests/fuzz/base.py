@@ -1,4 +1,4 @@
-"""What every fuzzed target shares: the contract, a clock to push, and a stream without a socket."""
+"""Shared parts of the fuzz targets: the contract, a manual clock, and a stream without a socket."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A counter in the groups of a test cluster, called on any member; and what members say of their groups."""
+"""Helpers for consensus tests: a counter that any member can call, and the status of each member's groups."""
 
 from __future__ import annotations
 

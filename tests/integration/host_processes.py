@@ -1,8 +1,8 @@
-"""Processes that use the log of one host until they are killed, forked from one that has imported everything.
+"""Processes that use a host's shared log until they are killed, forked from a preloaded parent.
 
-Each line of input starts one: `<number> <stop at>`; its process id is the answer. With `stop at` n it stops
-itself before its n-th system call on the log, and stays so. What it is told goes to `history.<number>` in the
-folder.
+Each input line, `<number> <stop at>`, starts one process. The response is its process id. With `stop at` n,
+the process stops itself before its n-th system call on the log and stays stopped. It records the results
+of its operations in `history.<number>` in the folder.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ async def note(
     except RejectedError:
         recorder.end(operation, Outcome.FAIL)
     except CacheError:
-        pass  # Unknown, for ever.
+        pass  # The outcome stays unknown.
     else:
         recorder.end(operation, Outcome.OK, result)
 
@@ -97,7 +97,7 @@ async def hold(grid: Consistent, recorder: Recorder, rng: Random) -> None:
 
 
 async def live(folder: Path, number: int) -> None:
-    """Use the log for ever."""
+    """Use the log until the process is killed."""
     scope, clock, rng = Scope("test"), SystemClock(), Random(number)
     group = SharedGroup(
         "main", folder / "app" / "log", ttl=SESSION_TTL, boot="boot", clock=clock, scope=scope

@@ -1,4 +1,4 @@
-"""Looking inside simulated nodes."""
+"""Helpers that inspect simulated nodes."""
 
 from __future__ import annotations
 

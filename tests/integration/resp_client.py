@@ -1,4 +1,4 @@
-"""A client that shows replies as the bytes they are, and a redis-server to compare with."""
+"""A client that returns raw reply bytes, and a redis-server to compare with."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-r"""The commands that a redis-server and a member are both asked, and whose replies are compared byte by byte.
+r"""Commands that are sent to both a redis-server and a member, to compare the replies byte by byte.
 
 One command a line, as `redis-cli` takes it: "quoted \x00 words"; LONG is a word of 150
 letters. Every section begins with empty databases.

@@ -36,7 +36,7 @@ SOON = 30.0
 """Seconds for what takes real processes on a busy machine long."""
 
 STEPS_DOWN = LOCAL.raft.election_timeout_max + 0.1
-"""Seconds after which a leader that hears from no majority leads no more, in the simulated world."""
+"""Seconds after which a simulated leader steps down if no majority responds."""
 
 PATIENT = ConsistentConfig.local(found_at_start=True, replace_after=600.0)
 """Nobody takes the place of a dead voter."""

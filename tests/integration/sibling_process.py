@@ -1,4 +1,4 @@
-"""A worker process for `test_siblings.py` and `test_hosts.py`: a node that does what it is told.
+"""A worker process for `test_siblings.py` and `test_hosts.py`: a node that runs the test's commands.
 
 One JSON line at a time:
 

@@ -1,4 +1,4 @@
-"""What was compiled is used when it belongs to the source that is here, and wanted; else Python runs it."""
+"""The compiled module is used if it is enabled and matches the source. Otherwise pure Python runs."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def test_another_source_under_the_name_of_this_one_does_not_load(
 
 @compiler
 def test_a_file_that_is_no_module_is_as_none(compiled: Path, modules: Path) -> None:
-    """Of another platform, cut short, or anything else."""
+    """The file may be truncated or built for another platform, for example."""
     [module] = modules.iterdir()
     module.write_bytes(b"no module")
 
@@ -130,7 +130,7 @@ def test_without_the_source_nothing_compiled_is_used(compiled: Path, modules: Pa
 @pytest.mark.slow
 @compiler
 def test_compiling_again_leaves_one_module(compiled: Path, modules: Path) -> None:
-    """What other sources left is taken away, and so is all on `--remove`."""
+    """Compiling removes modules built from other sources, and `--remove` removes all modules."""
     before = {path.name for path in modules.iterdir()}
     source = compiled / SOURCE
     source.write_text(source.read_text() + "\n")

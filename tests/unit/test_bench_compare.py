@@ -1,4 +1,4 @@
-"""Bars of benchmarks, and what counts as a fall between two runs."""
+"""Benchmark bars, and the detection of regressions between two runs."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ def test_sign_and_unit_of_a_bar_are_those_of_the_recording() -> None:
 def test_row_shows_median_spread_and_whether_the_bar_holds(
     bar: Bar, figure: tuple[float, ...], row: list[str]
 ) -> None:
-    """A bar without a limit has no verdict, one round has no spread, rounds that differ are told of."""
+    """A bar without a limit has no verdict, one round has no spread, and differing rounds are flagged."""
     assert row == Figure(bar, figure).row()
 
 
@@ -133,7 +133,7 @@ def test_number_has_the_digits_that_mean_something(value: float, text: str) -> N
 
 
 def test_ratios_are_of_the_same_round() -> None:
-    """What slows a round slows both sides of it."""
+    """Noise in a round slows both sides of the ratio."""
     assert [2.0, 3.0] == ratios([2.0, 30.0], [1.0, 10.0])
 
 

@@ -360,7 +360,7 @@ def test_members_as_json_is_complete(fake: type[FakeClient]) -> None:
 
 
 def test_raft_info_shows_each_group(fake: type[FakeClient]) -> None:
-    """Who leads, how far it is, who votes and how late they are."""
+    """The output has the leader, the log positions, the voters and their lag."""
     fake.results["consensus"] = {"main": GROUP}
 
     printed = run("raft", "info", "--at", "10.0.0.1:7400").stdout
@@ -385,7 +385,6 @@ group main as seen by 10.0.0.1:7400
 
 
 def test_raft_info_says_why_there_is_no_group_yet(fake: type[FakeClient]) -> None:
-    """What is missing to found one."""
     fake.results["consensus"] = {
         "main": GROUP | {"uuid": "", "waits_for": "it waits for 3 members, sees 2"}
     }

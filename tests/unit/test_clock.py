@@ -50,7 +50,7 @@ IN_A_TIME_NAMESPACE = ("unshare", "--time", "--boottime", "100000")
     reason="needs Linux, and the right to make a time namespace",
 )
 def test_instants_count_the_time_for_which_the_machine_was_suspended() -> None:
-    """What ended meanwhile has ended, and who slept knows that others may have taken over."""
+    """Entries expire during a suspend, and the member knows that others may have taken over."""
     code = "import time; from cache.clock import SystemClock as C; print(C.monotonic() - time.monotonic())"
 
     asleep = subprocess.check_output([*IN_A_TIME_NAMESPACE, sys.executable, "-c", code], text=True)

@@ -1,4 +1,4 @@
-"""Keys and values to bytes and back; what cannot be stored says where it is."""
+"""Round trips of keys and values. The error for an unsupported value names its position."""
 
 from __future__ import annotations
 

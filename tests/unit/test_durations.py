@@ -1,4 +1,4 @@
-"""Times to live as people write them: what is understood, and what is refused."""
+"""Parsing of durations: accepted and rejected forms."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Loads that several callers share, where the loop goes and comes; the rest is in the contract."""
+"""Shared loads across changes of the event loop. The contract tests cover the rest."""
 
 from __future__ import annotations
 

@@ -138,7 +138,7 @@ asyncio.run(main())
 
 
 def test_a_blocking_cache_of_a_cluster_gets_members_of_its_own_in_children() -> None:
-    """As with `--preload`: opened in the parent, used in each child; they are one cluster."""
+    """The parent opens the cache and each child uses it, as with `--preload`. They form one cluster."""
     first, second, seen, member_count = run("""
 shared = SyncCache.open("cluster://127.0.0.1:0/users?preset=local&partitions=16&name=worker")
 shared.set("parent", os.getpid())

@@ -58,7 +58,7 @@ def test_stars_and_question_marks(pattern: str, text: str) -> None:
     ],
 )
 def test_classes_and_escapes(pattern: str, key: str | bytes | int, expected: bool) -> None:
-    """As Redis has them; numbers are their digits."""
+    """The syntax is that of Redis. Integer keys match by their digits."""
     assert expected == key_matcher(pattern)(encode_key(key))
 
 

@@ -119,7 +119,7 @@ async def test_batches_travel_as_pairs_so_that_keys_keep_their_types(
 
 
 async def test_time_to_live_may_be_a_timedelta(member: FakeMember, client: MemberClient) -> None:
-    """What the map takes, the client takes."""
+    """The client accepts the same types as the map."""
     await client.call("m", "touch", key="k", ttl=timedelta(minutes=1))
 
     assert member.calls[0][2] == {"key": "k", "ttl": 60.0}

@@ -1,4 +1,4 @@
-"""Which cache a URL gives, and what is said about one that gives none."""
+"""The cache that each URL opens, and the errors for invalid URLs."""
 
 from __future__ import annotations
 
@@ -179,7 +179,7 @@ def test_a_client_has_seeds_and_a_map(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_client_may_know_a_discovery_only() -> None:
-    """As with three slashes in `file:///`."""
+    """The URL then has three slashes, like `file:///`."""
     opened = cache.open("client:///users?discovery=dns&dns.name=cache.test&dns.port=7400")
 
     assert isinstance(opened, ClientCache)
@@ -289,7 +289,7 @@ def test_what_is_wrong_is_named_with_what_there_is(url: str, text: str) -> None:
 
 
 def test_importing_the_package_takes_no_time() -> None:
-    """What is more than a name comes when it is used; `import cache` has less than 100 ms."""
+    """Submodules load on first use, so that `import cache` takes less than 100 ms."""
     program = (
         "import sys, cache; before = {'asyncio', 'msgspec', 'cache.local'} & {*sys.modules};"
         "cache.open('local://'); print(before, 'cache.cluster' in sys.modules)"
@@ -316,7 +316,7 @@ def test_the_guide_names_every_option() -> None:
 
 
 def test_the_guides_examples_run() -> None:
-    """As they stand, one after the other."""
+    """The examples run unchanged, in order, as one program."""
     guide = (ROOT / "docs" / "modes.md").read_text()
     program = "\n".join(re.findall(r"```python\n(.*?)```", guide, re.DOTALL))
 

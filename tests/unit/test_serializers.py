@@ -1,4 +1,4 @@
-"""Pickle, only signed."""
+"""The pickle serializer accepts only signed data."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Point:
 
 
 class Bomb:
-    """What an attacker would store: unpickling it would set it off."""
+    """An attacker's payload, which sets `went_off` when it is unpickled."""
 
     went_off = False
 
@@ -65,7 +65,7 @@ def test_what_was_not_signed_is_not_unpickled() -> None:
 
     assert not Bomb.went_off
     CODEC.decode(signed, "places")
-    assert Bomb.went_off  # The genuine one does run: whoever has the key may.
+    assert Bomb.went_off  # A correctly signed payload runs: the key grants code execution.
 
 
 def test_keys_can_be_changed_while_running() -> None:

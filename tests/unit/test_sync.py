@@ -1,4 +1,4 @@
-"""The blocking twin: which thread does what, and what threads may do to each other."""
+"""`SyncCache`: the thread that runs each call, and interactions between threads."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ def waiting(cache: SyncCache[Any], key: str) -> int:
 
 
 def test_an_error_reaches_every_thread_and_is_not_kept(cache: SyncCache[Any]) -> None:
-    """As the exception that it is; the next caller loads again."""
+    """The error keeps its type, and the next caller loads again."""
     factory = Factory(LookupError("gone"))
     with ThreadPoolExecutor(8) as threads:
         callers = [threads.submit(cache.get_or_set, "k", factory) for _ in range(8)]
@@ -169,7 +169,7 @@ def test_a_thread_that_is_interrupted_hands_the_load_on(
 def test_in_a_cluster_an_interrupted_load_is_an_error_for_the_others(
     cluster: SyncCache[Any],
 ) -> None:
-    """Nobody waits for ever; the key can be loaded again."""
+    """No caller hangs, and the key can be loaded again."""
     factory = Factory(KeyboardInterrupt())
     with ThreadPoolExecutor(2) as threads:
         leader = threads.submit(outcome, lambda: cluster.get_or_set("k", factory))
@@ -370,7 +370,7 @@ def test_an_interrupted_wait_leaves_nothing_behind(cluster: SyncCache[Any]) -> N
 
 
 def test_a_lock_has_one_holder_among_threads(cluster: SyncCache[Any]) -> None:
-    """What is read and written under it loses nothing; the numbers rise."""
+    """No update under the lock is lost, and the fencing tokens rise."""
     tokens: list[int] = []
     cluster.set("sum", 0)
 
@@ -460,7 +460,6 @@ def test_a_consistent_lock_is_that_of_the_node(cluster: SyncCache[Any]) -> None:
 def test_an_interrupted_wait_for_a_consistent_lock_does_not_keep_it(
     cluster: SyncCache[Any],
 ) -> None:
-    """As with the other lock."""
     main = threading.main_thread().ident
     assert main is not None
     lock = cast(ClusterCache[Any], cluster.cache).node.consistent.lock("k")
@@ -543,7 +542,7 @@ async def test_on_a_thread_with_a_loop_a_cluster_gives_hits_and_refuses_the_rest
 
 
 def test_on_the_caches_own_loop_it_would_wait_for_itself(cluster: SyncCache[Any]) -> None:
-    """Not for ever: it is refused."""
+    """The call is rejected instead of deadlocking."""
 
     async def body() -> object:
         return outcome(lambda: cluster.set("k", 1))
@@ -584,7 +583,7 @@ def test_a_loop_that_has_ended_is_an_error_or_replaced() -> None:
 
 
 def test_the_background_ends_and_begins_anew() -> None:
-    """What was adopted is closed; the next call starts another thread."""
+    """`stop` closes the adopted objects, and the next call starts a new thread."""
     background = LoopThread()
     closed = []
 
@@ -663,7 +662,7 @@ def test_the_fast_path_does_what_the_slow_one_does() -> None:
 
 @pytest.mark.parametrize("policy", ["s3fifo", "lru", "wtinylfu"])
 def test_hits_count_for_the_policy(policy: str) -> None:
-    """What is read stays when there is no room."""
+    """A frequently read key survives eviction."""
     with SyncCache[Any].open(f"local://?max_entries=20&policy={policy}") as cache:
         for number in range(400):
             cache.set(f"k{number}", number)
@@ -702,7 +701,7 @@ def test_a_view_belongs_to_its_cache(cache: SyncCache[Any]) -> None:
 
 
 def test_a_mapping_of_it(cache: SyncCache[Any]) -> None:
-    """As a dict, `KeyError` included; values are not shown."""
+    """The mapping behaves like a dict, including `KeyError`, but does not display its values."""
     mapping = cache.as_mapping()
     mapping.update({"a": 1, "b": None}, c=3)
 

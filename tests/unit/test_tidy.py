@@ -1,4 +1,4 @@
-"""The style that is a test: who may import whom, what is pure, and how long things may be.
+"""Style rules as tests: permitted imports, pure modules, docstrings and function length.
 
 The tables come first, the rules below them. An exception to a rule is an entry in a table, with its reason.
 """
@@ -428,7 +428,7 @@ def test_library_keeps_the_rule(rule: Rule) -> None:
 @pytest.mark.smoke
 @pytest.mark.parametrize("rule", TEST_RULES, ids=lambda rule: rule.__name__)
 def test_tests_keep_the_rule(rule: Rule) -> None:
-    """Tests wait for conditions and advance clocks; they never wait for time to pass."""
+    """Tests never sleep, their functions are short, and their docstrings name their subject."""
     problems = [problem for source in TESTS.values() for problem in rule(source)]
 
     assert not problems, "\n" + "\n".join(problems)

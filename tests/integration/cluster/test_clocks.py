@@ -1,4 +1,4 @@
-"""Wall clocks that are wrong: whose does not count, who is told, and that nothing is lost by it."""
+"""Wrong wall clocks: the cluster overrules them, logs a warning and loses no data."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ async def has_all_copies(cluster: TestCluster) -> bool:
 
 
 class Told(logging.Handler):
-    """What members warn of."""
+    """Collects the warnings that members log."""
 
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
@@ -90,7 +90,7 @@ async def test_the_latest_write_wins_after_a_split_whoever_has_a_wrong_clock(
 
 @cluster_test("simulated", size=1, replica_count=2)
 async def test_the_first_member_is_overruled_by_two_others(cluster: TestCluster) -> None:
-    """Whoever began the cluster is not right for that reason."""
+    """Forming the cluster gives a member's clock no authority."""
     cluster.clock(0, jump=-DAY)
     await cluster.sleep(COMPARED)
 

@@ -1,4 +1,4 @@
-"""A write counts as held, a copy as complete or as not needed, only when the right member has said so."""
+"""Only the right member can confirm a write, or declare a replica complete or unneeded."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ async def test_removing_many_is_not_acknowledged_before_the_copies_did_it(
 async def test_a_retry_is_not_acknowledged_before_the_copies_have_the_first_attempt(
     cluster: TestCluster,
 ) -> None:
-    """What was done already is no news for the owner, but it may be for the next one."""
+    """The owner has applied the first attempt, but its successor may not have it yet."""
     partition, owner, (holder,) = await placed(cluster)
     structures, request = node_of(cluster, owner)._services.structures, increment(partition)
     cluster.cut(owner, holder)

@@ -1,4 +1,4 @@
-"""Copies of partitions made by columns: who may send them, what is taken, and what comes back."""
+"""Copying partitions in columns: permitted senders, accepted entries and responses."""
 
 from __future__ import annotations
 
@@ -261,7 +261,7 @@ async def test_what_only_another_copy_has_is_fetched(cluster: TestCluster) -> No
 
 @cluster_test("simulated", size=2, replica_count=2, partition_count=8)
 async def test_a_member_with_another_table_is_sent_all_of_it(cluster: TestCluster) -> None:
-    """Changes are refused by whoever has not what they change; then the whole table comes at once."""
+    """A member rejects changes to a table that it lacks, and then receives the whole table at once."""
     coordinator, other = node_of(cluster, 0)._services.partitions, node_of(cluster, 1)
     table = coordinator.table
     coordinator._confirmed[other.id] = replace(table, id=TableVersion(1, MemberId("x#1")))

@@ -1,4 +1,4 @@
-"""A member dies without a goodbye."""
+"""A member crashes without leaving the cluster."""
 
 import asyncio
 

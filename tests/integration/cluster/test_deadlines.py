@@ -1,4 +1,4 @@
-"""No call outlasts its deadline, whoever does not answer it."""
+"""No call outlasts its deadline, whichever member fails to respond."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Two that cannot reach each other while everybody else reaches both: others forward their requests."""
+"""Other members forward requests between two peers that cannot reach each other."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ async def test_a_member_that_cannot_reach_another_uses_its_keys(cluster: TestClu
 
 @cluster_test("simulated", "sockets", size=3, faults=True, partition_count=16)
 async def test_a_client_that_cannot_reach_one_member_uses_its_keys(cluster: TestCluster) -> None:
-    """As behind a firewall. What was acknowledged took effect once, whatever way it went."""
+    """The cut acts like a firewall. An acknowledged write takes effect once, on any route."""
     client = await cluster.client()
     counts = client.map("counts")
     cluster.partition([client.index], [2])

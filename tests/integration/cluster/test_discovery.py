@@ -17,7 +17,7 @@ class Board:
     def __init__(self, *, is_open: bool = True) -> None:
         self.addresses: list[Address] = []
         self.is_open = is_open
-        """Whether members are told of each other."""
+        """Whether the board reveals members to each other."""
 
     def presence(self) -> Presence:
         return _OnBoard(self)
@@ -65,7 +65,7 @@ async def test_members_join_through_what_is_announced(cluster: TestCluster) -> N
 async def test_members_that_learn_of_each_other_late_become_one_cluster(
     cluster: TestCluster,
 ) -> None:
-    """The source is asked for ever."""
+    """Members never stop polling the discovery source."""
     board = Board(is_open=False)
     members = [await cluster.add_member(peers=(), discovery=board) for _ in range(3)]
     assert [1, 1, 1] == [len(await member.members()) for member in members]

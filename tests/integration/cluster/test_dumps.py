@@ -1,4 +1,4 @@
-"""A reload, a restart, a deploy: the next members find what the last ones held."""
+"""Dumps preserve entries across a reload, a restart or a deployment."""
 
 from __future__ import annotations
 
@@ -265,7 +265,7 @@ async def test_a_member_that_ends_before_it_serves_loses_nothing(folder: Path) -
 
 
 async def test_a_member_that_is_killed_alone_brings_no_deleted_key_back(folder: Path) -> None:
-    """What it had loaded is older than what it did since, so it is not loaded again."""
+    """The dump is older than the member's later writes, so it is not loaded again."""
     async with worker(folder) as first:
         await first.map("shop").set_many(KEYS)
     killed = worker(folder)
@@ -301,7 +301,7 @@ async def test_a_dump_goes_when_another_member_has_its_entries(folder: Path) -> 
 
 
 async def test_a_worker_takes_what_a_killed_one_had_loaded(folder: Path) -> None:
-    """It need not start anew for that."""
+    """The worker loads the dump without a restart."""
     async with worker(folder) as first:
         await first.map("shop").set_many(KEYS)
     path = dumps(folder)[0]
@@ -604,7 +604,7 @@ async def test_a_full_disk_brings_no_deleted_key_back(
 
 
 async def test_a_dump_that_is_larger_than_the_memory_limit_is_loaded_in_part(folder: Path) -> None:
-    """What was written last stays; the limit holds, and writes go on."""
+    """The latest entries stay, the limit holds, and writes still succeed."""
     value, limit = b"x" * 1000, 3_000_000
     async with worker(folder) as first:
         await first.map("shop").set_many({f"key-{number}": value for number in range(5000)})
@@ -727,7 +727,7 @@ async def filled(nodes: list[Node]) -> list[Node]:
 async def test_several_hosts_that_stop_and_start_lose_nothing(
     folder: Path, ports: list[int], at_once: bool, label: str | None
 ) -> None:
-    """The first one waits for the others: no read misses, and no counter begins anew."""
+    """The first host waits for the others, so no read misses and no counter resets."""
     settings: dict[str, Any] = {} if label is None else {"host": label}  # Any: field values
     nodes = await filled([host(folder, ports, index, **settings) for index in range(3)])
     if at_once:
@@ -794,7 +794,7 @@ async def test_a_member_that_does_not_answer_in_time_costs_no_dump(
 async def test_members_that_all_leave_do_not_warn_of_losses(
     folder: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """What each of them held is in its dump."""
+    """Each member's entries are in its dump."""
     caplog.set_level(logging.INFO)
     workers = [worker(folder, replica_count=1) for _ in range(3)]
     for one in workers:

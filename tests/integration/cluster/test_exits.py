@@ -1,4 +1,4 @@
-"""Blocking code keeps its entries however its processes end in order."""
+"""A blocking cache keeps its entries through every kind of orderly process exit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members follow tables by what changed since the one before. Simulated only: it looks inside members."""
+"""Members apply partition tables incrementally. Simulated only, because the tests inspect members."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.integration.inside import node_of
 
 
 class Follower:
-    """Hears of every table that a node adopts, and knows what the node should have made of them."""
+    """Observes every table that a node adopts, and computes the state that the node should have."""
 
     def __init__(self, node: Node) -> None:
         self.node = node

@@ -1,4 +1,4 @@
-"""A child process forked from a member's is no member."""
+"""A process forked from a member is not a member."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members find each other and agree on who is there."""
+"""Members find each other and agree on the membership."""
 
 import logging
 
@@ -41,7 +41,7 @@ async def test_partitions_are_spread_evenly(cluster: TestCluster) -> None:
 async def test_members_that_start_with_each_other_as_peer_become_one_cluster(
     cluster: TestCluster,
 ) -> None:
-    """A peer that was absent at the start is tried again for ever (Olric stays two clusters)."""
+    """A member keeps retrying a peer that was absent at the start (Olric stays two clusters)."""
     alone = await cluster.add_member(peers=("127.0.0.1:1",))
     first = cluster.member(0)
     assert await alone.members() == [alone.id]

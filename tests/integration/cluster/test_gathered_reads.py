@@ -1,4 +1,4 @@
-"""Reads of one tick travel together: each is answered as if it had been alone, whatever befalls the owner."""
+"""Batched reads: each gets the same result as a single read, even if the owner fails."""
 
 from __future__ import annotations
 

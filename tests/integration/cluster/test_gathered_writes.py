@@ -1,4 +1,4 @@
-"""Writes of one tick travel together: each has its own outcome, its copies, and nobody else's troubles."""
+"""Batched writes: each is replicated and has its own outcome, independent of the others."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ async def test_a_silent_copy_holds_up_its_own_keys_only(cluster: TestCluster) ->
 
 @cluster_test("simulated", size=2, replica_count=2, partition_count=8)
 async def test_a_batch_says_which_of_its_writes_were_refused(cluster: TestCluster) -> None:
-    """What the owner does not serve is refused; the keys around it are written."""
+    """The owner rejects keys of partitions that it does not serve, and writes the others."""
     await cluster.member(0).map("users").set("warm", 1)
     node = node_of(cluster, 0)
     owned = sorted(node._services.replication.owned)

@@ -1,4 +1,4 @@
-"""What strangers send to a real node on loopback sockets: it is closed, dropped and counted; nothing else."""
+"""A real node on loopback drops and counts hostile input, closes the connection, and keeps its state."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ def _has_frames(peer: RawPeer, wanted: int) -> bool:
 
 @dataclass
 class Spoofer(asyncio.DatagramProtocol):
-    """A socket that sends packets as anybody, and keeps what it is told."""
+    """A socket that sends packets under any identity and records the responses."""
 
     received: list[bytes]
     transport: asyncio.DatagramTransport | None = None
@@ -202,7 +202,7 @@ async def test_a_frame_length_of_2_gib_closes_the_connection(node: Node) -> None
 
 
 async def test_deep_nesting_closes_the_connection(node: Node) -> None:
-    """Nesting that would exhaust the stack is a malformed message, whoever sends it."""
+    """Nesting that would exhaust the stack is malformed, both before and after the handshake."""
     streams = (
         (await connected(node.address), frames.GREETING),
         (await greeted(node), frames.REQUEST),
@@ -234,7 +234,7 @@ async def test_another_protocol_version_is_refused_with_the_reason(node: Node) -
 
 
 async def test_requests_of_a_stranger_change_nothing_and_get_no_answer(node: Node) -> None:
-    """What follows an unproven hello is never handled."""
+    """The node handles no frame that follows an unauthenticated hello."""
     before = state_of(node)
     set_key = Set("users", 0, b"k", b"\x01", NEVER, 7)
     requests = [encode_frame(frames.REQUEST, 1, encode_message(m)) for m in (FetchTable(), set_key)]
@@ -444,7 +444,7 @@ async def test_a_good_seal_over_a_bad_body_is_dropped_and_counted(node: Node, sp
 
 
 async def test_recorded_packets_of_a_dead_member_change_nothing(node: Node, spoof: Spoof) -> None:
-    """Whoever recorded what a member sent cannot bring it back, nor have it answered."""
+    """Replayed packets neither revive the member nor get a response."""
     other = Node(a_config(node.address))
     await other.start()
     recorded = _record_packets(other)

@@ -1,4 +1,4 @@
-"""Values of hundreds of KiB through whole nodes: every operation, every copy, a crash and a join."""
+"""Values of hundreds of KiB on whole nodes: every operation, every replica, a crash and a join."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def test_large_values_come_back_to_every_member(cluster: TestCluster) -> N
 
 @cluster_test("simulated", "sockets", size=3, replica_count=2)
 async def test_large_values_in_operations_that_read_and_write(cluster: TestCluster) -> None:
-    """What an owner decides takes large values and gives them back, whatever their type."""
+    """Operations that run on the owner accept and return large values of any type."""
     files = cluster.member(0).map("files")
     for number in range(12):
         old, new = large(number), large(number + 50)

@@ -1,4 +1,4 @@
-"""A graceful leave hands everything over before it goes."""
+"""A member that leaves gracefully migrates all its partitions first."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""An address is used again: by the same member in a new life, or by somebody else's cluster."""
+"""Reuse of an address by a restarted member or by another cluster."""
 
 from cache.testing import TestCluster, cluster_test
 

@@ -1,4 +1,4 @@
-"""Quorums: too few members or copies is an error, never a slow success."""
+"""Quorums: too few members or replicas cause an error, never a slow success."""
 
 import asyncio
 import itertools
@@ -116,7 +116,7 @@ async def test_the_minority_of_a_split_refuses(cluster: TestCluster) -> None:
 async def test_a_copy_that_a_quorum_left_out_does_not_answer_for_a_silent_owner(
     cluster: TestCluster,
 ) -> None:
-    """The read waits for whoever takes over, and that one asks the other copies first."""
+    """The read waits for the next owner, which queries the other replicas first."""
     key, (owner, late, _) = held_elsewhere(cluster)
     users = cluster.member(0).map("users")
     await users.set(key, "old")
@@ -131,7 +131,7 @@ async def test_a_copy_that_a_quorum_left_out_does_not_answer_for_a_silent_owner(
 
 @cluster_test("simulated", size=4, replica_count=3, write_quorum=2)
 async def test_what_a_quorum_acknowledged_outlives_the_owner(cluster: TestCluster) -> None:
-    """The next owner did not have it, and asks whoever has before it serves."""
+    """The next owner lacks the write, and fetches it from another replica before it serves."""
     key, (owner, late, other) = held_elsewhere(cluster)
     users = cluster.member(0).map("users")
     await users.set(key, 10)
@@ -149,7 +149,7 @@ async def test_what_a_quorum_acknowledged_outlives_the_owner(cluster: TestCluste
 async def test_what_a_quorum_acknowledged_is_on_a_copy_that_was_struck_since(
     cluster: TestCluster,
 ) -> None:
-    """Whoever takes over asks those, too, that are being brought up again."""
+    """The next owner also queries replicas that are still catching up."""
     key, (owner, late, other) = held_elsewhere(cluster)
     users = cluster.member(0).map("users")
     await users.set(key, 10)
@@ -195,7 +195,7 @@ async def test_what_is_taken_over_is_served_before_its_new_copies_are_made(
 async def test_a_copy_that_cannot_be_asked_holds_up_only_its_own_partitions(
     cluster: TestCluster,
 ) -> None:
-    """Whoever takes over asks all others meanwhile."""
+    """The next owner queries all other replicas while it waits."""
     silent, dead = cluster.member(2).id, cluster.member(4).id
     rows = node_of(cluster, 0).partition_table().rows
     lost = {partition for partition, row in enumerate(rows) if row.replicas[0] == dead}

@@ -1,4 +1,4 @@
-"""What an owner remembers of reads ends with its right to read: hand-over, quorum, stall, end of life."""
+"""An owner stops serving its cached recent reads after a migration, quorum loss, stall or expiry."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who may not join, and what garbage does."""
+"""Rejected joins and malformed input."""
 
 import asyncio
 import socket

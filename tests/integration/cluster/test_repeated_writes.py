@@ -1,4 +1,4 @@
-"""A write whose answer was lost is asked for again: it takes effect once, at its first place in the order.
+"""A write that is retried after a lost response takes effect once, at its original place in the order.
 
 Invariant 10. The callers here are the library's own, or repeat a request by hand as `Router` does.
 """
@@ -55,7 +55,7 @@ async def replace_owner(cluster: TestCluster) -> None:
 
 
 async def lose_answers(cluster: TestCluster, caller: int) -> None:
-    """The owner of the key does what it is asked for, but dies before the caller hears of it."""
+    """Drop the owner's responses to the caller, and kill the owner once it has replicated the write."""
     owner = await cluster.owner_of(partition_of(cluster))
     cluster.cut(owner, caller)
 
@@ -85,7 +85,7 @@ def set_many_of(cluster: TestCluster, value: int) -> SetMany:
 def test_a_repeated_set_does_not_overwrite_a_later_one(
     make: Callable[[TestCluster, int], Any], *, dies: bool
 ) -> None:
-    """What others acknowledged since stays, also on another owner."""
+    """The later acknowledged write stays, even if the owner has changed."""
 
     async def scenario(cluster: TestCluster) -> None:
         await send(cluster, make(cluster, 1))
@@ -225,7 +225,7 @@ PIPELINES: Mapping[str, tuple[Steps, list[Any], Any]] = {
 
 @pytest.mark.parametrize("name", PIPELINES)
 def test_a_repeated_pipeline_keeps_the_order_of_its_operations(name: str) -> None:
-    """What changed nothing has its place, too: before what follows."""
+    """An operation that changed nothing still precedes the operations after it."""
 
     async def scenario(cluster: TestCluster) -> None:
         steps, expected, left = PIPELINES[name]

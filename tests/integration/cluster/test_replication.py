@@ -1,4 +1,4 @@
-"""Copies: how many there are, where they are, and that every member reads them."""
+"""Replicas: their number, their placement, and reads from every member."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Clusters with TLS, secrets that change while the cluster serves, and packets that are played again."""
+"""Clusters with TLS, secret rotation while serving, and replayed packets."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ async def test_members_with_certificates_form_a_cluster_and_serve(issue: Issue) 
 
 
 async def test_strangers_to_the_authority_are_refused_and_counted(issue: Issue) -> None:
-    """A plain client, one of another authority: each is told nothing, and counted."""
+    """Neither a client without TLS nor one with another certificate authority gets a response."""
     async with Node(ClusterConfig.local(tls=issue())) as node:
         for number, tls in enumerate((None, issue(trustme.CA())), start=1):
             async with MemberClient(node.address, tls=tls) as client:

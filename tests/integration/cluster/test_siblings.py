@@ -150,7 +150,7 @@ async def test_a_killed_worker_leaves_nothing_behind_for_long(folder: Path) -> N
 
 @pytest.mark.processes
 async def test_all_killed_at_once_begin_anew(folder: Path) -> None:
-    """What a crash of everything leaves stops nobody, and the next start cleans it up."""
+    """Files left by the crash block no worker, and the next start removes them."""
     async with workers(3) as team, workers(2) as successors:
         for worker in team:
             await worker.do("start", directory=str(folder))
@@ -226,7 +226,7 @@ async def test_a_worker_killed_while_it_starts_stops_nobody(folder: Path) -> Non
 async def test_two_that_began_apart_become_one(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without the lock two may begin a cluster each. They are asked for for ever, so they merge."""
+    """Without the lock, each may form its own cluster. Discovery keeps running, so the clusters merge."""
     monkeypatch.setattr(Register, "entries", lambda self: [])
     async with AsyncExitStack() as stack:
         nodes = [await stack.enter_async_context(Node(config(folder))) for _ in range(2)]

@@ -1,7 +1,7 @@
-"""Calls under way to a member that hangs: they go to whoever takes over, as soon as a table names it.
+"""Pending calls to a hung member go to the new owner as soon as a partition table names it.
 
-A process that hangs accepts connections and requests, and answers none. So nothing but the news of its death,
-or of another owner, ends the wait for it. Loads go round it sooner, see `test_loads.py`.
+A hung process accepts connections and requests but never responds. A caller therefore waits until it learns
+that the member is dead or the owner has changed. Loads bypass the member sooner; see `test_loads.py`.
 """
 
 from __future__ import annotations

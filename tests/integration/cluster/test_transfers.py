@@ -1,4 +1,4 @@
-"""Copies that are made again take a few transfers at a time."""
+"""Rebuilding replicas uses a limited number of concurrent transfers."""
 
 from __future__ import annotations
 

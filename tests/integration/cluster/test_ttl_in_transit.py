@@ -1,4 +1,4 @@
-"""Times to live on slow links: a copy never lives longer than what it was copied from."""
+"""Times to live on slow links: a replicated entry never expires later than the original."""
 
 from __future__ import annotations
 

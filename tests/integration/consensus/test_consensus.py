@@ -1,4 +1,4 @@
-"""Raft groups on nodes: they begin once, go on without the dead, and say so when they cannot."""
+"""Raft groups on nodes are created once, survive dead members, and report when they cannot proceed."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def test_three_members_found_one_group(cluster: TestCluster) -> None:
 
 @cluster_test("simulated", "sockets", size=3)
 async def test_a_group_is_founded_when_it_is_first_used(cluster: TestCluster) -> None:
-    """Whoever uses none sends no message for one; from any member the first use founds it."""
+    """An unused group causes no messages. The first use on any member creates it."""
     await cluster.sleep(3.0)
     assert [] == await uuids(cluster)
     for member in cluster.members:
@@ -114,13 +114,13 @@ async def test_five_members_have_five_voters(cluster: TestCluster) -> None:
 
 @consensus_test("simulated", "sockets", size=5)
 async def test_three_founders_get_two_more_voters(cluster: TestCluster) -> None:
-    """As soon as five members are there."""
+    """The group grows once the cluster has five members."""
     assert 5 == len(await voters_of(cluster, 5))
 
 
 @consensus_test("simulated", size=3)
 async def test_commands_go_on_when_the_leader_dies_and_count_once(cluster: TestCluster) -> None:
-    """What the dead leader applied and did not answer is repeated, and takes effect once."""
+    """The caller retries commands that the dead leader applied but did not answer."""
     caller = await cluster.add_member(data=False)
     leader = await leader_of(cluster)
     counter = Counter(cluster, caller.index)
@@ -436,16 +436,16 @@ async def damage_a_log(cluster: TestCluster) -> None:
 
 @pytest.mark.sim
 def test_a_damaged_log_is_forgotten_and_fetched_anew() -> None:
-    """As another replica: what the damaged one had promised is not known any more.
+    """The member returns as a new replica, because the promises of the damaged one are lost.
 
-    With this seed the store itself can be opened, and a record of the log cannot be read.
+    With this seed the store opens, but one record of the log is unreadable.
     """
     run_cluster(damage_a_log, consistent=AT_START, size=3, seed=1, data_dir="kept")
 
 
 @consensus_test("simulated", size=4)
 async def test_a_member_that_leaves_gives_its_session_back(cluster: TestCluster) -> None:
-    """What it held is free at once, not only when its session has run out; and it is told before."""
+    """The holder is notified first. Its locks are then free without waiting for the session to expire."""
     holder, other = Counter(cluster, 0), Counter(cluster, 1)
     lost: list[int] = []
     holder.group.on_session_lost(lost.append)

@@ -1,4 +1,4 @@
-"""Commands under cuts, kills and restarts: each takes effect once, or says that it may have."""
+"""Commands under cuts, kills and restarts: each takes effect once or is reported as indeterminate."""
 
 from __future__ import annotations
 

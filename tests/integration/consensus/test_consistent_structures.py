@@ -83,7 +83,7 @@ async def test_a_holder_that_is_cut_off_knows_before_the_next_one_holds(
 @pytest.mark.slow
 @consensus_test("simulated", size=3)
 async def test_a_member_that_leaves_gives_back_what_it_holds(cluster: TestCluster) -> None:
-    """At once: it closes its session, and says so to whoever holds something by it."""
+    """The member closes its session at once and notifies the session's holders."""
     holder = await leader_of(cluster)
     first = await acquire(cluster, holder)
     await cluster.remove_member(holder)

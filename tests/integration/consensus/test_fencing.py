@@ -1,4 +1,4 @@
-"""Locks whose holders stand still, die and are cut off, and what tokens are for (reliability 22 to 24)."""
+"""Fencing tokens when lock holders stall, die or are cut off (reliability 22 to 24)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ COMPACT = ConsistentConfig.local(
 
 
 class Store:
-    """What a lock protects: refuses a token that is lower than one it has seen."""
+    """The resource that a lock protects. It rejects a token that is lower than one it has seen."""
 
     def __init__(self) -> None:
         self.accepted: list[tuple[int, int]] = []

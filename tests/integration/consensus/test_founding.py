@@ -1,4 +1,4 @@
-"""Members that are torn apart while they found a group never make two of one name."""
+"""A split during the creation of a group never produces two groups with one name."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An operator gives up a group in memory that lost a majority of its logs."""
+"""An operator recovers from quorum loss in an in-memory group that lost a majority of its logs."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def lose(cluster: TestCluster) -> tuple[int, str]:
 
 @consensus_test("simulated", size=3)
 async def test_a_lost_group_is_given_up_and_an_empty_one_founded(cluster: TestCluster) -> None:
-    """All members use the new one; nobody hears of the old one again; a session of it counts for nothing."""
+    """All members use the new group. The old group never returns, and its sessions are invalid."""
     left, uuid = await lose(cluster)
     with pytest.raises(NoQuorumError, match="a majority of its logs is lost"):
         await Counter(cluster, left).get(timeout=1.0)

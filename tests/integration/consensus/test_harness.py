@@ -1,4 +1,4 @@
-"""The test cluster and what it can do to consensus: the rows C of docs/internals/consensus-rows.md."""
+"""Consensus controls of the test cluster: rows C of docs/internals/consensus-rows.md."""
 
 from __future__ import annotations
 

@@ -73,7 +73,7 @@ async def test_three_of_five_go_on_and_two_do_not(cluster: TestCluster) -> None:
 async def test_an_isolated_leader_steps_down_and_what_it_did_not_commit_is_gone(
     cluster: TestCluster,
 ) -> None:
-    """C12: within one election timeout; its caller is told that it may be lost."""
+    """C12: it steps down within one election timeout. The caller learns that the append may be lost."""
     leader = await cluster.wait_for_consensus()
     await append(cluster.member(leader), "before")
     cluster.isolate(leader)

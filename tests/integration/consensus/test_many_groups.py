@@ -1,4 +1,4 @@
-"""More than one group: names spread over them, each with its own leader; and two of one name that meet."""
+"""Several groups: distribution of names, separate leaders, and two groups with one name that meet."""
 
 from __future__ import annotations
 

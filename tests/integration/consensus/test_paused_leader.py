@@ -1,4 +1,4 @@
-"""A leader whose process is stopped (SIGSTOP): others lead, and it serves nothing old after that."""
+"""A paused leader (SIGSTOP) is replaced, and serves no stale data after it resumes."""
 
 from __future__ import annotations
 

@@ -162,7 +162,7 @@ async def test_a_replica_that_does_not_lead_names_the_leader(cluster: TestCluste
 async def test_an_append_without_a_majority_never_says_that_it_is_there(
     cluster: TestCluster,
 ) -> None:
-    """A7: the leader has it in its log, alone; the caller is told in time that it may be lost."""
+    """A7: only the leader's log has the entry. The caller gets `IndeterminateError` in time."""
     leader = await cluster.wait_for_consensus()
     member = cluster.member(leader)
     await append(member, "before")

@@ -21,7 +21,7 @@ USED: Final = {
     "events": ["events ok", "events created", "events updated", "events removed"],
     "behind": ["behind set ok", "behind get ok", "writes brought to the store"],
 }
-"""What each feature's load counts."""
+"""Names of the counters that each feature's load increments."""
 
 SCHEDULES: Final = sorted((Path(__file__).parent / "schedules").glob("*.faults"))
 

@@ -69,7 +69,7 @@ class Watch:
     victim: str = ""
     counts: dict[tuple[str, str, str], int] = field(default_factory=dict)
     coordinators: dict[Step, str] = field(default_factory=dict)
-    """Who made the tables when a step came, as its receiver saw it."""
+    """The coordinator at each step, in the view of the step's receiver."""
     killed: str = ""
 
     def arrived(self, connection: InboundConnection, body: bytes) -> bool:
@@ -157,7 +157,7 @@ async def _nothing(cluster: TestCluster) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """What happens, to how many members."""
+    """An action on a cluster, with the number of members and replicas."""
 
     act: Act
     size: int

@@ -155,7 +155,7 @@ def ends(lan: Lan) -> Iterator[Ends]:
 
 
 def test_a_cut_stops_one_direction_until_it_heals(lan: Lan, ends: Ends) -> None:
-    """What is cut is counted; the way back stays open."""
+    """Dropped packets are counted, and the reverse direction stays open."""
     lan.set_cuts([ends.addresses])
 
     assert (0, 1) == (ends.arrive(0, 1), ends.arrive(1, 0))

@@ -119,7 +119,7 @@ def toxic(kind: str, stream: str = "downstream", **attributes: float) -> Toxic:
 
 
 async def test_bytes_pass_in_both_directions_until_both_are_ended() -> None:
-    """A client that has no more to say still hears the answer."""
+    """A client that has closed its sending side still receives the response."""
     async with streams() as (proxy, client, echo):
         data = bytes(range(256)) * 8192
         await client.echo(data)
@@ -176,7 +176,7 @@ async def test_a_cut_stops_one_direction_and_loses_nothing(stream: str) -> None:
 
 
 async def test_a_cut_holds_the_end_too() -> None:
-    """Who is cut off does not hear that the other has gone."""
+    """A client that is cut off does not learn that the server has closed the connection."""
     async with streams() as (proxy, client, echo):
         proxy.add_toxic(toxic("cut"))
         echo.writers[0].transport.abort()

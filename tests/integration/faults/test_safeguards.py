@@ -1,4 +1,4 @@
-"""Safeguards that random faults seldom need: each is called for on purpose, inside simulated nodes."""
+"""Safeguards that random faults seldom reach, each triggered deliberately inside simulated nodes."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ async def test_a_write_that_everybody_forgot_ends_nevertheless(cluster: TestClus
     async def write() -> None:
         answer: Any = node._services.structures.dispatch(request)  # Any: here it has to be awaited
         for pending in node._services.replication.owned[partition].pending:
-            pending.waiting.clear()  # Whoever was asked: nothing is made of the answer.
+            pending.waiting.clear()  # Ignore the responses of all replicas.
         await answer
 
     with pytest.raises(IndeterminateError, match="in time"):
@@ -138,7 +138,7 @@ async def test_a_write_that_everybody_forgot_ends_nevertheless(cluster: TestClus
 
 @cluster_test("simulated", size=2, partition_count=8, operation_timeout=2.0)
 async def test_a_batch_that_everybody_forgot_ends_nevertheless(cluster: TestCluster) -> None:
-    """Each of its writes by itself, with the answer to whoever asked for them."""
+    """Each write times out separately, and the caller receives the outcomes."""
     partition, owner, _ = await _placed(cluster)
     node = node_of(cluster, owner)
     keys, values = [encode_key(number) for number in range(3)], [encode_value(2)] * 3
@@ -147,7 +147,7 @@ async def test_a_batch_that_everybody_forgot_ends_nevertheless(cluster: TestClus
     async def write() -> object:
         answer: Any = node._services.structures.dispatch(request)  # Any: here it has to be awaited
         for pending in node._services.replication.owned[partition].pending:
-            pending.waiting.clear()  # Whoever was asked: nothing is made of the answer.
+            pending.waiting.clear()  # Ignore the responses of all replicas.
         return await answer
 
     reply = await run_on(cluster, owner, write)
@@ -223,7 +223,7 @@ async def test_a_write_is_not_acknowledged_before_its_copy_has_it(cluster: TestC
 async def test_writes_go_on_when_a_copy_can_be_reached_by_others_only(
     cluster: TestCluster,
 ) -> None:
-    """The detector hears of the copy through a third member; the owner has it struck."""
+    """Indirect probes keep the backup's member alive, so the owner has the backup removed from the table."""
     _, owner, holder = await _placed(cluster)
     cluster.partition([owner], [holder])
 

@@ -1,4 +1,4 @@
-"""Members that register in a real etcd: found, forgotten when they die, and not held up when it is away."""
+"""Discovery through a real etcd: registration, removal of dead members, and etcd outages."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ async def test_without_etcd_nodes_start_and_find_each_other_later(etcd: Etcd) ->
 
 
 async def test_members_outlive_etcd_and_register_again(etcd: Etcd, tmp_path: Path) -> None:
-    """An etcd that comes back without its data is told again; what runs is not touched."""
+    """Members register again with an etcd that lost its data. The running cluster is unaffected."""
     async with node(etcd, lease=5) as first, node(etcd, lease=5) as second:
         await eventually(lambda: are_together([first, second]), within=30, what="one cluster")
         await etcd.kill()

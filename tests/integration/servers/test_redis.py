@@ -290,7 +290,7 @@ async def test_a_password_that_is_not_wanted_is_an_error(
 
 
 async def test_an_acl_without_info_will_do(own_server: RedisServer) -> None:
-    """Then tagged values are read carefully; a user who may not write is told so."""
+    """Tagged values are still readable. A user without write permission gets an error."""
     own_server.execute("ACL", "SETUSER", "app", "on", f">{SECRET}", "~*", "+@all", "-info")
     own_server.execute(
         "ACL", "SETUSER", "reader", "on", f">{SECRET}", "~*", "+@read", "+ping", "+info"
@@ -342,7 +342,7 @@ async def test_what_others_put_there_is_not_overwritten(
 async def test_other_applications_can_read_text_keys_and_numbers(
     shared: tuple[RedisCache[Any], RedisServer],
 ) -> None:
-    """As docs/redis_adapter.md says; other prefixes are not touched by clear."""
+    """Keys follow docs/redis_adapter.md, and `clear` leaves other prefixes alone."""
     cache, server = shared
     keys: dict[str | bytes | int, int] = {"ann": 1, b"ann": 2, 7: 3, "\x00i7": 4}
     await cache.set_many(keys)
@@ -582,7 +582,7 @@ async def test_a_load_that_is_given_up_is_taken_over_at_once(
 async def test_writes_of_other_processes_outdate_a_load(
     two: tuple[RedisCache[Any], RedisCache[Any]], write: str
 ) -> None:
-    """What it brings is returned, not stored."""
+    """The loaded value is returned but not stored."""
     one, other = two
     slow = Slow(Loaded("old", tags=("own",)))
     first = asyncio.ensure_future(one.get_or_set("k", slow))

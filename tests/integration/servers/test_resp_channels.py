@@ -23,7 +23,7 @@ def connect(cluster: TestCluster, number: int, protocol: int) -> Any:  # Any: re
 
 
 async def messages(listener: Any, count: int) -> list[tuple[bytes, ...]]:
-    """Return what a redis-py listener is told, acknowledgements aside."""
+    """Return the next `count` messages of a redis-py listener, without acknowledgements."""
     found: list[tuple[bytes, ...]] = []
     while len(found) < count:
         told = await listener.get_message(ignore_subscribe_messages=True, timeout=30)
@@ -87,7 +87,7 @@ async def test_clients_of_all_members_hear_each_other(cluster: TestCluster) -> N
 
 @cluster_test("sockets", size=2, resp_bind="127.0.0.1:0")
 async def test_python_hears_what_redis_clients_publish(cluster: TestCluster) -> None:
-    """As bytes, in order."""
+    """Messages arrive as bytes, in order."""
     client = connect(cluster, 0, 3)
     async with cluster.member(1).node.topic("news").subscribe() as heard:
         for number in range(50):

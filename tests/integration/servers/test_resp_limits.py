@@ -1,4 +1,4 @@
-"""What strangers and slow readers may do to the front door: limits, each with its result and its counter."""
+"""Limits of the RESP port against unauthenticated peers and slow readers, with effects and counters."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def close(clients: list[RawClient]) -> None:
 
 @cluster_test("sockets", size=1, resp_bind="127.0.0.1:0")
 async def test_a_thousand_idle_connections_do_not_hinder_the_next(cluster: TestCluster) -> None:
-    """They cost no task; the one after the limit is told so, and let in when others go."""
+    """Idle connections need no task. A client over the limit gets an error until others disconnect."""
     node = cluster.member(0).node
     limit = node.config.limits.resp_clients_max
     tasks = len(asyncio.all_tasks())
@@ -233,7 +233,7 @@ async def test_a_closed_node_lets_go_of_its_clients_and_its_port(cluster: TestCl
     "sockets", size=1, resp_bind="127.0.0.1:0", limits=LimitsConfig(client_read_timeout=0.2)
 )
 async def test_a_client_that_stops_reading_is_disconnected(cluster: TestCluster) -> None:
-    """Its replies do not stay in memory for ever."""
+    """Unread replies must not stay in memory indefinitely."""
     node = cluster.member(0).node
     (client,) = await open_clients(node, 1)
     await client.ask(b"SET", b"large", bytes(8 << 20))

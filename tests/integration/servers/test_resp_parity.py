@@ -1,4 +1,4 @@
-"""The same bytes to a redis-server and to members of a cluster: the same bytes come back."""
+"""Cluster members and a redis-server return identical bytes for identical requests."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ BROKEN: Final = (
     b"GET / HTTP/1.1\r\nHost: a\r\n\r\nPING\r\n",
     b"PING\r\n*-1\r\n*0\r\n\r\n\n  \r\nPING\n*x\r\nPING\r\n",
 )
-"""What ends a connection, and what comes before it is answered."""
+"""Inputs that close a connection. The server still answers the commands before them."""
 
 INLINE: Final = (
     b"ECHO plain\r\n",

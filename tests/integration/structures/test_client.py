@@ -1,4 +1,4 @@
-"""A client that is no member: the same maps, straight to owners, whatever becomes of the members."""
+"""A client outside the cluster uses the same maps, calls owners directly, and survives member failures."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ async def test_no_member_knows_of_a_client(cluster: TestCluster) -> None:
 
 @cluster_test(size=3)
 async def test_a_client_outlives_an_owner(cluster: TestCluster) -> None:
-    """What was acknowledged is read, and writes go on with the members that are left."""
+    """Acknowledged writes stay readable, and the remaining members accept new ones."""
     client = await cluster.client(operation_timeout=20.0)
     entries = client.map("m")
     await entries.set_many(dict.fromkeys(KEYS, "old"))
@@ -160,7 +160,7 @@ async def test_a_cluster_that_began_anew_is_followed(cluster: TestCluster) -> No
 
 @cluster_test("simulated", "sockets", size=1, secret="the right secret")
 async def test_a_stranger_is_refused(cluster: TestCluster) -> None:
-    """As a member would be: by the secret, and by the name of the cluster."""
+    """A client needs the right secret and cluster name, like a member."""
     with pytest.raises(JoinRefusedError, match="secret differs"):
         await cluster.client(secret="another secret")
     with pytest.raises(JoinRefusedError, match="cluster name differs"):
@@ -399,7 +399,7 @@ async def test_by_url_and_from_threads() -> None:
 
 @pytest.mark.sockets
 async def test_a_near_cache_that_cannot_be_had_is_an_error_of_the_first_call() -> None:
-    """Not a wait for ever."""
+    """The call fails instead of hanging."""
     config = ClusterConfig.local(read_quorum=2)
     async with Node(config) as node:
         opened = cache.open(f"client://{node.address}/users", near_cache=NearCache())

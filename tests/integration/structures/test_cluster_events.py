@@ -1,4 +1,4 @@
-"""What one member sees happen to the cluster."""
+"""Cluster events as one member observes them."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ async def test_a_split_that_healed_is_reported(cluster: TestCluster) -> None:
 
 @cluster_test("simulated", size=2)
 async def test_a_reader_that_is_slow_is_told_what_it_missed(cluster: TestCluster) -> None:
-    """The oldest go; memory is bounded. Whoever lets go of a reader leaves nothing behind."""
+    """A full queue drops its oldest events. An abandoned reader leaks nothing."""
     node = node_of(cluster, 0)
     with pytest.raises(ConfigError, match="queue_max=0"):
         node.events(queue_max=0)

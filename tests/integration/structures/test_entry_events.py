@@ -1,4 +1,4 @@
-"""Events of entries: in order per key, with gaps told, while owners come, go and die."""
+"""Entry events arrive in order per key, with gaps reported, while owners join, leave and die."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def gaps(listener: Listener) -> list[EventsMissed]:
 
 @cluster_test("simulated", size=3, replica_count=2)
 async def test_every_kind_of_event_is_heard_in_order(cluster: TestCluster) -> None:
-    """Whoever owns the key, whoever writes, whoever listens."""
+    """The order does not depend on which members own, write and listen."""
     listener = await listen(cluster, 0, events)
     writer = node_of(cluster, 1).map("users")
 
@@ -89,7 +89,7 @@ async def test_only_what_was_asked_for_is_heard(cluster: TestCluster) -> None:
 
 
 class Writer:
-    """Counts every key up through a member until it is told to stop."""
+    """Increments every key through one member until stopped."""
 
     def __init__(self, cluster: TestCluster, index: int) -> None:
         self.acknowledged: dict[str, int] = {}
@@ -192,7 +192,7 @@ async def test_a_member_that_comes_back_is_not_heard_from_its_beginning(
 
 @cluster_test("simulated", size=1)
 async def test_what_a_stalled_owner_hears_of_others_is_a_gap(cluster: TestCluster) -> None:
-    """Whoever owns the partition since may have told it already, and in another order."""
+    """The new owner may have sent these events already, in another order."""
     listener = await listen(cluster, 0, events)
     node = node_of(cluster, 0)
     users = node.map("users")
@@ -220,7 +220,7 @@ async def _sees_three(cluster: TestCluster, index: int) -> bool:
 
 @cluster_test("simulated", size=2, replica_count=1)
 async def test_a_reader_that_is_slow_is_told_how_many_it_missed(cluster: TestCluster) -> None:
-    """An owner remembers so many changes, whoever reads."""
+    """An owner keeps a bounded number of changes, regardless of its readers."""
     node = node_of(cluster, 0)
 
     async def scenario() -> tuple[int, int]:

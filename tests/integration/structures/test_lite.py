@@ -1,4 +1,4 @@
-"""Lite members (`data=False`): in the cluster like any other, with nothing in them."""
+"""Lite members (`data=False`) take part in the cluster but hold no data."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def coordinates(member: object) -> bool:
 
 @cluster_test("simulated", "sockets", size=0, operation_timeout=0.5)
 async def test_lite_members_alone_cannot_store(cluster: TestCluster) -> None:
-    """What is missing is said; the first member that holds data makes it good."""
+    """The error names the remedy. Operations succeed once a member that holds data joins."""
     lite = await cluster.add_member(data=False)
     await cluster.add_member(data=False)
     await cluster.wait_for_convergence(2)

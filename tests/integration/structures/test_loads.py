@@ -1,4 +1,4 @@
-"""`get_or_set` in a cluster: one load per key, whoever dies, and nothing old is stored."""
+"""`get_or_set` in a cluster: one load per key and no stale value stored, even when members die."""
 
 from __future__ import annotations
 
@@ -189,7 +189,7 @@ async def test_a_cut_off_loader_does_not_store(cluster: TestCluster) -> None:
 
 @cluster_test("simulated", size=3, partition_count=8)
 async def test_an_error_reaches_the_callers_of_all_members(cluster: TestCluster) -> None:
-    """As itself; it is not stored, and the next caller loads again."""
+    """The error keeps its type and arguments. It is not cached, so the next caller loads again."""
     _, owner, (first, second) = await _placed(cluster)
     failing = Loads(LookupError("gone", 7), released=False)
     callers = [_get(cluster, index, failing) for index in (first, second, owner) * 3]
@@ -289,7 +289,7 @@ async def test_a_version_that_was_merged_meanwhile_stays(cluster: TestCluster) -
 async def test_an_invalidation_on_any_member_beats_a_load_on_any_other(
     cluster: TestCluster,
 ) -> None:
-    """Known beforehand or named by the load itself; whoever asks afterwards does not get the old value."""
+    """A later caller does not get the old value, even if only the loader names the tag."""
     _, _, (first, second) = await _placed(cluster)
     old, new = Loads(Loaded("old", tags=("team",)), released=False), Loads("new")
     caller = _get(cluster, first, old)

@@ -1,4 +1,4 @@
-"""Locks in a cluster: one holder while the members reach each other, in turn, with numbers that only rise."""
+"""Cluster locks: one holder while members are connected, waiters in order, and rising fencing tokens."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ async def _waiting(cluster: TestCluster, index: int, count: int) -> None:
 
 @cluster_test("sockets", "simulated", size=3, partition_count=8)
 async def test_one_holds_it_and_numbers_rise(cluster: TestCluster) -> None:
-    """Through whichever member; who does not want to wait is told at once."""
+    """Any member can acquire the lock. With `wait=0`, a second caller fails at once."""
     callers = [Caller(cluster, n % 3, wait=0) for n in range(9)]
     tokens = []
     for number, caller in enumerate(callers):
@@ -270,7 +270,7 @@ async def test_the_order_of_waiting_survives_the_owner(cluster: TestCluster) -> 
 
 
 async def _placed_among(cluster: TestCluster) -> tuple[int, int, list[int]]:
-    """As `_placed`, when the first member may be gone."""
+    """Return the key's partition, its owner and the other members, even if member 0 is gone."""
     index = cluster.members[0].index
     partition = node_of(cluster, index).map("jobs").partition_of(KEY)
     owner = await cluster.owner_of(partition)
@@ -428,7 +428,7 @@ async def test_a_holder_that_stood_still_is_told(cluster: TestCluster) -> None:
 
 @cluster_test("simulated", size=3, partition_count=8)
 async def test_a_lock_moves_with_its_partition(cluster: TestCluster) -> None:
-    """Members come and leave; whoever holds it, holds it."""
+    """The holder keeps the lock while members join and leave."""
     _, owner, others = await _placed(cluster)
     holder = Caller(cluster, others[0], lease=600)
     await holder.acquire()
@@ -445,7 +445,7 @@ async def test_a_lock_moves_with_its_partition(cluster: TestCluster) -> None:
 
 @cluster_test("simulated", size=2, partition_count=8)
 async def test_each_side_of_a_split_gives_it_once_and_the_later_stays(cluster: TestCluster) -> None:
-    """An AP lock: only the token protects. After the heal the loser is told, and numbers rise on."""
+    """Only the token protects an AP lock. After the heal, the loser is notified and tokens keep rising."""
     cluster.partition([0], [1])
     await cluster.sleep(10)
     one, two = Caller(cluster, 0, lease=600), Caller(cluster, 1, lease=600)

@@ -1,4 +1,4 @@
-"""Near copies in a cluster: fresh enough whatever happens, and never older than this member's own writes."""
+"""Near caches in a cluster: staleness is bounded, and a member reads its own writes."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ async def test_a_reader_that_is_cut_off_stops_reading_its_copies(cluster: TestCl
 
 @cluster_test("simulated", size=3, partition_count=8)
 async def test_a_hand_over_is_told_before_it_is_complete(cluster: TestCluster) -> None:
-    """Whoever stops serving says so: from then on another member may take writes."""
+    """An owner announces that it stops serving, because another member may then accept writes."""
     partition, owner, (first, _) = await _placed(cluster)
     reader = Reader(cluster, first)
     assert 1 == await reader.hits()
@@ -199,7 +199,7 @@ async def test_an_owner_that_was_stalled_confirms_nothing(cluster: TestCluster) 
 
 @cluster_test("simulated", size=2, partition_count=8, member_quorum=2)
 async def test_an_owner_below_the_member_quorum_confirms_nothing(cluster: TestCluster) -> None:
-    """As it serves no reads."""
+    """Such an owner serves no reads either."""
     partition, owner, _ = await _placed(cluster)
     near = _owner_side(cluster, owner)
     node_of(cluster, owner)._services.replication.set_quorum(reached=False)

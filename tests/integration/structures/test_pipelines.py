@@ -1,4 +1,4 @@
-"""Many operations at a time: one message per member, an outcome for each."""
+"""Pipelines send one message per member and return an outcome for each operation."""
 
 from __future__ import annotations
 
@@ -152,7 +152,7 @@ async def test_a_block_that_raises_sends_nothing(cluster: TestCluster) -> None:
 @pytest.mark.slow
 @cluster_test("simulated", size=4, replica_count=2)
 async def test_a_pipeline_goes_on_when_an_owner_dies(cluster: TestCluster) -> None:
-    """What its batch did not do is done alone, once, in order."""
+    """Operations that the batch left undone are retried individually, once each and in order."""
     await cluster.member(0).map("users").set_many(dict.fromkeys(KEYS, 0))
     await cluster.kill(3)
 
@@ -223,7 +223,7 @@ async def test_nothing_follows_an_operation_that_may_yet_arrive(cluster: TestClu
 
 @cluster_test("simulated", size=2, limits=SMALL_FRAMES)
 async def test_a_pipeline_may_have_more_bytes_than_a_message(cluster: TestCluster) -> None:
-    """What does not fit goes alone."""
+    """Operations that do not fit into the batch are sent individually."""
     values = [bytes([number]) * 8000 for number in range(20)]
     key = key_of(cluster, 1)
 

@@ -1,4 +1,4 @@
-"""Policies of maps in a cluster: the same whoever writes, reads that nobody is told of, owners that die."""
+"""Map policies in a cluster: writes from any member, unreplicated reads, and owners that die."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ async def test_persist_is_stronger_than_the_maps_time_to_live(cluster: TestClust
 
 @cluster_test("simulated", size=3, partition_count=8, maps=MAPS)
 async def test_what_is_read_stays_and_what_is_not_ends_on_every_copy(cluster: TestCluster) -> None:
-    """Read by any member, one by one or many at a time; no read is told to another copy."""
+    """Single and batched reads on any member count as use. Reads are not replicated."""
     sessions = [cluster.member(index).map("session:web") for index in range(3)]
     await sessions[0].set_many(dict.fromkeys(["one", "many", "idle"], 1))
     sent = sum([(await m.inspect("stats"))["replication.writes"] for m in cluster.members])
@@ -182,7 +182,7 @@ async def test_lru_keeps_what_is_read(cluster: TestCluster) -> None:
 async def test_a_hundred_thousand_ends_free_their_memory_within_two_seconds(
     cluster: TestCluster,
 ) -> None:
-    """What stays is that they ended, for `tombstone_lifetime`; the map counts them."""
+    """Only tombstones remain, for `tombstone_lifetime`. The map counts the expiries."""
     node = node_of(cluster, 0)
     users = cluster.member(0).map("users")
     started_at = cluster.now()

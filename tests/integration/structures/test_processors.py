@@ -1,4 +1,4 @@
-"""Writes that depend on what is there, and functions that run next to the data."""
+"""Conditional writes and entry processors."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def _node(cluster: TestCluster, index: int) -> Node:
 
 @cluster_test(size=3, replica_count=2)
 async def test_a_set_may_have_a_condition(cluster: TestCluster) -> None:
-    """Whoever asks: the key's owner decides."""
+    """The key's owner checks the condition for callers on any member."""
     for number, key in enumerate(KEYS):
         users = cluster.member(number % 3).map("users")
         assert not await users.set(key, "no", if_present=True)
@@ -175,7 +175,7 @@ async def test_values_are_compared_with_their_types(cluster: TestCluster) -> Non
 
 @cluster_test(size=3, replica_count=2)
 async def test_get_and_set_returns_what_was_there(cluster: TestCluster) -> None:
-    """Of many exchanges each value comes back once."""
+    """A series of exchanges returns each previous value once."""
     handles = [cluster.member(number % 3).map("users") for number in range(30)]
     seen = [await users.get_and_set("k", number) for number, users in enumerate(handles)]
 

@@ -1,4 +1,4 @@
-"""Scans and queries in a cluster: each entry that stays is given exactly once, whatever moves or dies."""
+"""Scans and queries return each remaining entry exactly once, despite migrations and crashes."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ async def test_a_scan_does_no_quadratic_work(cluster: TestCluster) -> None:
 
 @cluster_test("simulated", size=3, partition_count=4)
 async def test_items_of_large_partitions_survive_moves_and_deaths(cluster: TestCluster) -> None:
-    """The order is made anew where a partition came to; keys that stay come once."""
+    """A partition's new owner rebuilds the key order. Keys that stay are returned once."""
     people = await fill(cluster, 4 * SMALL)
     users = users_on(cluster, 0)
 
@@ -270,7 +270,7 @@ async def test_queries_see_what_a_merge_brought(cluster: TestCluster) -> None:
 
 @cluster_test("simulated", size=1, partition_count=1, limits=LimitsConfig(memory_bytes_max=100_000))
 async def test_evicted_entries_leave_and_locks_stay(cluster: TestCluster) -> None:
-    """The memory of indexes counts, and nothing of the library's own makes room."""
+    """Indexes count towards the memory limit, and the library's own entries are never evicted."""
     users = users_on(cluster, 0)
     lock = users.lock("job", lease=600)
     await run_on(cluster, 0, lock.acquire)

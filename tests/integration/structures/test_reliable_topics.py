@@ -21,7 +21,7 @@ from tests.integration.listening import Listener, listen
 
 TOPIC = "orders"
 SEGMENT_DIGITS = 24
-"""Of a message's id: which owner's segment it stands in."""
+"""Number of digits in a message id that identify the owner's segment."""
 
 PUBLISH_INTERVAL = 0.01
 """Virtual seconds between two messages of a publisher."""
@@ -54,7 +54,7 @@ async def publish(cluster: TestCluster, index: int, *values: Any, **options: Any
 
 
 async def owner_of(cluster: TestCluster) -> int:
-    """Who owns the topic."""
+    """Return the index of the member that owns the topic."""
     index = cluster.members[0].index
     return await cluster.owner_of(topic_of(node_of(cluster, index)).partition)
 
@@ -68,7 +68,7 @@ def held(cluster: TestCluster, index: int) -> int:
 
 
 class Publisher:
-    """Publishes numbers through a member until it is told to stop; remembers what was acknowledged."""
+    """Publishes numbers through one member until stopped, and records the acknowledged ones."""
 
     def __init__(self, cluster: TestCluster, index: int) -> None:
         self.acknowledged: list[Any] = []

@@ -1,4 +1,4 @@
-"""Stores behind maps: what is acknowledged reaches them, in order; what they refuse is nowhere."""
+"""Map stores receive acknowledged writes in order. A write that the store rejects is applied nowhere."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ async def _flushed(cluster: TestCluster, within: float = 30.0) -> None:
 
 @cluster_test("simulated", partition_count=8, **through())
 async def test_an_absent_key_is_loaded_once_for_all_who_ask(cluster: TestCluster) -> None:
-    """On its owner, whoever asks; it is kept on every copy."""
+    """The owner loads the key for callers on all members, and every replica stores it."""
     rows = _fresh(cluster)
     rows.rows["ada"], rows.before = 36, 0.2
     users = [cluster.member(index).map("users") for index in range(3)]
@@ -90,7 +90,7 @@ async def test_an_absent_key_is_loaded_once_for_all_who_ask(cluster: TestCluster
 
 @cluster_test("simulated", partition_count=8, **through())
 async def test_many_absent_keys_are_one_load_for_each_owner(cluster: TestCluster) -> None:
-    """What is present is not asked for, and what the store lacks is not kept."""
+    """Present keys are not loaded, and keys that the store lacks are not cached."""
     rows = _fresh(cluster)
     rows.rows.update({f"key{n}": n for n in range(50)})
     users = cluster.member(0).map("users")
@@ -134,7 +134,7 @@ async def test_a_store_that_fails_is_an_error_not_a_miss(cluster: TestCluster) -
 
 @cluster_test("simulated", partition_count=8, **through())
 async def test_a_row_is_loaded_once_also_in_place_of_what_ended(cluster: TestCluster) -> None:
-    """What ended and what was loaded before give way; the entry says when it was loaded."""
+    """A load replaces an expired entry, written or loaded. The new entry has the time of the load."""
     rows, users = _fresh(cluster), cluster.member(0).map("users")
     await users.set("ada", 1, ttl=1.0)
     loaded = []
@@ -154,7 +154,6 @@ async def test_a_row_is_loaded_once_also_in_place_of_what_ended(cluster: TestClu
 
 @cluster_test("simulated", partition_count=8, **through())
 async def test_a_write_during_a_load_wins(cluster: TestCluster) -> None:
-    """What was loaded before is not put over it."""
     rows = _fresh(cluster)
     rows.rows["ada"], rows.before = 1, 0.3
     reading = asyncio.ensure_future(cluster.member(0).map("users").get("ada"))
@@ -189,7 +188,7 @@ async def test_an_acknowledged_write_is_in_the_store(cluster: TestCluster) -> No
 
 @cluster_test("simulated", partition_count=8, **through())
 async def test_what_the_store_refuses_is_not_applied_anywhere(cluster: TestCluster) -> None:
-    """`StoreError`, a `RejectedError`; whoever calls, also in a batch."""
+    """Callers on every member get `StoreError`, a `RejectedError`, for single and batched writes."""
     rows = _fresh(cluster)
     users = cluster.member(0).map("users")
     await users.set("ada", 1)
@@ -214,11 +213,11 @@ async def test_what_the_store_refuses_is_not_applied_anywhere(cluster: TestClust
 async def test_a_store_that_does_not_answer_leaves_the_key_to_the_next_load(
     cluster: TestCluster,
 ) -> None:
-    """The write may be there or not: memory does not say the old thing for ever."""
+    """The store may have the write, so the cache must not keep serving the old value."""
     rows = _fresh(cluster)
     users = cluster.member(0).map("users")
     await users.set("ada", 1)
-    rows.after = 60.0  # It has the write, and nobody hears of it.
+    rows.after = 60.0  # The store applies the write but responds too late.
 
     with pytest.raises(IndeterminateError):
         await users.set("ada", 2)
@@ -385,7 +384,7 @@ async def test_a_write_whose_caller_gave_up_is_finished(cluster: TestCluster) ->
 async def test_what_the_store_refused_does_not_appear_when_its_owner_dies(
     cluster: TestCluster,
 ) -> None:
-    """The copies know no intent any more when the caller hears of it."""
+    """The replicas have discarded the intent by the time the caller gets the error."""
     rows = _fresh(cluster)
     owner = await _owner(cluster, "ada")
     users = node_of(cluster, (owner + 1) % 3).map("users")
@@ -544,7 +543,7 @@ async def test_writes_of_a_key_become_one_and_are_gathered(cluster: TestCluster)
 
 @cluster_test("simulated", partition_count=8, **behind())
 async def test_clear_reaches_the_store_and_an_invalidation_does_not(cluster: TestCluster) -> None:
-    """What is invalid is loaded again."""
+    """An invalidated entry is loaded again."""
     rows, users = _fresh(cluster), node_of(cluster, 0).map("users")
     await run_on(cluster, 0, partial(users.set, "ada", 1, tags=["team"]))
     await _flushed(cluster)

@@ -1,4 +1,4 @@
-"""Topics at most once, between members that come, go and die."""
+"""At-most-once topics while members join, leave and die."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ VALUES = [1, "two", b"three", None, {"four": [4.0]}]
 
 @cluster_test("simulated", size=3)
 async def test_a_message_reaches_every_subscriber_once_and_in_order(cluster: TestCluster) -> None:
-    """Whoever publishes, wherever they listen; the count is that of subscribers."""
+    """Publisher and subscribers may be on any member. `publish` returns the number of subscribers."""
     listeners = [await listen(cluster, index, news) for index in (0, 1, 1)]
 
     assert [3] * len(VALUES) == await publish(cluster, 2, *VALUES)
@@ -158,7 +158,7 @@ async def test_a_subscriber_that_does_not_read_is_told_what_it_missed(cluster: T
 
 @cluster_test("simulated", size=2)
 async def test_a_member_that_joins_is_heard_and_hears(cluster: TestCluster) -> None:
-    """It is told who has subscribers, and sends everything until then."""
+    """The new member sends to all members until it learns which ones have subscribers."""
     listener = await listen(cluster, 0, news)
     await cluster.add_member()
 

@@ -1,4 +1,4 @@
-"""Connections to a server that answers when it is told to."""
+"""Connections to a fake server whose responses the test releases."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ async def test_calls_share_a_few_connections(slow: tuple[Slow, Place]) -> None:
 async def test_a_caller_who_leaves_keeps_his_place_until_the_answer_comes(
     slow: tuple[Slow, Place],
 ) -> None:
-    """Those who leave early do not make room for more than `in_flight_max`."""
+    """Cancelled calls still count towards `in_flight_max`."""
     served, place = slow
     server = Server(place, Access(in_flight_max=1))
     first = asyncio.ensure_future(server.call((("ECHO", "first"),), in_time()))

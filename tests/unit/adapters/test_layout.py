@@ -1,4 +1,4 @@
-"""What keys and values are called on a server. Source: the docstring of cache/adapters/layout.py."""
+"""The encoding of keys and values on a server. Source: the docstring of cache/adapters/layout.py."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ class Json:
 
 
 def test_what_a_serializer_makes_may_begin_with_anything() -> None:
-    """Digits too; who has no serializer is told."""
+    """The bytes may even begin with digits. A reader without the serializer gets `CodecError`."""
     values = Values(Json(), "m")
     encoded = values.encode("7", ["t"])
 

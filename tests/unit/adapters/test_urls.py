@@ -1,4 +1,4 @@
-"""URLs of caches on servers, and what is said about those that are none."""
+"""URLs of caches on servers, and the errors for invalid ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members go by one time, whatever the wall clock of one of them says."""
+"""Members use one agreed time, even if one member's wall clock is wrong."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_a_wall_clock_that_jumps_does_not_change_the_time(jump: float) -> None:
 
 
 def test_a_clock_that_is_right_is_gone_by() -> None:
-    """What was set right by a little, as NTP does, is followed."""
+    """The agreed clock follows small corrections, such as those of NTP."""
     machine = Machine()
     clock = AgreedClock(machine)
     machine.jump(TOLERANCE)

@@ -260,7 +260,6 @@ def test_presets_differ_in_patience() -> None:
 
 
 def test_override_wins_over_the_preset() -> None:
-    """What a preset sets can be set otherwise."""
     assert ClusterConfig.local(join_timeout=1.5).join_timeout == 1.5
 
 

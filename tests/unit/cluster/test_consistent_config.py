@@ -86,7 +86,7 @@ def test_each_preset_of_a_node_has_its_own_of_groups() -> None:
 
 
 def test_what_is_given_wins_over_the_preset() -> None:
-    """Of the node, and of the groups."""
+    """This holds for the presets of both the node and the groups."""
     given = ConsistentConfig.local(expected_size=1, replace_after=7.0)
 
     assert given is ClusterConfig.wan(consistent=given).consistent

@@ -1,4 +1,4 @@
-"""A member's folder: a name chosen once, a store of its own, and refusals that say what to do."""
+"""A member's data directory: a permanent name, its own store, and errors that name the remedy."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_a_name_that_came_meanwhile_stays(tmp_path: Path) -> None:
 
 
 def test_those_who_begin_at_once_agree_on_one_name(tmp_path: Path) -> None:
-    """Whoever it is whose name is linked first."""
+    """The first name to be linked wins."""
     found: list[str] = []
     barrier = threading.Barrier(8)
 
@@ -94,7 +94,7 @@ def test_a_damaged_name_is_refused(tmp_path: Path, content: bytes) -> None:
 
 
 async def test_no_name_is_chosen_beside_the_data_of_a_named_member(tmp_path: Path) -> None:
-    """It would not fit the store, for ever."""
+    """A new name would never match the store."""
     storage = SqliteStorage(str(tmp_path), IDENTITY)
     await storage.open()
     await storage.close()
@@ -225,7 +225,7 @@ def test_a_second_process_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 async def test_a_node_that_is_refused_its_folder_listens_nowhere(tmp_path: Path) -> None:
-    """One of two with one folder: nobody hears of it, and the other one is not disturbed."""
+    """The second node on a folder never announces itself, and the first node is unaffected."""
     config = ClusterConfig.local(name="a", data_dir=str(tmp_path))
     async with Node(config) as first:
         second = Node(config)

@@ -138,7 +138,7 @@ async def test_many_wakes_are_one_run() -> None:
 
 
 async def test_flush_runs_at_once() -> None:
-    """What the machine wants done now is done before `flush` returns."""
+    """The machine's outputs are performed before `flush` returns."""
     rig = Rig()
     rig.driver.post("one")
 
@@ -225,7 +225,7 @@ async def test_stall_is_what_exceeds_the_threshold(late: float, stalls: list[flo
 
 
 async def test_after_a_stall_the_sockets_are_read_before_the_tick() -> None:
-    """What arrived meanwhile is still in the sockets: two turns pass before others are judged."""
+    """Packets from the stall are still in the sockets, so failure detection waits two loop iterations."""
     rig = Rig()
     rig.machine.deadline = 90.0
     rig.driver.flush()

@@ -1,4 +1,4 @@
-"""A queue that never grows."""
+"""`Feed`, a bounded queue."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ async def test_items_come_in_order() -> None:
 
 
 async def test_the_oldest_go_and_the_reader_is_told_how_many() -> None:
-    """The number stands where the gap is, and is told once."""
+    """The count is reported once, at the position of the gap."""
     feed: Feed[int] = Feed(count_max=2)
     for item in range(5):
         feed.push(item)

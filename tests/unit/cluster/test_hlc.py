@@ -66,7 +66,7 @@ def test_a_stamp_takes_no_more_memory_than_its_number_needs(wall: float) -> None
 
 @given(st.lists(st.tuples(WALLS, st.integers(-5, 2**63))))
 def test_a_stamp_is_later_than_all_that_were_believed(steps: list[tuple[float, int]]) -> None:
-    """What was read here is never later than what is written here next."""
+    """A write on this member is later than every version that it has read."""
     clock = HybridClock()
     latest = -1
 

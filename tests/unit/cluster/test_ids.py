@@ -1,4 +1,4 @@
-"""Identities: lives of members, addresses."""
+"""Ids of member instances, and addresses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Policies of maps: which one holds, and what is refused."""
+"""Map policies: matching and validation."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_the_exact_name_wins_and_what_it_leaves_open_comes_from_the_longest_patt
 
 
 def test_a_map_without_a_policy_has_no_bounds_and_keeps_no_books() -> None:
-    """What it costs is what it cost without policies."""
+    """Policies of other maps add no cost to this map."""
     rules = Policies({"session:*": MapPolicy(max_idle=60)}).of("users")
 
     assert rules.is_plain
@@ -45,7 +45,7 @@ def test_a_time_to_live_alone_keeps_no_books() -> None:
 
 
 def test_patterns_do_not_match_the_maps_of_the_library() -> None:
-    """Writes that wait for a store must not end, nor make room."""
+    """Writes that wait for a store must not expire or be evicted."""
     rules = Policies({"*": MapPolicy(ttl=1, max_idle=1, max_entries=1)}).of(f"{QUEUE}users")
 
     assert rules.is_queue

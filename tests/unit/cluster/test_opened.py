@@ -72,7 +72,7 @@ async def test_open_it_costs_nothing() -> None:
 
 @pytest.mark.slow
 async def test_a_start_that_fails_is_tried_again() -> None:
-    """Everybody who waits is told; the next call is another try."""
+    """Every waiting caller gets the error, and the next call retries."""
     with socket.create_server(("127.0.0.1", 0)) as server:  # No member of a cluster.
         cache = make(bind=format_address(*server.getsockname()), join_timeout=0.2)
 

@@ -101,7 +101,7 @@ async def test_cancelled_task_is_not_a_failure() -> None:
 
 
 async def test_task_may_close_its_own_scope() -> None:
-    """A node that is told to stop by one of its tasks does not wait for that task."""
+    """A node that one of its own tasks stops does not wait for that task."""
     scope, ended = Scope("node"), list[str]()
     scope.spawn(_for_ever(ended, "other"), name="other")
 

@@ -1,4 +1,4 @@
-"""`StoreConfig` and `MapStore`: what is refused, and how one form of a method is made of the other."""
+"""Validation of `StoreConfig`, and how `MapStore` derives single and batch methods from each other."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Reader(MapStore):
 
 @pytest.mark.parametrize("store", [Single(), Many()], ids=["single", "many"])
 async def test_each_form_is_made_of_the_other(store: Single | Many) -> None:
-    """What an application does not write is there all the same."""
+    """A store implements the single or the batch methods, and inherits the others."""
     assert {"a": 1, "b": 2} == await store.load_many(["a", "b", "c"])
     assert (1, None) == (await store.load("a"), await store.load("c"))
     await store.store_many({"c": 3, "d": 4}, {"c": 30, "d": 40})

@@ -1,4 +1,4 @@
-"""What only one process of a host can have is taken over when that process ends."""
+"""Another process of the host takes over an exclusive resource when its holder exits."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_one_has_it_and_another_takes_over() -> None:
-    """Of those that wait one gets it, and the others go on waiting."""
+    """One waiter gets the port, and the others keep waiting."""
     port = Port()
     first, second, third = (port.taken_by(name) for name in ("a", "b", "c"))
 

@@ -1,4 +1,4 @@
-"""What the tests of the decorator share: a source that is slow on demand, and caches that fail."""
+"""Helpers of the decorator tests: a source that is slow on demand, and caches that fail."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def turns(count: int = 8) -> None:
 
 
 class Source:
-    """What decorated functions read from: counts its reads, and can wait, fail and change."""
+    """The data source of decorated functions. It counts reads, and can wait, fail and change."""
 
     def __init__(self) -> None:
         self.read_count = 0

@@ -160,7 +160,7 @@ def test_a_stale_value_is_given_while_a_thread_reloads(here: World) -> None:
 
 
 def test_a_failing_reload_rests(here: World) -> None:
-    """As over an async cache."""
+    """After a failed reload, the next one is delayed, as with an async cache."""
     read = here.reading(ttl=10, stale=100, stale_if_error=200)
     read()
     here.cache.clock.now += 11
@@ -207,8 +207,6 @@ def test_a_failing_cache_is_gone_without(here: World) -> None:
 
 
 def test_methods_bind(here: World) -> None:
-    """As over an async cache."""
-
     class Users:
         @cached(here.cache)
         def load(self, name: str) -> str:
@@ -242,7 +240,7 @@ def test_a_cache_that_blocks_bounds_its_waits_itself(here: World) -> None:
 def test_a_forked_child_has_threads_of_its_own(
     here: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Those of its parent are not there: a reload would wait for them for ever."""
+    """The parent's threads do not exist in the child, so a reload that used them would hang."""
     read = here.reading(ttl=10, stale=100)
     read()
     here.cache.clock.now += 11

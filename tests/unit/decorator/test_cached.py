@@ -309,7 +309,7 @@ async def test_a_sync_function_that_raises_stop_iteration_ends_the_wait(here: Wo
 
 
 async def test_a_sync_function_may_return_an_awaitable(here: World) -> None:
-    """As one that some other decorator made does."""
+    """Other decorators produce such functions."""
 
     @cached(here.cache, key="hidden:{name}")
     def hidden(name: str) -> Any:

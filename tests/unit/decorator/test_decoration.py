@@ -1,4 +1,4 @@
-"""What may be decorated and with what, and what comes out: names, loops, kinds of cache."""
+"""Decoration: valid functions and options, preserved names, event loops and kinds of cache."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def here() -> AsyncIterator[World]:
 
 
 def test_generators_are_refused_with_the_remedy() -> None:
-    """What they yield could be read once only."""
+    """A cached generator could be consumed only once."""
 
     def numbers() -> Iterator[int]:
         yield 1
@@ -88,7 +88,7 @@ BAD_OPTIONS: list[tuple[CachedOptions, str]] = [
 
 @pytest.mark.parametrize(("options", "name"), BAD_OPTIONS, ids=str)
 def test_a_bad_option_is_named_at_decoration(options: CachedOptions, name: str) -> None:
-    """What is missing or out of range."""
+    """The error names the option that is missing or out of range."""
     with pytest.raises(ConfigError, match=f"^{name}"):
         cached(NullCache(), **options)
 

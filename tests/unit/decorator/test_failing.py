@@ -1,4 +1,4 @@
-"""A cache that fails, rejects or does not answer: the function works on."""
+"""A decorated function keeps working when its cache fails, rejects or does not respond."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keys and tags: which calls are one call, and which arguments make no key."""
+"""Keys and tags: which calls share a key, and which arguments cannot form one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decorated functions in classes: what binds, and what of it is in the key."""
+"""Decorated methods: binding, and the parts of `self` that enter the key."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ async def test_self_is_not_part_of_a_default_key() -> None:
 
 
 async def test_a_template_may_ask_for_parts_of_self() -> None:
-    """What tells instances apart."""
+    """Attributes of `self` give instances separate keys."""
     first, second = Users("a"), Users("b")
 
     assert [await first.by_tenant("x"), await second.by_tenant("x")] == ["a/x", "b/x"]

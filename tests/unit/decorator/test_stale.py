@@ -1,4 +1,4 @@
-"""Values past their time: served stale, reloaded in the background, early, or kept for bad times."""
+"""Stale values: serving them, background and early reloads, and the fallback after errors."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ async def test_a_reload_to_nothing_removes_the_stale_value(here: World) -> None:
 
 
 async def test_a_none_with_its_own_ttl_is_not_given_stale(here: World) -> None:
-    """What was not there a while ago may be there now: the caller waits for the answer."""
+    """The missing value may exist by now, so the caller waits for the load."""
     here.source.answer = lambda name: None
     read = reading(here, ttl="1m", stale="1h", none_ttl=5)
     await read()
@@ -298,7 +298,7 @@ async def test_a_spare_value_serves_also_when_the_cache_fails(here: World) -> No
 
 
 class Dice(Random):
-    """Throws what it is told."""
+    """A random generator that returns the value of `throw`."""
 
     throw = 0.0
 

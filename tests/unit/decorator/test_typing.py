@@ -1,4 +1,4 @@
-"""What type checkers see. The assertions are checked by mypy (`./task check`), not at run time.
+"""Static types of the decorator. mypy (`./task check`) checks these assertions, not the test run.
 
 A line that must not pass has a `type: ignore`: mypy reports one that is not needed.
 """

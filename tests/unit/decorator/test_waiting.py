@@ -1,4 +1,4 @@
-"""`within`: what is awaited sees the same as without it, apart from the limit."""
+"""`within` adds a time limit and is otherwise invisible to the awaited code."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `LocalCache` adds to the contract: time by turns, the sync path, bounds, copies, its end."""
+"""`LocalCache` beyond the contract: clock reads, the sync path, limits, copied values and closing."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ POLICY_NAMES: list[PolicyName] = ["s3fifo", "lru", "wtinylfu"]
 
 
 async def test_the_clock_is_read_once_per_turn() -> None:
-    """What happens in one turn of the loop happens at one instant."""
+    """All operations in one iteration of the event loop see the same time."""
     clock = ManualClock()
     async with LocalCache[int](clock=clock) as cache:
         await cache.set("k", 1, ttl=5)
@@ -212,7 +212,7 @@ async def test_a_closed_cache_refuses(make: Any) -> None:  # Any: two classes, o
 
 @pytest.mark.parametrize("make", [LocalCache, NullCache])
 async def test_closing_ends_loads(make: Any) -> None:  # Any: as above
-    """Who waits for one gets ClosedError; the load has ended when `close` returns."""
+    """A waiting caller gets `ClosedError`, and the load has ended when `close` returns."""
     cache, ended = make(), asyncio.Event()
 
     async def load() -> int:

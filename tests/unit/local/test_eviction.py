@@ -23,7 +23,7 @@ from cache.local.eviction import (
 
 
 def add(policy: Policy, key: Key) -> None:
-    """As the store does."""
+    """Add `key` to the policy as the store does."""
     policy.entries[key] = (None, 0.0, 0, 0, False)
     policy.added(key)
 

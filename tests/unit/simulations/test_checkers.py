@@ -1,4 +1,4 @@
-"""Each check accepts what is promised and finds what is not."""
+"""Each checker accepts valid histories and reports violations."""
 
 from __future__ import annotations
 

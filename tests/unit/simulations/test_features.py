@@ -1,4 +1,4 @@
-"""The checks of the features' loads find what they are for, and nothing else."""
+"""The checks of the feature loads report real violations and no false ones."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_two_holders_at_once_are_found() -> None:
 
 
 def test_two_holders_are_excused_by_a_split_a_pause_or_a_loss() -> None:
-    """As the card says; but once a split has healed, one of the two is told."""
+    """The lock's guarantees allow these cases, but one holder must be notified after a split heals."""
     split = History(divided=[Span(0.4, 0.7)])
     paused = History(stalls=[(0, Span(0.3, 0.65))])
     other_paused = History(stalls=[(1, Span(0.3, 0.65))])
@@ -149,7 +149,7 @@ def test_messages_that_are_lost_doubled_disordered_or_made_up_are_found(
 
 
 def test_what_was_overwritten_must_be_told() -> None:
-    """As many as are missing; of a topic with room for all none is."""
+    """The reported gap must cover the missing messages. A topic that can hold them all has no gap."""
     assert complaints(messages(2, missed=2), SMALL) == 0
     assert complaints(messages(2, missed=1), SMALL) == 1
     assert complaints(messages(2, missed=2), ROOMY) == 1
@@ -166,7 +166,7 @@ def test_a_refused_message_must_not_come() -> None:
 
 
 def test_a_split_excuses_the_order_of_two_owners_only() -> None:
-    """What one owner took stays in order."""
+    """The messages of one owner stay in order."""
     split = History(divided=[Span(0.0, 9.0)])
     two_owners = [*messages(1, 2), Message(("p", 0), f"{1:024}0", 0)]
 
@@ -175,7 +175,7 @@ def test_a_split_excuses_the_order_of_two_owners_only() -> None:
 
 
 def test_two_readers_have_one_order() -> None:
-    """Of what both were given."""
+    """The check compares only messages that both readers received."""
     one, other = Reader("a", ROOMY, messages(0, 1, 2)), Reader("b", ROOMY, messages(2, 0))
 
     assert len(check_one_order([one, other])) == 1
@@ -188,7 +188,7 @@ WRITTEN = [Written("k", value, value, value + 0.5, OK) for value in (1, 2, 3)]
 
 
 def heard(*events: str | int, history: History | None = None) -> list[str]:
-    """What is wrong with such events: kinds without a key, or kind and value in turn."""
+    """Return the violations in `events`, each of which is a keyless kind, or a kind and then a value."""
     told: list[Heard] = []
     pending = ""
     for number, event in enumerate(events):
@@ -241,7 +241,7 @@ def test_events_that_are_left_out_doubled_or_do_not_fit_are_found(
 
 
 def test_a_split_excuses_events() -> None:
-    """Each side hears its own owners."""
+    """Each side receives events from its own owners."""
     assert heard("created", 1, "updated", 3, history=History(divided=[Span(0.0, 9.0)])) == []
 
 
@@ -289,7 +289,7 @@ def test_an_increment_of_a_crowd_counts_once() -> None:
 
 
 def test_the_only_caller_that_adds_a_key_is_the_first() -> None:
-    """Whoever is told otherwise was answered by what became of its own first attempt."""
+    """A result of False means that a retry collided with the caller's own first attempt."""
     added, refused = Call("a", Outcome.OK, True), Call("b", Outcome.OK, False)
     failed = Call("c", Outcome.FAIL)
 

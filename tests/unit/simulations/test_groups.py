@@ -1,4 +1,4 @@
-"""What the campaign of groups holds against members, on observations made by hand."""
+"""The checks of the groups campaign, on hand-written observations."""
 
 from __future__ import annotations
 

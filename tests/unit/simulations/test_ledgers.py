@@ -1,4 +1,4 @@
-"""The checks of the ledgers' load find what they are for, and nothing else."""
+"""The checks of the ledger load report real violations and no false ones."""
 
 from __future__ import annotations
 

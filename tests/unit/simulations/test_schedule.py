@@ -29,7 +29,7 @@ def test_every_kind_of_fault_is_drawn() -> None:
 
 
 def test_a_schedule_without_some_faults_keeps_the_rest() -> None:
-    """What shrinking needs."""
+    """Shrinking relies on this."""
     faults = tuple(Fault(float(at), "join") for at in range(4))
     schedule = Schedule(1, 3, {}, faults)
 

@@ -1,4 +1,4 @@
-"""The checker of near caches: what it has to find, and what it must let pass."""
+"""The near cache checker reports stale reads and accepts permitted ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One test, three stores: each on something that outlives it."""
+"""Runs one test on three stores, each on a medium that outlives the store."""
 
 from __future__ import annotations
 

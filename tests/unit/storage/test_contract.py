@@ -1,4 +1,4 @@
-"""What every store promises, in memory, on SQLite and on a simulated disk."""
+"""The contract of every store: in memory, on SQLite and on a simulated disk."""
 
 from __future__ import annotations
 
@@ -266,7 +266,7 @@ async def test_a_damaged_record_is_named_and_not_returned(make: Make) -> None:
 async def test_a_damaged_group_is_refused_until_it_is_forgotten_and_others_go_on(
     make: Make,
 ) -> None:
-    """A replica never votes with a term and vote that may be wrong; it is fetched anew."""
+    """A replica never votes from a hard state that may be wrong. It fetches the group again."""
     storage = await opened(make)
     await storage.commit(SetHardState("g", HardState(7, "a")), append(1, 2))
     await storage.commit(SetHardState("h", HardState(8, "a")))

@@ -124,7 +124,7 @@ def test_an_honest_sync_after_a_lie_makes_all_of_it_durable() -> None:
 
 
 def test_a_failed_sync_stops_the_store_for_all_who_wait() -> None:
-    """EIO: nobody is told that it worked, and nothing is tried again."""
+    """After EIO, no write is acknowledged or retried."""
 
     async def scenario(disk: SimDisk) -> None:
         storage = await opened(disk)
@@ -193,7 +193,7 @@ def test_commits_that_wait_for_a_sync_share_the_next() -> None:
 
 
 def test_two_processes_cannot_have_it_open() -> None:
-    """As on a real one, until the first is dead."""
+    """The store stays locked until the first process dies, as on a real disk."""
 
     async def scenario(disk: SimDisk) -> None:
         await opened(disk)

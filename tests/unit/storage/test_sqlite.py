@@ -1,4 +1,4 @@
-"""What is special about the store in a directory: one owner, real crashes, full disks, forks."""
+"""The SQLite store: exclusive ownership, real crashes, full disks and forks."""
 
 from __future__ import annotations
 
@@ -150,7 +150,7 @@ async def test_commits_that_wait_share_one_transaction(tmp_path: Path) -> None:
 
 
 def test_every_commit_is_synced(tmp_path: Path) -> None:
-    """Of a WAL only `synchronous = FULL` (2) syncs each commit; a loss of power takes the last ones else.
+    """In WAL mode, only `synchronous = FULL` (2) keeps the last commits through a power loss.
 
     Source: https://www.sqlite.org/pragma.html#pragma_synchronous
     """
@@ -342,7 +342,7 @@ async def test_a_store_that_lost_every_log_does_not_open_as_a_new_one(tmp_path: 
 async def test_a_crash_alone_is_no_damage(
     tmp_path: Path, damage: Callable[[Path], None] | None
 ) -> None:
-    """What was not acknowledged may be torn."""
+    """An unacknowledged write may be torn."""
     storage = await _crashed(tmp_path, damage)
 
     await storage.open()
@@ -379,7 +379,7 @@ async def test_what_is_no_store_is_refused(tmp_path: Path) -> None:
 
 
 async def test_a_refused_store_holds_no_lock(tmp_path: Path) -> None:
-    """Whoever comes next finds the same error, not a lock."""
+    """A second `open` gets the same error instead of a lock conflict."""
     (tmp_path / "records.sqlite").write_bytes(b"not a database at all" * 100)
     storage = SqliteStorage(tmp_path, IDENTITY)
 

@@ -136,7 +136,7 @@ def test_a_killed_member_is_no_member_any_more() -> None:
 
 
 def test_a_removed_member_leaves_with_a_receipt() -> None:
-    """A graceful leave is told apart from a kill."""
+    """The drain result distinguishes a graceful leave from a kill."""
 
     async def scenario(cluster: TestCluster) -> None:
         receipt = await cluster.remove_member(2)
@@ -168,7 +168,7 @@ def test_a_restarted_member_is_another_life_on_the_same_address() -> None:
 
 
 def test_a_running_member_cannot_be_restarted() -> None:
-    """A test that forgot its `kill` is told so."""
+    """A test that omits its `kill` gets an error."""
 
     async def scenario(cluster: TestCluster) -> None:
         await cluster.restart(0)

@@ -42,7 +42,7 @@ UNKNOWING = replace(SURPLUS, uuid="", waits_for="it waits for 3 members, sees 2"
 
 
 class Member:
-    """Says what it is told to say; None: it does not answer."""
+    """A fake member whose response the test sets. None means that it does not respond."""
 
     def __init__(self, index: int, said: GroupInfo | None, state: tuple[int, int]) -> None:
         self.index, self.name = index, f"m{index}"

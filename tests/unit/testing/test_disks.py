@@ -174,7 +174,7 @@ def test_a_cluster_that_cannot_begin_leaves_no_folder(
 
 
 def test_a_full_disk_stops_the_store_until_the_member_is_restarted() -> None:
-    """What was acknowledged before is there."""
+    """Writes that were acknowledged earlier survive."""
 
     async def scenario(cluster: TestCluster) -> None:
         await on(cluster, put)
@@ -223,7 +223,7 @@ def test_a_read_with_a_wrong_bit_is_noticed() -> None:
 
 
 def test_a_record_that_rots_is_noticed_after_a_restart() -> None:
-    """It stays damaged; `forget` makes room. A record that is not there cannot rot."""
+    """The damage stays until `forget` removes the group. A missing record cannot be damaged."""
 
     async def scenario(cluster: TestCluster) -> None:
         await on(cluster, begin_log)

@@ -1,4 +1,4 @@
-"""Files of histories: what was recorded is read, and what is wrong is named."""
+"""History files: round trips, and errors that name the defect."""
 
 from __future__ import annotations
 

@@ -137,7 +137,7 @@ def test_a_stale_read_beside_a_long_write() -> None:
 
 
 def test_an_exchange_that_cannot_have_worked() -> None:
-    """As Knossos' cas-register: two of three exchanges from the same value, one after the other."""
+    """Two exchanges from the same value cannot both succeed. Source: the cas-register of Knossos."""
     start = op("write", 0, 1, 1)
 
     assert verdict(
@@ -395,7 +395,7 @@ def test_one_wrong_token_is_found(seed: int) -> None:
 
 
 def test_keys_are_checked_apart_and_reported_by_name() -> None:
-    """What is wrong with one key says nothing about another."""
+    """A violation on one key does not affect the verdict on another."""
     right = [op("set", 0, 1, 1, key="a"), op("get", 2, 3, result=1, key="a")]
     wrong = [op("set", 0, 1, 1, key="b"), op("get", 2, 3, result=None, key="b")]
 

@@ -1,4 +1,4 @@
-"""Which table a client goes by."""
+"""A client's choice between partition tables."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ OTHER = table(3, A, SECOND.id, FIRST.id)
 """THIRD and OTHER are two sides of a split."""
 MERGED = table(4, A, OTHER.id, THIRD.id)
 ELSEWHERE = table(1, C)
-"""Of a cluster that was started anew."""
+"""A table of a restarted cluster."""
 
 
 def test_the_newest_of_its_own_line_is_followed() -> None:

@@ -1,5 +1,4 @@
-"""Scenes of consistent structures run on both grounds: replicas of Raft, and the log that a host's processes
-share."""
+"""Runs the scenes of consistent structures on both backends: Raft replicas and a host's shared log."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""A group of replicas on one simulated loop, and clients that reach it as a node does.
+"""A group of replicas on one simulated loop, and clients that call it as a node does.
 
-Replicas are killed and restarted from what their disks have, messages are lost and late, clients retry under
-their session. `RaftClient` is a `Group`, as simple as one can be that keeps the promises of that seam.
+Replicas are killed and restarted from their disks, messages are lost or delayed, and clients retry within
+their session. `RaftClient` is the simplest correct implementation of `Group`.
 
-The same scenes run on the log that the processes of one host share (`shared.py`): `Ground` is what both have.
+The same scenes run on a host's shared log (`shared.py`). `Ground` is the interface of both backends.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class Client(Group, Protocol):
 
 
 class Ground(Protocol):
-    """What a group stands on, and what a test can do to it."""
+    """The backend of a group, with the faults that a test can inject."""
 
     clock: Clock
     rng: Random

@@ -1,4 +1,4 @@
-"""One machine, told commands one after the other."""
+"""A helper that applies commands to one state machine in sequence."""
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
-"""The log that processes of one host share, on one simulated loop: the same scenes as for replicas, on real
-files.
+"""A host's shared log on one simulated loop, which runs the scenes for replicas on real files.
 
-What is lost here are the ends of records that a client writes. To be killed is the folder's lot: everything
-in it is removed while it is used.
+A loss truncates a record that a client writes. A kill empties the folder while it is in use.
 """
 
 from __future__ import annotations

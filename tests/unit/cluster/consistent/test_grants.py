@@ -1,4 +1,4 @@
-"""Locks, semaphores and offices: who has it, who is next, and which number protects."""
+"""Locks, semaphores and elections: holders, the order of waiters, and fencing tokens."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def test_tokens_rise_after_the_object_was_forgotten() -> None:
 
 
 def test_a_session_that_ended_holds_and_awaits_nothing() -> None:
-    """Whoever is next gets it in the same entry, but not the dead one's second claim."""
+    """The same log entry grants it to the next waiter, skipping waiters of the ended session."""
     scene = Scene()
     scene.acquire(7, 1)
     scene.acquire(7, 2)
@@ -244,7 +244,7 @@ def test_a_lease_is_renewed() -> None:
 
 
 def test_a_leader_is_known_by_token_and_value() -> None:
-    """Who observes is told of each change, also of a second term of the same one."""
+    """An observer sees every change, including a second term of the same leader."""
     scene = Scene()
     assert scene.ask(Look(b"x", ELECTION, 0)) is None
     scene.tell(Acquire(b"x", ELECTION, 1, value=b"here"), session=7)

@@ -63,7 +63,7 @@ class Worker:
         except RejectedError:
             self.recorder.end(operation, Outcome.FAIL)
         except CacheError:
-            pass  # Unknown, for ever.
+            pass  # The outcome stays unknown.
         else:
             self.recorder.end(operation, Outcome.OK, result)
 

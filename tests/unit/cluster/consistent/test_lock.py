@@ -295,7 +295,7 @@ def test_a_claim_whose_answer_was_lost_is_withdrawn(*, others: bool) -> None:
 
 
 def test_a_release_whose_answer_was_lost_is_repeated() -> None:
-    """The caller is told that nothing is known; the lock is free soon."""
+    """The caller learns that the outcome is unknown, and the lock is free soon afterwards."""
 
     async def scene(replicas: Ground) -> None:
         client = replicas.client()

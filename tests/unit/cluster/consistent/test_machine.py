@@ -1,4 +1,4 @@
-"""The machine as a whole: it answers everything, and equal logs make equal bytes."""
+"""The whole state machine: it responds to every input, and equal logs produce equal bytes."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_equal_logs_make_equal_bytes(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(10))
 def test_nothing_is_left_of_what_was_ended_and_destroyed(seed: int) -> None:
-    """No byte is counted twice, or for ever."""
+    """The count of used bytes returns to zero."""
     rng, scene = Random(seed), Scene()
     for _ in range(200):
         step(scene, rng)
@@ -221,7 +221,7 @@ def test_an_object_that_changed_is_named_once() -> None:
 
 @pytest.mark.parametrize("seed", range(10))
 def test_a_held_query_changes_its_answer_only_when_its_object_was_named(seed: int) -> None:
-    """Or who waits would wait for ever."""
+    """A change that the machine does not report would never wake its waiters."""
     rng, scene = Random(seed), Scene()
     queries = [
         query
@@ -248,7 +248,7 @@ def test_a_held_query_changes_its_answer_only_when_its_object_was_named(seed: in
 
 
 def test_a_restored_machine_names_what_either_state_had() -> None:
-    """What waits for an object that is gone is asked again, too."""
+    """Queries that wait for a removed object are evaluated again, too."""
     scene, other = Scene(), Scene()
     scene.tell(CounterAdd(b"x", 1))
     other.tell(AppendRecords(b"y", [b"r"], 9, 9))

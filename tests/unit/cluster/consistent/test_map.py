@@ -84,8 +84,6 @@ def test_a_watch_sees_each_state_that_lasts() -> None:
 
 
 def test_values_go_through_the_serializer() -> None:
-    """As those of other maps."""
-
     async def scene(replicas: Ground) -> None:
         register = consistent(replicas, replicas.client()).register(
             "x", serializer=SignedPickle(b"k" * 32)
@@ -189,7 +187,7 @@ def test_every_refusal_names_the_object(code: Code) -> None:
 
 
 def test_times_to_wait_are_read_as_elsewhere() -> None:
-    """Zero is allowed; for ever is not."""
+    """A wait may be zero, but not infinite."""
     given: list[Wait] = [0, 0.0, timedelta(0), 2, "30s", timedelta(minutes=1)]
     assert [0, 0, 0, 2, 30, 60] == [seconds_of(wait) for wait in given]
     refused: list[Any] = [-1, WAIT_MAX + 1, float("inf"), float("nan"), "soon", None]

@@ -1,4 +1,4 @@
-"""Numbers of commands: kept while a command is repeated, and said to be over only when they are."""
+"""Sequence numbers of commands stay the same across retries, and are released only after completion."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The log that a host's processes share, when its files are damaged, cut off, removed, or have no room."""
+"""A host's shared log when its files are damaged, truncated or removed, or the disk is full."""
 
 from __future__ import annotations
 
@@ -191,7 +191,7 @@ def test_a_damaged_beginning_that_nobody_can_mend_is_given_up_by_its_uuid(
 
 @pytest.mark.parametrize("kept", [0, 100, 500])
 def test_a_truncated_log_keeps_nobody_waiting(tmp_path: Path, kept: int) -> None:
-    """What is appended to it then stands before what was read, where nobody looks."""
+    """After a truncation, new records land before the readers' offsets, where no reader looks."""
 
     async def scene(machine: Machine) -> None:
         grids = [machine.process(), machine.process()]

@@ -1,4 +1,4 @@
-"""Records of the log that a host's processes share: torn, damaged, cut off by a lost power."""
+"""Records of a host's shared log that are torn, damaged or truncated by a power loss."""
 
 from __future__ import annotations
 

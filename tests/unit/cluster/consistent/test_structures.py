@@ -44,7 +44,7 @@ from tests.unit.cluster.consistent.scene import Scene
 
 
 def test_a_version_is_that_of_the_latest_change_and_rises_over_a_delete() -> None:
-    """Who knew an older life of the key is not taken for one that knows this one."""
+    """A version from before the delete must not match the recreated key."""
     scene = Scene()
     assert CommandResult(True, 1) == scene.tell(MapSet(b"x", b"k", b"a"))
     assert CommandResult(True, 1) == scene.tell(MapDelete(b"x", b"k"))
@@ -85,7 +85,7 @@ def test_a_watch_is_held_until_the_version_is_another() -> None:
 
 
 def test_a_counter_keeps_to_64_bits() -> None:
-    """What would leave them is refused, and changes nothing."""
+    """A command that would overflow is rejected and changes nothing."""
     scene = Scene()
     refused = CommandFailure(Code.RANGE, INT64_MAX)
     assert CommandResult(True, INT64_MAX) == scene.tell(CounterAdd(b"x", INT64_MAX))
@@ -156,7 +156,7 @@ def test_a_batch_is_kept_whole_even_over_the_limits() -> None:
 
 
 def test_a_reader_at_the_end_is_held() -> None:
-    """Until there is a record; without being held it is told the end."""
+    """A long-polling read waits for a record. A plain read returns the end of the log."""
     scene = Scene()
     assert scene.ask(LogRead(b"x", 0, 10, True)) is None
     assert Records(0, 0, 0, [], 0) == scene.ask(LogRead(b"x", 7, 10))

@@ -44,7 +44,7 @@ SHAPES = st.sampled_from(
 
 
 class Base(RuleBasedStateMachine):
-    """What all have: a scene, restores in the middle, and a replay at the end."""
+    """Base of the twin tests: a scene, restores during the run, and a replay at the end."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -275,7 +275,7 @@ class Grants(Base):
 
     @invariant()
     def claims_agree(self) -> None:
-        """Who holds with which token, who waits, how much is taken, and that tokens rise."""
+        """Compare holders, tokens, waiters and permits with the twin, and check that tokens rise."""
         for kind, twin in self.twins.items():
             seats = self.scene.ask(Look(b"x", kind))
             assert isinstance(seats, Seats)

@@ -1,4 +1,4 @@
-"""What a node asks for peers: those configured, then those found, and never an exception."""
+"""The peer finder returns configured peers, then discovered peers, and never raises."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ A, B, C = (Address(f"127.0.0.1:{port}") for port in (7001, 7002, 7003))
 
 
 class _Fickle(Presence):
-    """Answers what it is told to."""
+    """A presence whose responses the test sets."""
 
     def __init__(self, answer: Sequence[Address]) -> None:
         self.answer = answer

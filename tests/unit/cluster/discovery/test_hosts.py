@@ -1,4 +1,4 @@
-"""Which of the listed hosts this one is, and what follows from that."""
+"""A host finds itself in the host list and derives its name and addresses."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_a_name_keeps_the_members_name_when_its_address_changes() -> None:
 
 
 def test_a_name_that_stands_for_all_hosts_names_none_of_them() -> None:
-    """As a service of Docker Compose or Kubernetes does."""
+    """Service names of Docker Compose and Kubernetes resolve like this."""
     peers = {"shop:7400": ["10.0.0.1", "10.0.0.2"]}
 
     names = {find(peers, own={own}).name for own in ("10.0.0.1", "10.0.0.2")}
@@ -124,7 +124,7 @@ def test_without_a_network_there_is_an_error_that_says_so() -> None:
 
 
 def test_a_wildcard_stays_one() -> None:
-    """Who listens everywhere is still found at the address in the list."""
+    """A host that binds all interfaces still advertises its listed address."""
     place = find({A: ["10.0.0.1"], B: ["10.0.0.2"]}, own={"10.0.0.1"}, bind_host="0.0.0.0")
 
     assert (A, "0.0.0.0") == (place.address, place.bind_host)

@@ -46,7 +46,7 @@ def test_a_folder_of_ours_is_taken_as_it_is(place: Path) -> None:
 
 @pytest.mark.parametrize("mode", [0o750, 0o701, 0o777])
 def test_a_folder_open_to_others_is_refused(place: Path, mode: int) -> None:
-    """Who may write there could put a socket where ours is expected."""
+    """Another user with write access could plant a socket in place of ours."""
     (place / "open").mkdir()
     (place / "open").chmod(mode)
 
@@ -94,7 +94,7 @@ def test_a_place_that_is_not_there_is_refused(place: Path) -> None:
 def test_the_runtime_directory_of_the_session_comes_first(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As the XDG base directory specification has it."""
+    """Source: the XDG Base Directory Specification."""
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(place))
 
     assert runtime_folder() == place / "cachegrid"

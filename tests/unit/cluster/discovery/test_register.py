@@ -1,4 +1,4 @@
-"""The files of siblings: who lives, who is removed, one secret, one at a time, and nothing left."""
+"""The register of sibling workers: liveness, removal, the shared secret, locking and cleanup."""
 
 from __future__ import annotations
 

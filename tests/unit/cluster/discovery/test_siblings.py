@@ -34,14 +34,13 @@ def test_a_directory_must_be_absolute(directory: Any) -> None:
 
 
 def test_the_settings_of_a_worker_are_the_local_ones_with_siblings() -> None:
-    """What `cluster://siblings/app` stands for."""
+    """`cluster://siblings/app` uses these settings."""
     config = siblings_config("app", replica_count=3)
 
     assert config == ClusterConfig.local(discovery=Siblings("app"), replica_count=3)
 
 
 def test_a_bad_override_is_refused_by_name() -> None:
-    """As for every preset."""
     with pytest.raises(ConfigError, match="no_such"):
         siblings_config("app", no_such=1)
 

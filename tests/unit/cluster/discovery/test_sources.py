@@ -1,4 +1,4 @@
-"""Sources that are only looked up: what they read, and what they say of settings that are wrong."""
+"""Read-only discovery sources: their results, and their errors for invalid settings."""
 
 from __future__ import annotations
 

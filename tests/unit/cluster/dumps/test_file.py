@@ -1,4 +1,4 @@
-"""The file of a dump: whatever happened to it, what is read was written."""
+"""Dump files: a reader returns only records that were written, whatever the damage."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_a_torn_dump_gives_the_records_before_the_tear(tmp_path: Path) -> None:
 def test_a_flipped_bit_ends_a_dump(
     tmp_path_factory: pytest.TempPathFactory, place: int, bit: int
 ) -> None:
-    """What comes before it counts."""
+    """The records before the damage are still read."""
     path = write(tmp_path_factory.mktemp("dumps"))
     content = bytearray(path.read_bytes())
     content[place % len(content)] ^= 1 << bit
@@ -157,5 +157,5 @@ class Clocks:
 def test_an_age_is_that_of_the_clock_that_knows_it(
     boot: str, monotonic: float, wall: float, age: float
 ) -> None:
-    """The monotonic one counts suspended time, too, but begins anew with the machine."""
+    """The monotonic clock includes suspended time, but resets at a reboot."""
     assert age == HEADER.age(boot, Clocks(monotonic, wall))

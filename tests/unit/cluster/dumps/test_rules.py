@@ -1,4 +1,4 @@
-"""Which dumps count, and when a cluster that starts may serve."""
+"""Rules that decide which dumps are valid, and when a starting cluster may serve."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_a_cluster_that_began_with_nothing_forgot_nothing_until_deletes_expire()
 
 
 def test_members_that_know_nothing_of_the_start_count_on_the_lifetime_of_deletes() -> None:
-    """As in a cluster that has run for long."""
+    """This is the state of a long-running cluster."""
     assert LIFETIME == DeleteHistory().reach(5.0, LIFETIME)
 
 

@@ -1,4 +1,4 @@
-"""What a change of an entry means to a listener, and how much is remembered."""
+"""The event log: the event for each change of an entry, and the limits of its history."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_an_invalidated_entry_is_told_apart() -> None:
 
 
 def test_what_is_forgotten_is_counted() -> None:
-    """Readers are told how many they missed."""
+    """A reader learns how many changes it missed."""
     log = EventLog(1, owned=0)
     for number in range(COUNT_MAX + 10):
         log.add(LoggedChange(EVENT_CREATED, b"%d" % number, None, number))

@@ -36,7 +36,7 @@ def test_a_lease_belongs_to_its_token_and_its_term(leases: Leases) -> None:
 
 
 def test_a_lease_that_is_not_renewed_ends(leases: Leases) -> None:
-    """Exactly at its time; those who wait are told to ask anew."""
+    """The lease expires exactly on time, and its waiters are notified to retry."""
     told: list[tuple[int, bytes]] = []
     current = leases.current(KEY, TERM, LEASE_SECONDS - 0.1, everybody)
     assert current is not None

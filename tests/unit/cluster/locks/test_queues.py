@@ -1,4 +1,4 @@
-"""Who is next."""
+"""Queues of lock waiters."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_callers_on_dead_members_are_passed_over(queues: LockQueues) -> None:
 
 
 def test_places_are_limited_over_all_locks(queues: LockQueues) -> None:
-    """One that leaves makes room."""
+    """A waiter that leaves frees its place."""
     for number in range(4):
         assert queues.join((KEY, OTHER)[number % 2], waiter(b"%d" % number, number))
 

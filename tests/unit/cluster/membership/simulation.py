@@ -50,10 +50,10 @@ RETRANSMISSION: Final = 0.2
 """Seconds after which a stream repeats what was lost."""
 
 EXCHANGE_TIMEOUT: Final = 3.0
-"""As in `membership.service`."""
+"""Seconds that an exchange may take, as in `membership.service`."""
 
 EXCHANGES_MAX: Final = 16
-"""As in `membership.service`."""
+"""Limit of concurrent exchanges, as in `membership.service`."""
 
 SOCKET_PACKETS_MAX: Final = 256
 """Packets that wait for a frozen process; about what a socket's receive buffer holds."""
@@ -73,12 +73,12 @@ class Host:
     armed_at: float = math.inf
     inbox: list[Event] = field(default_factory=list)
     waiting: list[Callable[[], None]] = field(default_factory=list)
-    """What waits beside the inbox: questions over streams, and what a deaf one has to say."""
+    """Deferred work outside the inbox: stream requests, and the output of a deaf host."""
     exchanging: dict[Address, None] = field(default_factory=dict)
     bytes_sent: int = 0
     packets_sent: int = 0
     stream_bytes: int = 0
-    """Of exchanges, sent by it or to it, without frames."""
+    """Bytes that this host sent or received in exchanges, without framing."""
 
     @property
     def member(self) -> Member:
@@ -110,7 +110,7 @@ class World:
         self.loss = loss
         self.hosts: dict[Address, Host] = {}
         self.noted: dict[tuple[str, MemberId], list[tuple[float, Host]]] = {}
-        """Who noted what about whom, and when."""
+        """Time and observing host of each note, by event name and subject member."""
         self._weigh = weigh
         self._config = ClusterConfig.lan(peers=(address_of(0),))
         self._codec = PacketCodec(cluster_name="cache", secret="benchmark")

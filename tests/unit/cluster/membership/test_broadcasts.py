@@ -1,4 +1,4 @@
-"""The queue of updates: how often each is told, which first, and what fits into a packet."""
+"""The queue of membership updates: retransmission counts, priority and packet size."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_update_is_told_exactly_as_often_as_the_limit(limit: int) -> None:
 
 
 def test_newer_update_replaces_the_older_about_the_same_member() -> None:
-    """What is outdated is not told any more (memberlist TestTransmitLimited_Queue)."""
+    """An outdated update is no longer sent (memberlist TestTransmitLimited_Queue)."""
     queue = a_queue("b", "c")
     newer = an_update(a_member("b", incarnation=1))
 
@@ -93,7 +93,7 @@ def test_update_that_fills_the_budget_exactly_is_taken() -> None:
 
 
 def test_large_update_does_not_block_the_smaller_behind_it() -> None:
-    """What does not fit is passed over, and stays queued (memberlist getBroadcasts)."""
+    """An update that does not fit is skipped and stays queued (memberlist getBroadcasts)."""
     queue = a_queue("b" * 200, "c")
 
     taken = queue.take(budget_bytes=200, limit=1)

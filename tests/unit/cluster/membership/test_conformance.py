@@ -134,7 +134,7 @@ def test_the_highest_accusation_possible_wraps_nothing() -> None:
 
 
 def test_a_member_that_cannot_refute_any_more_says_so() -> None:
-    """C62: at the highest incarnation it will be buried by the others; its operator hears of it."""
+    """C62: at the highest incarnation the others will declare it dead, so it warns the operator."""
     view = a_view(B)
     view.members.set_local(incarnation=INCARNATION_MAX)
 
@@ -157,7 +157,7 @@ def test_a_great_jump_of_an_incarnation_is_implausible(about: Member, state: Mem
 
 
 def test_a_jump_that_a_long_absence_explains_is_believed() -> None:
-    """S13: whoever was cut off for long has missed many refutations."""
+    """S13: a member that was cut off for a long time has missed many refutations."""
     view = a_view(B)
 
     view.receive(an_update(replace(B, incarnation=INCARNATION_JUMP_MAX)), 1.0)
@@ -202,7 +202,7 @@ def test_a_restart_at_the_same_address_is_no_conflict_of_names() -> None:
 
 
 def test_a_name_is_free_at_once_after_a_leave() -> None:
-    """C26: whoever left has its name back at another address without waiting."""
+    """C26: a member that left can reuse its name at another address."""
     view = a_view(B)
     view.receive(an_update(replace(B, state=LEFT, incarnation=1)), 1.0)
     reborn = replace(a_member("b", generation=2, seniority=5), address=Address("z:1"))
@@ -259,7 +259,7 @@ def test_a_lone_other_member_is_probed_each_time() -> None:
 
 
 def test_three_pings_in_a_packet_get_three_answers() -> None:
-    """C38: each part is handled; S3: in one packet, lest the answer be larger than the question."""
+    """C38: each part is handled. S3: the acks share a packet, so it is no larger than the request."""
     swim = a_swim(B)
 
     swim.handle(a_packet(B, *(Ping(sequence=n, target=A.id) for n in (1, 2, 3))), 0.1)
@@ -297,7 +297,7 @@ def test_newcomers_of_one_packet_are_bounded() -> None:
 
 
 def test_a_relay_is_not_asked_about_itself() -> None:
-    """C66: whoever gets such a request answers pings, or cannot answer this either."""
+    """C66: a member that can answer such a request also answers direct pings."""
     swim = a_swim(B)
 
     swim.handle(a_packet(B, PingRequest(5, A.id, A.address)), 0.1)

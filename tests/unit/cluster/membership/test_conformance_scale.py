@@ -101,7 +101,7 @@ def test_a_loop_blocked_for_ten_seconds_buries_nobody_else_and_comes_back() -> N
 
 
 def test_a_join_makes_few_members_send_their_whole_list() -> None:
-    """T6: whoever is asked by the newcomer, and those whom it tells of itself before they know it."""
+    """T6: only members that the joining member queries, or contacts before they know it, send lists."""
     world = World(1, weigh=True)
     world.form(64)
     world.run(3.0)

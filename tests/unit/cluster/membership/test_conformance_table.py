@@ -56,7 +56,7 @@ def test_every_row_has_a_test_or_is_not_followed() -> None:
 
 
 def test_every_deviation_has_its_reason() -> None:
-    """What is not followed has a line in the decision, and the decision has no other lines."""
+    """The decision record lists exactly the rows that are marked "not followed"."""
     rows = ROW.findall(read("docs/internals/membership.md"))
     deviating = {row for row, rest in rows if "not followed" in rest}
 

@@ -1,4 +1,4 @@
-"""What becomes of an update: believed, refuted, suspected, buried, and passed on."""
+"""Gossip: accepting, refuting and forwarding updates, suspecting members and declaring them dead."""
 
 from __future__ import annotations
 
@@ -351,7 +351,7 @@ def test_announced_change_raises_the_incarnation() -> None:
 
 
 def test_leave_of_a_member_is_not_its_death() -> None:
-    """A graceful leave is told apart from a crash (memberlist TestDeadNodeLeft)."""
+    """Source: memberlist TestDeadNodeLeft."""
     view = a_view(B, C)
 
     view.receive(an_update(a_member("b", 1, LEFT)), 1.0)
@@ -374,7 +374,7 @@ def test_left_member_is_not_suspected() -> None:
 
 
 def test_leave_ends_a_suspicion() -> None:
-    """Who says goodbye is not buried when an older suspicion runs out."""
+    """A member that left is not declared dead when an older suspicion expires."""
     view = a_view(B, C)
     view.receive(an_update(suspected(), C), 1.0)
 
@@ -388,7 +388,7 @@ def test_leave_ends_a_suspicion() -> None:
     ("others", "told"), [(1, 1), (LEAVE_DIRECT_MAX - 1, LEAVE_DIRECT_MAX - 1), (40, 8)]
 )
 def test_farewell_is_told_directly(others: int, told: int) -> None:
-    """Everybody of a small cluster hears the leave first hand, else a few distinct ones."""
+    """The leave goes to all members of a small cluster, and to a few distinct members of a large one."""
     view = a_view(*(a_member(f"m{i}") for i in range(others)))
 
     view.leave(1.0)
@@ -433,7 +433,7 @@ def test_long_dead_member_is_not_gossiped_to() -> None:
 
 
 def test_refutation_of_a_refused_death_discredits_refusals_for_a_while() -> None:
-    """Who lives although its streams are refused has a firewall, not an empty port."""
+    """A live member whose connections are refused is behind a firewall."""
     view = a_view(B)
     view.declare_dead_on_refusal(B, 1.0)
 
@@ -496,7 +496,7 @@ def test_what_is_skipped_as_old_would_have_changed_nothing(
 
 
 def test_exchanges_bring_one_accuser_whoever_they_are_with() -> None:
-    """Who hears of a suspicion by push-pull saw nothing; it does not accuse in its own name."""
+    """A member that learns of a suspicion by push-pull is no witness, so it does not become an accuser."""
     view = a_view(B, C, D, E)
 
     for _ in range(3):
@@ -569,7 +569,7 @@ def test_round_without_news_sends_nothing() -> None:
 
 
 def test_news_about_an_unreachable_address_is_told_to_the_others() -> None:
-    """Who is told does not depend on whom the news is about."""
+    """The recipients of an update do not depend on its subject."""
     view = a_view(C, D)
     moved = replace(B, address=Address("elsewhere:9"))
 

@@ -1,4 +1,4 @@
-"""Lag: what a member says about stalls of its event loop, and how much longer the others wait for it."""
+"""Lag: a member reports stalls of its event loop, and the others extend their timeouts for it."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_a_packet_carries_tenths_rounded_up_and_at_most_a_byte(seconds: float, t
 
 
 def test_a_stall_stands_in_the_own_record_and_is_no_change_of_the_members() -> None:
-    """Peers are told by packets that are sent anyway: no update for each stall."""
+    """Regular packets carry the lag to peers, so a stall needs no membership update."""
     swim = a_swim(B)
 
     swim.handle(LoopStalled(2.0), 0.1)

@@ -1,4 +1,4 @@
-"""Several lives at one address, hostile counters, and what is left after a member has gone."""
+"""Several member instances at one address, hostile counters, and cleanup after a member has gone."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_after_leaving_nothing_is_answered_and_nobody_is_buried() -> None:
 
 
 def test_a_record_that_fits_into_no_packet_is_noted_and_not_queued() -> None:
-    """It could never be told, and would keep the gossip timer going for ever."""
+    """The record could never be sent, so the gossip timer would never stop."""
     view = a_view()
     large = replace(a_member("b"), tags={"k": "v" * 5000})
 
@@ -108,7 +108,7 @@ def test_an_acknowledgement_of_somebody_who_was_not_asked_does_not_count() -> No
 
 
 def test_a_foreign_record_of_the_same_incarnation_is_overtaken() -> None:
-    """Whoever heard the foreign one first would keep it otherwise (C24)."""
+    """Otherwise, members that received the foreign record first would keep it (C24)."""
     view = a_view()
 
     view.receive(an_update(replace(view.local, weight=7)), 1.0)

@@ -1,4 +1,4 @@
-"""What is believed of members: which claim wins, who is probed next, who is forgotten."""
+"""The member list: precedence of updates, probe order and removal of members."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def test_merge_is_commutative_and_associative(claims: list[Member]) -> None:
 
 @given(CLAIMS, CLAIMS, CLAIMS)
 def test_merge_may_be_grouped_in_any_way(first: Member, second: Member, third: Member) -> None:
-    """What others merged before telling it makes no difference: associativity (SWIM §4.2)."""
+    """Merging is associative (SWIM §4.2)."""
     left = believe(believe(first, second), third)
     right = believe(first, believe(second, third))
 
@@ -142,7 +142,7 @@ def test_no_claim_lowers_what_is_believed(known: Member, news: Member) -> None:
 
 
 def test_record_brings_back_the_member() -> None:
-    """What is told of a member is what is known of it."""
+    """A member survives the round trip through its record."""
     member = replace(
         a_member("b", 3, SUSPECT), leaving=True, weight=0, host="h", zone="z", tags={"rack": "4"}
     )
@@ -170,7 +170,7 @@ def test_record_brings_back_the_member() -> None:
     ids=str,
 )
 def test_implausible_record_is_no_member(changes: dict[str, object]) -> None:
-    """What comes from outside is checked before it is believed, and bounded."""
+    """Records from the network are validated and bounded before use."""
     record = msgspec.structs.replace(a_member("b").to_record(), **changes)
 
     assert member_from_record(record) is None

@@ -1,4 +1,4 @@
-"""The shell of membership: exchanges that compare first, and what an operator gets to see."""
+"""The membership service: exchanges that compare digests first, logs and metrics."""
 
 from __future__ import annotations
 
@@ -140,7 +140,7 @@ async def test_views_that_differ_are_exchanged_in_full(net: Net) -> None:
     "news", [replace(C, state=SUSPECT), replace(C, state=DEAD), replace(C, incarnation=1)]
 )
 async def test_a_difference_about_one_member_is_enough(net: Net, news: Member) -> None:
-    """What is believed of the living is compared: state and incarnation of each."""
+    """The digest covers the state and incarnation of every live member."""
     a, _ = await net.start(A, C)
     members = a._swim.view.members
     before = members.digest()
@@ -174,7 +174,7 @@ async def test_about_a_suspect_equal_views_are_exchanged_too(net: Net) -> None:
 
 
 async def test_an_exchange_that_fails_is_over(net: Net) -> None:
-    """The next one begins anew."""
+    """A failed exchange leaves no state for the next one."""
     a, _ = await net.start(A)
 
     await exchange(a, E)
@@ -266,7 +266,7 @@ async def test_lag_is_in_every_packet_and_a_metric(net: Net) -> None:
 async def test_what_needs_an_operator_is_a_warning(
     net: Net, caplog: pytest.LogCaptureFixture, event: str, level: int
 ) -> None:
-    """C62, S15: everything else is for whoever looks for it."""
+    """C62, S15: all other events are logged at a lower level."""
     a, metrics = await net.start(A)
 
     with caplog.at_level(logging.INFO):

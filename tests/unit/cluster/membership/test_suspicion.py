@@ -1,4 +1,4 @@
-"""Lifeguard's arithmetic: how long a suspicion lasts, and how patient a doubtful member is."""
+"""Lifeguard's arithmetic: suspicion timeouts, and longer waits on a member with poor local health."""
 
 from __future__ import annotations
 

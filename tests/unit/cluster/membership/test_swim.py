@@ -401,7 +401,7 @@ def test_late_answer_is_relayed_after_a_nack() -> None:
 
 
 def test_relay_forgets_a_request_in_the_end() -> None:
-    """A far too late answer is not relayed; nothing is kept for ever (memberlist C39)."""
+    """Relay state expires, so a very late ack is not forwarded (memberlist C39)."""
     swim = a_swim(B, C)
     swim.handle(a_packet(B, PingRequest(77, C.id, C.address)), 0.0)
     [(_, ping)] = sent(swim.take_outputs(), Ping)
@@ -541,7 +541,7 @@ def test_exchanges_are_stretched_in_large_clusters(members: int, stretch: int) -
 
 
 def test_peers_that_are_no_members_are_tried_again_and_again() -> None:
-    """Configured peers are reached for ever: this is what heals a split."""
+    """Retrying the configured peers without a limit heals a split."""
     config = ClusterConfig.lan(peers=("b:1", "z:1"))
     swim = Swim(A, config, CODEC, Random(7))
     swim.view.members.put(B, 0.0)

@@ -1,4 +1,4 @@
-"""What makes a near copy readable, step by step, and against a world in which everything is known."""
+"""Validity of near cache entries, step by step and against a model that knows every write."""
 
 from __future__ import annotations
 
@@ -251,7 +251,7 @@ def test_a_gap_gives_up_what_is_older_than_the_journal(near: Near) -> None:
 def test_an_answer_that_does_not_fit_gives_up_everything(
     near: Near, journal: int, sequence: int
 ) -> None:
-    """Whether the owner began anew or does not keep to the rules."""
+    """The owner has either restarted its journal or broken the protocol."""
     near.fill()
 
     near.follow(journal=journal, sequence=sequence)
@@ -346,7 +346,7 @@ def test_a_write_through_this_member_beats_copies_and_fills(near: Near, write: o
 
 
 def test_tags_leave_other_copies_alone(near: Near) -> None:
-    """Only copies that bear one are given up."""
+    """Only near cache entries that have one of the tags are discarded."""
     near.fill(with_tags(encode_value(1), ["team"]))
     near.fill(key=OTHER)
 
@@ -370,7 +370,7 @@ def test_absent_keys_are_not_kept_and_end_the_copy(near: Near) -> None:
 
 @pytest.mark.parametrize("policy", ["s3fifo", "lru", "wtinylfu"])
 def test_bounds_hold_and_every_copy_is_accounted_for(policy: str) -> None:
-    """Sources count their copies, also those that make room, whatever makes it."""
+    """Each source's entry count stays correct, whichever limit causes an eviction."""
     near = Near(settings=NearCache(max_entries=8, max_bytes=100, policy=policy))  # type: ignore[arg-type]  # a literal
     rng = Random(1)
     for number in range(500):
@@ -386,7 +386,7 @@ def test_bounds_hold_and_every_copy_is_accounted_for(policy: str) -> None:
 
 
 def test_keys_with_one_digest_do_not_share_a_place(near: Near) -> None:
-    """Of two keys that a change could not tell apart, the later one is kept."""
+    """An invalidation cannot distinguish the two keys, so only the later one is kept."""
     near.users.digest = lambda key: 5  # type: ignore[method-assign]  # a collision
     near.fill()
     near.fill(key=OTHER)

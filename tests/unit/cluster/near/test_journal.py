@@ -1,4 +1,4 @@
-"""What changed, numbered; against a twin that forgets nothing."""
+"""The numbered journal of changes, compared with an unbounded model."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What each operation does to one key, stepped by hand."""
+"""The effect of each operation on one key, stepped by hand."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def test_pop_deletes_and_answers_the_value() -> None:
 
 
 def test_touch_sets_a_new_time_to_live_and_keeps_the_value() -> None:
-    """As a new version: copies must not keep the earlier instant of the old one."""
+    """A touch writes a new version, because replicas keep the earlier expiry for an equal version."""
     assert (Entry(b"old", STAMP, ORIGIN, 105.0), APPLIED) == run(
         MODIFY_TOUCH, holding(b"old", 101.0), ttl=5.0
     )

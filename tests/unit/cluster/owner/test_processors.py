@@ -1,4 +1,4 @@
-"""What a function may do to an entry, without a cluster."""
+"""Entry processors, without a cluster."""
 
 from __future__ import annotations
 
@@ -128,7 +128,7 @@ def test_arguments_that_are_no_list_are_refused(arguments: bytes) -> None:
 
 
 def test_values_nobody_here_can_decode_are_compared_by_their_bytes() -> None:
-    """As those of a serializer with a key."""
+    """Values from a signing serializer are an example."""
     assert is_same(b"\x7fsigned", b"\x7fsigned")
     assert not is_same(b"\x7fsigned", b"\x7fother")
     assert is_same(encode_value(1), with_tags(encode_value(1), ["t"]))

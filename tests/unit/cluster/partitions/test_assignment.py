@@ -299,7 +299,6 @@ def test_no_two_copies_share_a_zone_while_another_is_free(
 
 
 def test_the_death_of_a_zone_loses_no_partition() -> None:
-    """What zones are for: every partition has a survivor."""
     candidates = in_zones(4, 3, 3)
 
     rows = assign(nothing(271), candidates, 2)

@@ -1,4 +1,4 @@
-"""The coordinator's decisions: copies first, roles second; versions and epochs only rise."""
+"""The coordinator's decisions: replicas first, roles second; versions and epochs only rise."""
 
 from __future__ import annotations
 
@@ -416,7 +416,7 @@ def test_the_side_with_fewer_live_owners_becomes_an_ancestor() -> None:
 
 
 def test_of_equal_sides_the_later_table_is_kept_by_both() -> None:
-    """Whoever decides, decides alike."""
+    """Both coordinators choose the same table."""
     ours, theirs = Row(1, (A,), ()), Row(1, (B,), ())
     here, there = coordinating(ours, version=5), coordinating(theirs, me=B, version=8, by=B)
 

@@ -1,4 +1,4 @@
-"""After a fork: whose rows stay, and which copies count."""
+"""Merging forked partition tables: which rows stay, and which replicas count as complete."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_a_strike_takes_back_a_report_that_came_before_it() -> None:
 
 
 def test_reports_do_not_outlive_a_merge_or_another_coordinators_table() -> None:
-    """What was complete with the owner of one branch lacks what the other branch wrote."""
+    """A replica that caught up with one branch's owner lacks the other branch's writes."""
     for other in (
         _one_row(4, B, Row(4 << 20, (B,), ())),
         Table(

@@ -40,7 +40,7 @@ def all_joining(coordinator: Coordinator) -> list[tuple[int, MemberId]]:
 
 
 class Forgetful(Coordinator):
-    """Computes each row anew for each table."""
+    """Recomputes every row for every table."""
 
     def advance(self, members: Sequence[Member]) -> Plan:
         self._still.clear()

@@ -1,4 +1,4 @@
-"""Fair shares, checked against the dumbest way to fill water."""
+"""Fair shares, compared with a naive water-filling algorithm."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cache.cluster.partitions.shares import copy_shares, water_fill
 
 
 def dumb_shares(weights: list[int], copies: int) -> list[Fraction]:
-    """Split by weight; give whoever gets more than 1 exactly 1, and split the rest anew."""
+    """Split by weight, cap each share at 1, and split the remainder again."""
     full: list[int] = []
     while True:
         free = [m for m in range(len(weights)) if m not in full]

@@ -1,4 +1,4 @@
-"""The partition table as a value, and what is refused on arrival."""
+"""The partition table as a value, and the validation of received tables."""
 
 from __future__ import annotations
 
@@ -187,7 +187,7 @@ def decoded(record: TableChanges) -> TableChanges:
 
 
 def test_members_come_and_go_with_changes() -> None:
-    """Who holds nothing any more may be missing; whoever joins is there."""
+    """Changes add joining members, and may drop members that hold no partition."""
     joined = MemberId("d#1")
     addresses = {A: ADDRESSES[A], B: ADDRESSES[B], joined: Address("h:4")}
     replaced = (TABLE.rows[0], Row(2, (B,), (joined,)), TABLE.rows[2])

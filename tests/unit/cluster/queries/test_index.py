@@ -1,4 +1,4 @@
-"""Indexes, against looking at every entry."""
+"""Indexes, compared with a full scan."""
 
 from __future__ import annotations
 

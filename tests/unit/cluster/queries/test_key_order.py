@@ -1,4 +1,4 @@
-"""Keys in order, made a slice at a time while keys come and go."""
+"""The key order is built incrementally while keys are added and removed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Histories of `Persist`s as a machine makes them, and the dumb twin that holds what they come to."""
+"""Realistic sequences of `Persist` outputs, and a simple model of the state that they produce."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A founder that stood still while it was answered does not go on as if no time had passed."""
+"""A founder that stalls while responses arrive accounts for the elapsed time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A member's promises about the groups of one name, and who founds when."""
+"""Creating a group: a member's promises for one group name, and which member creates the group when."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ def test_one_member_that_does_not_agree_puts_the_founding_off(odd: Known | None)
 
 
 def test_an_unborn_group_is_given_up_when_no_majority_can_accept_it() -> None:
-    """Who will not answer does not count: it may have accepted."""
+    """A voter without a final response may have accepted, so it does not count as a rejection."""
     voters = (ReplicaId("a/1"), ReplicaId("b/1"), ReplicaId("c/1"))
     birth = Birth(voters)
 

@@ -1,4 +1,4 @@
-"""What a node knows of a group, and who waits for news of it."""
+"""A node's view of a group, and the callers that wait for it to change."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ from cache.errors import RemoteProtocolError
 
 
 def test_tags_are_unique_and_in_their_range() -> None:
-    """Tags are fixed for ever; 160 to 189 are Raft's."""
+    """Tags never change. Raft owns 160 to 189."""
     tags = [message.__struct_config__.tag for message in get_args(AnyMessage)]
 
     assert list(range(160, 175)) == sorted(tags)

@@ -209,7 +209,7 @@ def test_without_a_majority_a_write_is_unknown_and_a_read_refused() -> None:
 
 
 def test_a_request_that_timed_out_takes_no_room() -> None:
-    """As many may wait as `waiting_max` says, however many waited in vain before."""
+    """Requests that timed out do not count towards `waiting_max`."""
 
     async def scene(trio: Trio) -> None:
         leader = await trio.leader()
@@ -264,7 +264,7 @@ def test_members_change_through_the_leader_only() -> None:
 
 
 def test_leadership_is_handed_on() -> None:
-    """And whoever watches is told."""
+    """Watchers are notified of the new leader."""
 
     async def scene(trio: Trio) -> None:
         leader = await trio.leader()

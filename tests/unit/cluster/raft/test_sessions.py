@@ -1,4 +1,4 @@
-"""Sessions by hand, and against a twin that remembers everything for ever (dissertation §6.3)."""
+"""Sessions, stepped by hand and compared with a model that discards nothing (dissertation §6.3)."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_a_repeated_command_gets_the_first_answer_again() -> None:
 
 
 def test_an_answered_command_is_not_applied_again() -> None:
-    """A late copy of a command whose answer was forgotten must not run anew."""
+    """A late duplicate must not run, even after the command's response was discarded."""
     scene = Scene()
     session = scene.open()
     scene.command(session, 1, 1)
@@ -88,7 +88,7 @@ def test_a_session_ends_by_the_clock_of_the_log() -> None:
 
 
 def test_the_machine_is_told_whose_command_it_is() -> None:
-    """What a session holds ends with it, so that the state has to know."""
+    """The state machine needs the session in order to release its holdings when it ends."""
     told: list[int] = []
 
     class Machine(Registers):
@@ -117,7 +117,7 @@ def test_a_session_is_kept_alive() -> None:
 
 
 def test_a_senseless_lifetime_becomes_the_longest() -> None:
-    """What is in the log has to be applied, whatever it says, and equally everywhere."""
+    """Every replica must apply a log entry in the same way, whatever the entry contains."""
     scene = Scene()
     for data in (b"nan", b"inf", b"-1", b"\xff", b""):
         scene.state.apply(scene.entry(Kind.OPEN_SESSION, data=data))

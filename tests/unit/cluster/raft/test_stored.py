@@ -1,4 +1,4 @@
-"""Stored logs: what was acknowledged comes back whole, what is damaged does not come back at all."""
+"""Stored logs return every acknowledged write, and never return damaged data."""
 
 from __future__ import annotations
 
@@ -143,7 +143,7 @@ async def test_which_log_it_is_comes_back(tmp_path: Path) -> None:
 
 
 async def test_a_log_is_begun_with_a_snapshot(tmp_path: Path) -> None:
-    """As for a replica whose state is known beforehand."""
+    """A replica whose state is known in advance starts like this."""
     storage = await opened(SortedRecords())
     whole = Persisted(
         HardState(4, "m1/abc"),
@@ -263,7 +263,7 @@ def crash(
 
 @pytest.mark.slow
 def test_a_loss_of_power_keeps_what_was_acknowledged_and_whole_writes_only() -> None:
-    """What was acknowledged, and the one write under way wholly or not: over seeds, both, and torn ones."""
+    """The write in progress is atomic. The seeds cover kept, lost and torn writes."""
     extra: list[bool] = []
 
     def judge(run: Run, found: dict[GroupId, Persisted]) -> None:
@@ -352,7 +352,7 @@ async def test_each_damaged_bit_of_a_record_is_noticed(position: bytes) -> None:
 
 @pytest.mark.parametrize("position", _positions(), ids=records.describe)
 async def test_each_missing_record_is_noticed(position: bytes) -> None:
-    """A log without its state would vote a second time; forgotten, it can be begun anew."""
+    """A replica without its hard state could vote twice. After `forget`, the log can be recreated."""
     content = await _kept()
     content.apply([Cut(position, position + b"\0")])
     storage = await opened(content)

@@ -1,4 +1,4 @@
-"""Who should vote: by hand, and as properties of what any cluster may look like."""
+"""The choice of voters: examples, and properties over arbitrary clusters."""
 
 from __future__ import annotations
 
@@ -217,7 +217,7 @@ def test_the_seat_of_a_missing_voter_that_has_to_go_is_given_away_at_once() -> N
 def test_a_plan_that_was_carried_out_is_followed_by_none(
     cluster: tuple[list[Voter], list[VoterCandidate]],
 ) -> None:
-    """Else voters would change for ever."""
+    """Otherwise the voters would never stop changing."""
     voters, candidates = cluster
     chosen = choose(voters, candidates)
     after = [one for one in voters if one.replica in chosen.keep]

@@ -1,4 +1,4 @@
-"""Cutting a copy into messages: nothing is left out, and none is much larger than it should be."""
+"""Splitting a replica into messages: no entry is omitted, and no message is far above the target size."""
 
 from __future__ import annotations
 

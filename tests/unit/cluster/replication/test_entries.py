@@ -30,5 +30,5 @@ def test_the_collector_does_not_track_a_map_that_is_written_to() -> None:
 
 
 def test_the_version_is_the_stamp_and_then_the_origin() -> None:
-    """Of two writes with one stamp, that of the greater origin wins on every copy."""
+    """When two writes have the same timestamp, the greater origin wins on every replica."""
     assert (3, 1) == Entry(b"v", 3, 1, math.inf).version

@@ -1,4 +1,4 @@
-"""The expiry wheel: nothing forgotten, nothing late, no more at once than asked for."""
+"""The expiry wheel returns every key on time, in batches within the requested limit."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def references(numbers: list[int]) -> list[Reference]:
 
 
 def look(wheel: ExpiryWheel, ends: list[float], now: float, limit: int = 100) -> list[int]:
-    """Take out what is due, `limit` at a time; add anew what lives on; return what has ended."""
+    """Pop due keys, `limit` at a time. Add the live ones again and return the expired ones."""
     ended = []
     while due := wheel.due(now, limit):
         assert len(due) <= limit
@@ -121,7 +121,7 @@ def test_earlier_seconds_come_first() -> None:
 
 
 def test_a_key_added_after_the_wheel_was_emptied_is_found() -> None:
-    """The next instant is set anew."""
+    """Adding the key resets the wheel's next due time."""
     wheel = wheel_of([1.0])
     wheel.due(10.0, 10)
 

@@ -1,4 +1,4 @@
-"""Many entries at once: the copy is what it would be, had they come one after the other."""
+"""Filling a replica in bulk gives the same result as applying each entry in turn."""
 
 from __future__ import annotations
 
@@ -193,7 +193,7 @@ def test_many_in_one_go_have_the_digest_of_each() -> None:
 
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="all dictionaries are tracked there")
 def test_the_collector_does_not_track_a_map_that_is_filled() -> None:
-    """As one that is written to, see test_entries."""
+    """`test_entries.py` checks the same for single writes."""
     replica = copy()
 
     for first in (0, MANY):

@@ -1,4 +1,4 @@
-"""Books of one map in one copy: bounds, uses and victims, step by step."""
+"""Bookkeeping for one map in one replica: limits, access statistics and eviction victims."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Operations that may be asked for again: nothing else is kept, and nothing of them is lost."""
+"""A replica keeps the results of exactly those operations that callers may retry."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def test_operations_travel_with_the_entries_of_their_keys() -> None:
 
 
 def test_what_a_caller_does_not_ask_for_again_is_forgotten() -> None:
-    """Of other callers nothing is."""
+    """The operations of other callers are kept."""
     callers, usage = Callers(), Usage()
     other = 1 << SPAN_BITS
     operations = operations_of(done(3), done(4), done(5), done(other), usage=usage)

@@ -1,4 +1,4 @@
-"""Reads of one key, step by step, as Python runs them and as they are chosen: compiled, if that was built."""
+"""Reads of one key, in pure Python and in the selected implementation (compiled, if it was built)."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Name(str):
 
 
 class Scene:
-    """What reads go by, with a journal of what they asked for."""
+    """Fakes the dependencies of reads, and records the calls to them."""
 
     def __init__(self, twin: Any) -> None:  # Any: one of the twins
         self.recent: dict[str, Any] = {}  # Any: values
@@ -46,7 +46,7 @@ class Scene:
         self.validity = twin.Validity(10.0)
         self.time = 0.0
         self.held: dict[object, object] = {}
-        """What reads below find: an entry, bytes, None, something to await, or an exception."""
+        """Results of the underlying reads: an entry, bytes, None, an awaitable or an exception."""
         self.journal: list[tuple[object, ...]] = []
         self.counts = twin.Counts()
         self.reads = twin.OwnedReads(self, self.counts)
@@ -212,7 +212,7 @@ STEPS: Final = st.lists(
 
 
 class Arrived:
-    """What was asked of another member and is there at once."""
+    """A remote read whose response is available at once."""
 
     def __init__(self, raw: bytes) -> None:
         self.raw = raw

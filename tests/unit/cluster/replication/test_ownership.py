@@ -1,4 +1,4 @@
-"""Who must confirm a write, and what becomes of writes that nobody confirms."""
+"""Ownership: the replicas that must confirm a write, and the outcome of unconfirmed writes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def write(
     needed: int | None = None,
     operations: tuple[OperationRecord, ...] = (),
 ) -> PendingWrite:
-    """What `Commits.commit` does, without sending."""
+    """Apply a change like `Commits.commit`, without sending it."""
     before = [ownership.replica.entry(*change[:2])]
     ownership.replica.apply(*change)
     for operation in operations:
@@ -76,7 +76,7 @@ async def test_whoever_watches_a_write_is_told_once_also_if_it_is_over() -> None
 
 
 async def test_a_write_can_be_awaited_before_and_after_it_is_over() -> None:
-    """Who waits gets the error as it is; who left does not disturb the others."""
+    """A waiter gets the original error, and a cancelled waiter does not affect the others."""
     pending = write(owning(B))
     early = pending.future
     early.cancel()
@@ -91,7 +91,7 @@ async def test_a_write_can_be_awaited_before_and_after_it_is_over() -> None:
 
 
 async def test_a_quorum_is_enough_when_asked_for() -> None:
-    """`needed` confirmations, whoever gives them."""
+    """Confirmations from any `needed` replicas complete the write."""
     pending = write(owning(B, C, D), needed=2)
 
     pending.confirm(D)
@@ -222,7 +222,7 @@ async def test_a_write_without_a_life_is_not_repeated(entry: Entry) -> None:
 
 
 def test_writes_go_to_the_replicas_and_not_yet_to_the_joining() -> None:
-    """A joining member is told once repair starts with it."""
+    """A joining member receives writes once its repair starts."""
     ownership = owning(B, joining=(C,))
 
     assert [B] == list(ownership.holders)
@@ -310,7 +310,7 @@ async def test_a_promoted_member_is_still_waited_for() -> None:
 
 
 def test_only_active_joining_members_survive_a_newer_table() -> None:
-    """One that joins anew was sent nothing so far."""
+    """A member that has just started to join has received nothing yet."""
     ownership = owning(joining=(B, C))
     ownership.activate(B)
     ownership.joined[B] = None
@@ -322,7 +322,7 @@ def test_only_active_joining_members_survive_a_newer_table() -> None:
 
 
 def test_a_member_that_left_is_not_complete_when_it_joins_again() -> None:
-    """What it was reported to hold, it held then."""
+    """The earlier report that it was complete is out of date."""
     ownership = owning(joining=(B,))
     ownership.activate(B)
     ownership.joined[B] = None
@@ -383,7 +383,7 @@ def test_a_newer_epoch_lifts_an_older_fence() -> None:
 
 
 async def test_unconfirmed_writes_of_a_deposed_owner_fail() -> None:
-    """Whoever waits learns that nobody knows."""
+    """Waiters learn that the outcome is unknown."""
     ownership = owning(B)
     pending = write(ownership)
 

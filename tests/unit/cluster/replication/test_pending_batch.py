@@ -1,4 +1,4 @@
-"""Writes that are confirmed together, and what becomes of each when something happens to one of them."""
+"""Batches of pending writes, and the outcome of each write when an event affects only one of them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def owning(partition: int, *replicas: MemberId) -> Ownership:
 
 @dataclass
 class Asked:
-    """What a `ReplicationService` and a request know of a batch."""
+    """The state of a batch as replication and the request see it."""
 
     unconfirmed: list[Pending] = field(default_factory=list)
     answers: int = 0
@@ -38,7 +38,7 @@ class Asked:
 
 
 def write(*places: tuple[Ownership, bytes], stamp: int = 5) -> tuple[PendingBatch, Asked]:
-    """What `Commits.put_each` does, without sending."""
+    """Apply a batch like `Commits.put_each`, without sending it."""
     asked = Asked()
     holders = places[0][0].held_by
     batch = PendingBatch("m", holders, math.inf, 9.0, asked.unconfirmed.remove, asked.split)
@@ -130,7 +130,7 @@ def test_a_confirmation_of_the_message_confirms_the_writes_of_a_batch_that_was_t
 
 
 def test_parts_wait_only_for_those_who_did_not_confirm_the_batch() -> None:
-    """What a holder said counts for each of them."""
+    """A replica's confirmation of the batch counts for every part."""
     batch, _ = write((owning(1, B, C), b"a"), (owning(2, B, C), b"b"))
     batch.confirm(B)
 

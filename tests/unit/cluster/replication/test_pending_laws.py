@@ -1,4 +1,4 @@
-"""Writes that are confirmed as one fare as they would each by itself, whatever happens in between.
+"""Writes in a batch have the same outcomes as separate writes, under any sequence of events.
 
 Both sides go through the same events: an owner whose writes of one message are a `PendingBatch`, and one
 that has a `PendingWrite` for each.
@@ -59,7 +59,7 @@ class Owner:
             for partition in range(PARTITIONS)
         ]
         self.messages: list[list[Pending]] = []
-        """What each message has: one batch for those with the same holders, or every write."""
+        """Pending writes of each message: one batch per set of holders, or each write separately."""
 
     def split(self, batch: PendingBatch, parts: Sequence[PendingWrite]) -> None:
         del self.unconfirmed[batch]

@@ -1,4 +1,4 @@
-"""Values that were read lately: never one that the copy does not hold any more."""
+"""The cache of recent reads never returns a value that the replica no longer holds."""
 
 from __future__ import annotations
 

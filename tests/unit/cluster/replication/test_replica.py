@@ -1,4 +1,4 @@
-"""One copy of a partition: the later version wins, whatever the order."""
+"""One replica of a partition: the later version wins, in any order of arrival."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_a_delete_is_remembered_and_beats_what_it_deleted() -> None:
 
 
 def test_an_equal_version_shortens_a_life_but_never_extends_it() -> None:
-    """Copies that travelled count their seconds anew; the earlier instant is the true one."""
+    """A time to live restarts on arrival at a replica, so the earlier expiry is the correct one."""
     copy = replica()
     copy.apply("m", b"k", Entry(b"v", 5, 1, 10.0))
 
@@ -136,7 +136,7 @@ def test_what_has_no_time_left_arrives_as_a_tombstone() -> None:
 
 
 def test_putting_back_an_entry_ignores_versions() -> None:
-    """What a fenced owner undoes is older than what it wrote."""
+    """A fenced owner rolls back to an entry that is older than its own write."""
     copy = replica()
     copy.apply("m", b"k", Entry(b"old", 4, 1, math.inf))
     before = (copy.digest(), copy.size_bytes, copy.entry_count)

@@ -1,4 +1,4 @@
-"""One copy of a partition: versions decide, deletes stay, and nothing lives longer by merging."""
+"""Laws of a replica: versions decide, deletes persist, and merging never extends a time to live."""
 
 from __future__ import annotations
 
@@ -141,7 +141,6 @@ def test_merging_a_copy_with_itself_changes_nothing(updates: list[Update]) -> No
 
 @given(UPDATES)
 def test_apply_says_yes_only_to_a_later_version(updates: list[Update]) -> None:
-    """What is answered yes is what was new."""
     replica = replica_of()
     latest: dict[tuple[str, bytes], tuple[int, int]] = {}
 
@@ -443,7 +442,7 @@ def test_an_expired_entry_is_sent_with_no_time_left() -> None:
 
 @pytest.mark.parametrize(("ttl", "kept"), [(-1.0, 0.0), (5.0, 5.0), (1e9, LIFETIME)])
 def test_a_tombstone_is_kept_for_what_remains_and_no_longer(ttl: float, kept: float) -> None:
-    """A peer cannot make this member remember deletes for ever."""
+    """A peer cannot make this member keep tombstones indefinitely."""
     record = EntryRecord("m", b"k", None, 3, 4, ttl)
 
     assert Entry(None, 3, 4, 9.0 + kept) == from_record(record, 9.0, tombstone_lifetime=LIFETIME)

@@ -1,4 +1,4 @@
-"""Room: each copy's share of a member's limit, as tables come and go."""
+"""The memory budget: each replica's share of a member's limit as partition tables change."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How a message of many writes is sent to a holder, and what each answer means for each of them."""
+"""Sending a batch of writes to a replica, and the effect of each response on each write."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ class Scene:
         self.sender = Sender(replication, handover, Metrics())
 
     def call(self, to: Address, request: object, *, timeout: float) -> asyncio.Future[Reply]:
-        """What `RpcEndpoint.call` does."""
+        """Replace `RpcEndpoint.call`: record the request and return a future for its response."""
         answer: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         self.calls.append((request, answer))
         return answer
@@ -269,7 +269,7 @@ async def test_what_is_not_confirmed_by_the_deadline_fails() -> None:
 
 
 async def test_writes_that_were_long_on_the_way_are_sent_again_if_they_end() -> None:
-    """Their seconds to live were counted anew from an arrival that was late."""
+    """The replica counted their times to live from the late arrival."""
     scene = Scene()
     ends, stays = scene.write(b"a", expires_at=scene.now + 3.0), scene.write(b"b")
     await turn()
@@ -299,7 +299,7 @@ async def test_a_partition_that_is_lost_before_its_message_leaves_is_not_sent() 
 
 
 async def test_a_partition_that_is_lost_while_its_message_is_under_way_is_not_confirmed() -> None:
-    """What a holder says of it comes too late."""
+    """The replica's confirmation arrives too late for that partition."""
     scene = Scene()
     batch = scene.write(b"a", b"b", b"c")
     await turn()
@@ -357,7 +357,7 @@ async def test_a_write_with_a_later_stamp_is_sent_to_every_holder() -> None:
 
 
 async def test_a_write_alone_goes_after_those_that_were_gathered_before_it() -> None:
-    """A holder hears of writes in their order."""
+    """A replica receives writes in order."""
     scene = Scene()
     scene.write(b"a", b"b")
     entry = Entry(None, 99, 1, 60.0)

@@ -1,4 +1,4 @@
-"""How long answers of other members take."""
+"""Response times of other members."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A connection without a socket: order, one write for a read, and who is too slow."""
+"""A RESP connection without a socket: reply order, one write per read, and slow clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Commands out of bytes: whole, in pieces, inline, and what is refused before anything is made for it."""
+"""The RESP parser: whole, fragmented and inline commands, and limits that apply before allocation."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_commands_are_found_whatever_the_pieces(step: int) -> None:
 
 
 def test_only_what_is_asked_for_is_parsed() -> None:
-    """What is not executed yet stays bytes, and is counted."""
+    """Pending commands stay unparsed and count towards `waiting_bytes`."""
     parser = RequestParser(LIMITS)
     parser.feed(b"PING\r\n" * 3)
 
@@ -52,7 +52,7 @@ def test_nothing_and_null_are_skipped() -> None:
 
 @pytest.mark.parametrize("step", [0, 1000, LARGE_BYTES])
 def test_large_strings_are_gathered_in_place(step: int) -> None:
-    """Of pieces of any size, with what follows them."""
+    """The string may arrive in pieces of any size, followed by further commands."""
     value = bytes(range(256)) * 256
     data = b"*2\r\n$3\r\nSET\r\n$%d\r\n%b\r\nPING\r\n" % (len(value), value)
 
@@ -96,7 +96,7 @@ def test_many_words_count_for_more_than_their_bytes() -> None:
 
 
 def test_limits_before_the_password_have_a_name() -> None:
-    """As Redis calls them."""
+    """The error texts match those of Redis."""
     limits = RequestLimits(
         arguments_max=1, bulk_bytes_max=1, request_bytes_max=100, prefix="unauthenticated"
     )
@@ -121,5 +121,5 @@ def test_limits_before_the_password_have_a_name() -> None:
     ],
 )
 def test_words_of_a_line(line: bytes, words: list[bytes]) -> None:
-    """As people type them into telnet."""
+    """Inline commands are split as people type them into telnet."""
     assert split_line(line) == words

@@ -1,4 +1,4 @@
-"""Globs against a deliberately simple twin, and against those who write hostile ones."""
+"""Glob patterns, compared with a simple model and tested with hostile input."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_stars_match_as_the_simple_twin_says(pattern: str, text: str) -> None:
     ],
 )
 def test_classes_and_escapes(pattern: bytes, matches: list[bytes], others: list[bytes]) -> None:
-    """As a redis-server reads them, the odd ones too."""
+    """Patterns match as in redis-server, including the odd cases."""
     test = matcher(pattern)
 
     assert [test(text) for text in matches + others] == [True] * len(matches) + [False] * len(

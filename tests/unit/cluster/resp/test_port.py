@@ -1,4 +1,4 @@
-"""The port for Redis clients is a sibling's, or a stranger's: only the second is worth a warning."""
+"""An occupied RESP port causes a warning unless a sibling worker holds it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Read-modify-write on real entries: the value, the end, and that an error changes nothing."""
+"""Read-modify-write on real entries: the value, the expiry, and no change after an error."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def test_conditions_compare_with_the_end_it_has(
 
 @pytest.mark.parametrize("held", [b"10", "10", 10])
 def test_counting_reads_texts_and_numbers_and_keeps_the_end(held: object) -> None:
-    """What is stored is a number, which `map.incr` counts on."""
+    """The result is stored as a number, so that `map.incr` can increment it."""
     entry = entry_of(held)
 
     assert run("incrby", entry, -3) == 7

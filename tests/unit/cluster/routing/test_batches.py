@@ -1,4 +1,4 @@
-"""What a batch could not do is done key by key, and nothing that may have been applied is called rejected."""
+"""Keys that a batch left undone are retried one by one. A possibly applied write never counts as rejected."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ def columns(keys: list[Key]) -> Columns[Key]:
 
 @given(keys=KEYS)
 def test_each_key_is_beside_its_bytes_and_partition(keys: list[Key]) -> None:
-    """As when each is located alone."""
+    """The result equals that of locating each key separately."""
     made = columns(keys)
 
     assert list(dict.fromkeys(keys)) == made.keys
@@ -54,7 +54,7 @@ def test_each_key_goes_to_its_owner_in_batches_within_the_limit(
 
 
 def test_keys_without_an_owner_are_together() -> None:
-    """Whoever sends them learns that there is none."""
+    """Their batch has None as its owner."""
     ((member, batch),) = columns(["a", "b"]).by_owner([None] * COUNT, 10)
 
     assert member is None

@@ -1,4 +1,4 @@
-"""A lone read leaves at once; reads of one tick leave together."""
+"""A single read is sent at once. Reads of one loop iteration are batched."""
 
 from __future__ import annotations
 
@@ -212,7 +212,7 @@ async def test_an_error_reaches_every_reader_of_the_batch(peers: Peers, busy: Re
 async def test_a_wrong_answer_is_an_error_and_no_silence(
     peers: Peers, busy: Reads, reply: Reply
 ) -> None:
-    """Of another kind, or with too few or too many values."""
+    """A response is wrong if it has another type or the wrong number of values."""
     readings = await begin(*(ask(busy, ANN, "users", 0, b"%d" % n) for n in range(2)))
     peers.answers[0].set_result(reply)
 

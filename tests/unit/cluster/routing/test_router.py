@@ -1,4 +1,4 @@
-"""What a caller is told when its attempts ended differently."""
+"""The error that a caller gets when its attempts had different outcomes."""
 
 from __future__ import annotations
 

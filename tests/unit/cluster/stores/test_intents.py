@@ -1,4 +1,4 @@
-"""Intents of writes to a store: what the next owner reads is what the first one decided."""
+"""Intents of writes to a store carry an owner's decision to the next owner."""
 
 from __future__ import annotations
 

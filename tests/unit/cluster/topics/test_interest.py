@@ -1,4 +1,4 @@
-"""Who is sent what."""
+"""Subscriptions decide which members receive a topic's messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Messages to one member, and what it takes of them."""
+"""The outbox of messages to one member, and which of them that member accepts."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_few_requests_are_unanswered_at_once() -> None:
 
 
 def test_a_full_outbox_refuses() -> None:
-    """What is in it stays."""
+    """The queued messages stay."""
     outbox = Outbox(1)
 
     taken = sum(outbox.add("a", b"") for _ in range(COUNT_MAX + 10))

@@ -23,7 +23,7 @@ def ring_of(*places: Place) -> Ring:
 
 
 def read(ring: Ring, cursor: dict[Segment, int], *, limit: int = 100, now: float = 0.0) -> Slice:
-    """What comes after a cursor."""
+    """Read the messages after `cursor`."""
     return ring.read(cursor, limit=limit, limit_bytes=1000, now=now)
 
 
@@ -90,7 +90,7 @@ def test_what_made_room_under_a_former_owner_is_counted_too() -> None:
 
 
 def test_a_gap_at_the_end_is_told_without_a_message() -> None:
-    """Everything may have made room."""
+    """All messages may have been evicted."""
     ring = Ring()
     ring.raise_floors([(*A, 7)])
 
@@ -133,7 +133,7 @@ def test_a_missing_message_is_waited_for_before_it_is_missed() -> None:
 
 
 def test_the_other_side_of_a_split_comes_late_and_once() -> None:
-    """An older segment that arrives is new to whoever has not read it, and to nobody else."""
+    """An older segment that arrives late goes only to readers that have not read it."""
     ring = ring_of((*B, 1))
     mine = read(ring, {}).cursor
     theirs = {A: 2}
@@ -148,7 +148,7 @@ def test_the_other_side_of_a_split_comes_late_and_once() -> None:
 
 
 def test_a_ring_has_no_more_segments_than_a_cursor() -> None:
-    """Older ones make room."""
+    """The oldest segments are evicted."""
     ring = ring_of(*((number, 1, 1) for number in range(CURSOR_MAX + 5)))
 
     removed = ring.evict(10_000, 10_000)

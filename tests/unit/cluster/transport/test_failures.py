@@ -56,7 +56,7 @@ def test_unknown_outcome_stays_unknown(error_type: type[CacheError]) -> None:
 
 
 def test_rejection_without_a_code_stays_a_rejection() -> None:
-    """What was not applied must not arrive as unknown."""
+    """A request that was not applied must not be reported as indeterminate."""
     assert isinstance(
         failure_to_exception(exception_to_failure(NotLeaderError("x"))), RejectedError
     )

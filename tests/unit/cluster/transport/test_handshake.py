@@ -1,4 +1,4 @@
-"""The handshake, stepped by hand: both roles, every mismatch, and who proves what."""
+"""The handshake, stepped by hand: both roles, every mismatch, and each side's proof."""
 
 from __future__ import annotations
 
@@ -198,7 +198,7 @@ def test_only_a_hello_comes_first(greeting: Proof | Done | Value) -> None:
 
 
 def test_second_hello_breaks_the_protocol() -> None:
-    """What was proven cannot be exchanged afterwards."""
+    """A peer cannot replace the hello that its proof covers."""
     initiator, acceptor = _pair()
     acceptor.receive(initiator.start()[0])
 
@@ -242,7 +242,7 @@ def test_key_depends_on_the_secret() -> None:
 
 
 def test_each_direction_of_each_stream_has_a_key_of_its_own() -> None:
-    """What one side sent cannot be sent back to it, nor be used on another stream."""
+    """Records cannot be reflected to their sender or replayed on another stream."""
     keys: list[bytes] = []
     for number in (1, 3):
         initiator, acceptor = _pair(_hello(number), keys=(KEY, KEY))

@@ -1,4 +1,4 @@
-"""Large values between endpoints: detached, received in place, bounded, never half of one. On both loops."""
+"""Large values between endpoints: out-of-band, received in place, bounded and atomic. On both loops."""
 
 from __future__ import annotations
 
@@ -423,7 +423,7 @@ async def test_a_request_over_the_frame_limit_is_refused(endpoints: Endpoints, t
 
 
 async def test_a_reply_over_the_frame_limit_fails_its_call_alone(endpoints: Endpoints) -> None:
-    """The caller hears of it; the next one is answered."""
+    """The caller gets an error, and the next call succeeds."""
     caller, server = await endpoints.member(), await endpoints.member(SMALL_FRAMES)
     kept = Kept(server)
     kept.values = [LARGE, LARGE, LARGE]
@@ -435,7 +435,7 @@ async def test_a_reply_over_the_frame_limit_fails_its_call_alone(endpoints: Endp
 
 
 async def test_detached_values_count_for_the_send_buffer(endpoints: Endpoints) -> None:
-    """What is not written yet is bounded, whether it was encoded or not."""
+    """The limit covers all unsent bytes, encoded or out-of-band."""
     caller = await endpoints.member({"send_buffer_bytes_max": 3 * MIB})
     server = await endpoints.member()
     kept = Kept(server)

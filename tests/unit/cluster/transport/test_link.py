@@ -108,7 +108,6 @@ async def test_next_call_after_a_refusal_tries_anew(endpoints: Endpoints) -> Non
 
 
 async def test_bad_address_is_unavailable(endpoints: Endpoints) -> None:
-    """What cannot be an address cannot be reached."""
     caller = endpoints.client()
 
     for address in ("nonsense", "no-such-host.invalid:80", "127.0.0.1:99999"):
@@ -171,7 +170,7 @@ async def test_next_call_after_a_break_reconnects(endpoints: Endpoints) -> None:
 async def test_disconnect_fails_the_calls_to_a_dead_peer(
     endpoints: Endpoints, raw: RawServer
 ) -> None:
-    """What was sent is indeterminate; what waited for the connection was not applied."""
+    """Sent calls are indeterminate. Calls that still waited for the connection were not applied."""
     caller = await endpoints.member()
     sent = caller.rpc.call(raw.address, GET, timeout=60)
     await raw.greeted()
@@ -315,7 +314,7 @@ async def test_same_secret_is_accepted(endpoints: Endpoints) -> None:
 
 
 async def test_other_protocol_version_is_refused_on_both_sides(endpoints: Endpoints) -> None:
-    """A later version is told which one is spoken here."""
+    """The rejection names the protocol version of this member."""
     server = await endpoints.member()
     peer = await endpoints.connect_raw(server.address)
     hello = Hello(PROTOCOL_VERSION + 1, "cache", 1024, "x#0", "127.0.0.1:9", b"n" * 16)

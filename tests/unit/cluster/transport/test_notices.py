@@ -1,4 +1,4 @@
-"""Notices: told without an answer, in order, one write per tick; dropped and counted, never waited for."""
+"""One-way messages: sent in order, one write per loop iteration, and dropped and counted, never awaited."""
 
 from __future__ import annotations
 
@@ -145,7 +145,7 @@ async def test_notices_to_nobody_are_dropped_and_counted(endpoints: Endpoints) -
 async def test_notices_that_wait_for_a_link_are_bounded(
     endpoints: Endpoints, raw: RawServer
 ) -> None:
-    """As many as `limits.in_flight_max`; the first ones are sent, calls beside them are not held up."""
+    """The first `limits.in_flight_max` messages are sent, and they do not delay calls."""
     teller = await endpoints.member({"in_flight_max": 3})
 
     told = [teller.rpc.notify(raw.address, notice(n)) for n in range(5)]
@@ -208,7 +208,7 @@ async def test_a_notice_over_the_frame_limit_is_dropped_and_said(
 
 
 async def test_a_closed_endpoint_drops(endpoints: Endpoints) -> None:
-    """What is told while everything stops is no error."""
+    """Sending a one-way message during shutdown is not an error."""
     teller, hearer = await _pair(endpoints)
     await teller.rpc.close()
 
@@ -285,7 +285,7 @@ async def test_a_pong_for_what_was_not_told_breaks_the_protocol(
 async def test_a_malformed_notice_ends_the_stream(
     endpoints: Endpoints, request_id: int, body: bytes
 ) -> None:
-    """As any malformed frame: nothing is handled, and nothing after it is."""
+    """The receiver handles neither the malformed frame nor any later frame."""
     hearer = await endpoints.member()
     heard = Heard(hearer)
     peer = await endpoints.connect_raw(hearer.address)
@@ -337,7 +337,7 @@ async def test_a_notice_that_nobody_takes_is_counted(endpoints: Endpoints) -> No
 async def test_what_a_handler_raises_is_its_own_affair(
     endpoints: Endpoints, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It is logged; the sender is told nothing, and further notices come."""
+    """The receiver logs the exception, sends no response, and handles further messages."""
     teller, hearer = await _pair(endpoints)
     heard = Heard(hearer)
 

@@ -205,7 +205,7 @@ class _CountedStream:
 
 
 async def test_handlers_exception_arrives(endpoints: Endpoints) -> None:
-    """What a handler raises is what the caller gets, whether it raises at once or later."""
+    """The caller gets the exception whether the handler raises at once or later."""
     caller, server = await _pair(endpoints)
 
     def refuse(request: Get, peer: Peer) -> Value:
@@ -392,7 +392,7 @@ async def test_late_sweep_reads_the_sockets_first(endpoints: Endpoints) -> None:
 
 
 async def test_sweep_that_is_always_late_still_judges(endpoints: Endpoints) -> None:
-    """Only the first late sweep waits, lest an overloaded process never times anything out."""
+    """Only the first late sweep waits, so that calls still time out in an overloaded process."""
     caller, server = await _pair(endpoints)
     server.rpc.register(Get, _never)
     call = caller.rpc.call(server.address, GET, timeout=1)
@@ -425,7 +425,7 @@ async def test_calls_in_flight_are_bounded(endpoints: Endpoints) -> None:
 
 
 async def test_server_bounds_requests_that_wait(endpoints: Endpoints) -> None:
-    """A caller with a higher limit is told, and the requests that wait go on."""
+    """A caller with a higher limit gets `OverloadedError`, and the waiting requests continue."""
     caller = await endpoints.member({"in_flight_max": 100})
     server = await endpoints.member({"in_flight_max": 2})
     server.rpc.register(Get, _never)
@@ -582,7 +582,7 @@ async def test_members_are_bounded_too(endpoints: Endpoints) -> None:
 
 
 async def test_a_crowd_of_silent_streams_keeps_nobody_out(endpoints: Endpoints) -> None:
-    """The one that has been silent for longest makes place, so that whoever greets gets through."""
+    """The server closes the oldest idle stream to admit a new one."""
     server = await endpoints.member({"connections_max": 2})
     server.rpc.register(Get, _echo)
     silent = []
@@ -663,7 +663,7 @@ async def test_closed_scope_is_a_closed_endpoint(endpoints: Endpoints) -> None:
 
 
 def test_heartbeat_kinds_are_distinct() -> None:
-    """Frame kinds are fixed for ever."""
+    """The numbers of frame kinds never change."""
     kinds = [frames.GREETING, frames.REQUEST, frames.REPLY, frames.PING, frames.PONG, frames.NOTICE]
 
     assert kinds == [1, 2, 3, 4, 5, 6]

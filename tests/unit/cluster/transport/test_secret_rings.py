@@ -96,7 +96,7 @@ def test_refusal_names_the_reason(caller: Ring, called: Ring, reason: str) -> No
 
 
 def test_acceptor_proves_only_the_common_secret() -> None:
-    """Who knows one secret of a ring learns nothing that was made with another one."""
+    """A peer that knows one secret of a ring receives nothing derived from the others."""
     _, _, carried = _run("old", ("new", "old"))
 
     proof = decode_greeting(carried[3])
@@ -123,7 +123,7 @@ def test_proof_of_one_handshake_is_no_proof_in_another() -> None:
 
 @pytest.mark.parametrize("extra", [b"x", b"x" * 4 * MAC_BYTES])
 def test_proof_with_bytes_too_many_proves_nothing(extra: bytes) -> None:
-    """What an honest side never sends: a torn hash is ignored, more hashes than a ring are refused."""
+    """Only a hostile peer sends these. A partial hash is ignored, and too many hashes are rejected."""
     initiator, acceptor, carried = _run("old", "old")
     proof = decode_greeting(carried[2])
     assert isinstance(proof, Proof)

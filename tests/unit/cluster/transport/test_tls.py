@@ -1,4 +1,4 @@
-"""TLS on real sockets: who passes, who does not, and which file is to blame. On both event loops."""
+"""TLS on real sockets: accepted and rejected peers, and errors that name the bad file. On both loops."""
 
 from __future__ import annotations
 

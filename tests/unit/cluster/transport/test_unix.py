@@ -103,7 +103,7 @@ async def test_a_member_without_a_path_is_called_by_tcp(pair: tuple[_Side, _Side
 async def test_a_path_that_does_not_work_is_no_obstacle(
     pair: tuple[_Side, _Side], place: Path, left: str
 ) -> None:
-    """What a crash left behind; the address decides."""
+    """A crash may leave a stale path. The caller then connects by TCP."""
     first, second = pair
     path = place / "left.sock"
     if left == "dead socket":

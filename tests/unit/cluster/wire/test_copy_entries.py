@@ -1,4 +1,4 @@
-"""Columns of entries: those that do not belong together are malformed."""
+"""Messages with inconsistent columns of entries are malformed."""
 
 from __future__ import annotations
 

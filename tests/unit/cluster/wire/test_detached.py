@@ -1,4 +1,4 @@
-"""Values beside their message: what is detached comes back in its place, and nothing else is taken."""
+"""Out-of-band values return to their places in a message, and invalid ones are rejected."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def _name(message: msgspec.Struct) -> str:
 
 @pytest.mark.parametrize("message", [*REQUESTS, *REPLIES], ids=_name)
 def test_large_values_are_detached_uncopied_and_come_back(message: Request | Reply) -> None:
-    """What is encoded has room for them; they are the very objects that the message had."""
+    """The body has only placeholders, and the out-of-band values are the message's original objects."""
     decode = decode_request if message in REQUESTS else decode_reply
 
     body, detached = encode_apart(message)

@@ -1,4 +1,4 @@
-"""Packets of membership: what is sealed is opened, and anything else is dropped, never raised."""
+"""Membership packets: sealed packets open, and any other input is dropped without an exception."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def test_impossible_lag_is_malformed(codec: PacketCodec, tenths: int) -> None:
 
 @CODECS
 def test_other_magic_is_not_ours(codec: PacketCodec) -> None:
-    """Strangers' packets to our port are told by their first two bytes."""
+    """The first two bytes identify packets of other protocols."""
     payload = b"XX" + codec.seal(PACKET)[2:]
 
     assert Drop.NOT_OURS == codec.open(payload)

@@ -1,4 +1,4 @@
-"""Packets that come twice, late or from a ring of secrets: each is taken in once, or not at all."""
+"""Duplicate packets, late packets and rings of secrets: each packet is accepted at most once."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _sealed(count: int) -> list[bytes]:
 
 
 def test_repeated_packet_is_dropped() -> None:
-    """What the network doubles or a stranger plays again is taken in once."""
+    """A packet that the network duplicates or an attacker replays is accepted once."""
     payload, receiver = _codec().seal(_packet()), _codec()
 
     assert [_packet(), Drop.REPLAYED] == [receiver.open(payload), receiver.open(payload)]
@@ -94,7 +94,7 @@ def test_jump_of_any_length_costs_nothing() -> None:
 
 
 def test_each_sender_has_its_own_numbers() -> None:
-    """A new life begins anew; it has another id."""
+    """A restarted member has a new id, so its numbering can restart."""
     receiver = _codec()
     receiver.open(_sealed(50)[-1])
 

@@ -1,4 +1,4 @@
-"""Which streams and packets a fault of one direction touches, and who is told which way to take."""
+"""The streams and packets that a one-way fault affects, and the route that each member uses."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cache.testing.proxy.links import Links, OwnStreams, Route, toxics_for
 from cache.testing.proxy.switch import Switch, unwrap, wrap
 
 A, B, C = (Address(f"127.0.0.1:{port}") for port in (11, 12, 13))
-"""Nobody listens there; what is looked at is what the proxies are told."""
+"""Addresses without listeners. The tests inspect only the configuration of the proxies."""
 
 STRANGER = Address("127.0.0.1:99")
 

@@ -157,7 +157,7 @@ def test_a_limit_that_is_changed_counts_what_has_passed() -> None:
 
 
 def test_a_cut_holds_everything_and_loses_nothing() -> None:
-    """As TCP: what was not confirmed is sent again when the network is back."""
+    """TCP behaves the same: it retransmits unacknowledged bytes when the network returns."""
     cut = toxic("cut")
     pipe = pipe_with(cut)
     for item in (b"a", b"b", End.EOF):

@@ -174,7 +174,7 @@ def test_a_paused_process_runs_nothing() -> None:
 
 
 def test_a_resumed_process_runs_what_waited_in_order() -> None:
-    """What became ready during the pause runs afterwards, first in, first out."""
+    """Callbacks that became ready during the pause run afterwards, first in, first out."""
     kernel, log = Kernel(0), list[str]()
     lane = lane_of(kernel)
     lane.paused = True

@@ -178,7 +178,7 @@ def test_a_change_of_drift_does_not_make_the_monotonic_clock_jump() -> None:
 
 
 def test_an_exception_in_a_callback_fails_the_run() -> None:
-    """What nobody caught in any process surfaces at the end, with its cause."""
+    """An uncaught exception in any process is raised at the end, with its cause."""
 
     async def scenario(world: World) -> None:
         world.process("a").loop.call_soon(int, "x")

@@ -133,7 +133,7 @@ def test_loss_in_one_direction_leaves_the_other() -> None:
 
 
 def test_a_duplicating_link_delivers_a_packet_twice() -> None:
-    """UDP may do so; receivers must bear it."""
+    """UDP may duplicate packets, so receivers must tolerate it."""
 
     async def scenario(world: World, a: Host, b: Host) -> None:
         world.network.set_link(a.name, b.name, duplicate=1.0)
@@ -329,7 +329,7 @@ def test_the_same_seed_loses_the_same_packets() -> None:
 
 
 def test_two_processes_cannot_listen_on_one_address() -> None:
-    """As with real sockets: EADDRINUSE."""
+    """The second process gets EADDRINUSE, as with real sockets."""
 
     async def scenario(world: World, a: Host, b: Host) -> None:
         again = a.process.environment().transport(Address("127.0.0.1:7000"))

@@ -467,7 +467,7 @@ def test_data_on_its_way_to_an_end_that_closed_is_not_handed_over() -> None:
 
 
 def test_writing_to_a_closed_stream_does_nothing() -> None:
-    """As with asyncio's own transports."""
+    """The transports of asyncio behave the same."""
 
     async def scenario(pair: Pair) -> None:
         pair.stream.close()
