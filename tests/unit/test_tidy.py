@@ -410,7 +410,11 @@ LIBRARY_RULES: Final[tuple[Rule, ...]] = (
     packages_only_reexport,
     modules_hold_no_state,
 )
-TEST_RULES: Final[tuple[Rule, ...]] = (no_test_sleeps, functions_are_short)
+TEST_RULES: Final[tuple[Rule, ...]] = (
+    no_test_sleeps,
+    functions_are_short,
+    docstrings_name_their_subject,
+)
 
 
 # -- tests ---------------------------------------------------------------------------------------
