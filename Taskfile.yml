@@ -4,13 +4,13 @@ version: "3"
 silent: true
 
 vars:
-  # The environment of ./task when it is there, the python3 at hand otherwise.
+  # Use the environment of ./task if it exists, or else the python3 on PATH.
   PYTHON:
     sh: if [ -x "{{.ROOT_DIR}}/.venv/bin/python" ]; then echo "{{.ROOT_DIR}}/.venv/bin/python"; else command -v python3 || echo python3; fi
   SEEDS: '{{.SEEDS | default "300"}}'
   JOBS: '{{.JOBS | default "2"}}'
 
-# Tests and benchmarks are of pure Python, also where `./task accelerate` was run.
+# Tests and benchmarks run pure Python, even after `./task accelerate`.
 env:
   CACHEGRID_PURE: '{{.CACHEGRID_PURE | default "1"}}'
 
@@ -20,7 +20,7 @@ tasks:
     cmds: ["{{.TASK_EXE}} --list --taskfile {{.ROOT_DIR}}/Taskfile.yml"]
 
   setup:
-    desc: Make .venv with the package and every tool in it (./task does it by itself)
+    desc: Create .venv with the package and all tools (./task does this automatically)
     cmds: ["./task --version >/dev/null"]
     status: ['[ -n "${CACHEGRID_READY:-}" ]']
 
@@ -47,7 +47,7 @@ tasks:
         vars: {SHARE: 1500}
 
   test-all:
-    desc: Everything that must hold - checks, documentation, unit tests, campaigns, clusters (25 minutes)
+    desc: The full suite - checks, documentation, unit tests, campaigns, clusters (25 minutes)
     cmds:
       - task: check
       - task: docs
@@ -74,23 +74,23 @@ tasks:
     cmds: ["{{.PYTHON}} -m tests.compiled {{.CLI_ARGS}}"]
 
   test-cluster:
-    desc: Whole clusters, simulated and over real processes - formation, copies, crashes, leaves, joins; arguments after -- go to pytest
+    desc: Whole clusters, simulated and over real processes - formation, replication, crashes, leaves, joins; arguments after -- go to pytest
     cmds: ["{{.PYTHON}} -m pytest tests/integration/cluster -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-structures:
-    desc: What stands on the maps of whole clusters - locks, queries, topics, events, stores, clients; arguments after -- go to pytest
+    desc: Features built on distributed maps - locks, queries, topics, events, stores, clients; arguments after -- go to pytest
     cmds: ["{{.PYTHON}} -m pytest tests/integration/structures -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-consensus:
-    desc: Groups of consensus on nodes - founding, elections, partitions, restarts; arguments after -- go to pytest
+    desc: Raft groups on whole nodes - creation, elections, splits, restarts; arguments after -- go to pytest
     cmds: ["{{.PYTHON}} -m pytest tests/integration/consensus -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-faults:
-    desc: The fault campaigns in short, a crash at every step, membership at scale; arguments after -- go to pytest
+    desc: Short fault campaigns, a crash at every step, membership at scale; arguments after -- go to pytest
     cmds: ["{{.PYTHON}} -m pytest tests/integration/faults -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-servers:
-    desc: Against servers and clients of other projects (Redis, etcd, Node.js, uvicorn); arguments after -- go to pytest
+    desc: Tests against servers and clients of other projects (Redis, etcd, Node.js, uvicorn); arguments after -- go to pytest
     cmds: ["{{.PYTHON}} -m pytest tests/integration/servers -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   sim:
@@ -121,7 +121,7 @@ tasks:
     cmds: ["{{.PYTHON}} -m tests.simulations.reloads {{.CLI_ARGS}}"]
 
   mutants:
-    desc: Take one safeguard out at a time; a test must notice each (SHARE=20 - every 20th only, as in CI)
+    desc: Remove one safeguard at a time and check that a test fails (SHARE=20 - every 20th only, as in CI)
     cmds: ['{{.PYTHON}} -m tests.mutations.run --jobs {{.JOBS}} --share {{.SHARE | default "1"}} {{.CLI_ARGS}}']
 
   chaos:
@@ -146,7 +146,7 @@ tasks:
     cmds: ["{{.PYTHON}} benchmarks/bench_all.py {{.CLI_ARGS}}"]
 
   bench-record:
-    desc: The same; its figures become the recorded ones, with plots and the tables of benchmarks/README.md
+    desc: Run the benchmarks and record them as the baseline, with plots and the tables of benchmarks/README.md
     deps: [bench-setup]
     cmds: ["{{.PYTHON}} benchmarks/bench_all.py --record"]
 
@@ -165,7 +165,7 @@ tasks:
     cmds: ["{{.PYTHON}} benchmarks/bench_memory.py {{.CLI_ARGS}}"]
 
   bench-flight:
-    desc: Loads of many processes that want the same keys
+    desc: Check that a key is loaded once when many processes request it
     cmds: ["{{.PYTHON}} benchmarks/bench_flight.py {{.CLI_ARGS}}"]
 
   bench-raft:
@@ -183,7 +183,7 @@ tasks:
     cmds: ["{{.PYTHON}} benchmarks/bench_processes.py {{.CLI_ARGS}}"]
 
   accelerate:
-    desc: Compile what can be, for this checkout and its Python (--remove after -- goes back); a changed source runs in Python again
+    desc: Compile reads of owned keys for this checkout and its Python (undo with -- --remove); a changed source runs in Python again
     cmds: ["{{.PYTHON}} -m cache.compiling {{.CLI_ARGS}}"]
 
   docs:
@@ -193,5 +193,5 @@ tasks:
       - '"{{.PYTHON}}" -m mkdocs build {{.CLI_ARGS}}'
 
   demo:
-    desc: Three processes form a cluster, lose one, take in a fourth; nothing is lost
+    desc: Three processes form a cluster, lose one, and add a fourth without losing data
     cmds: ["{{.PYTHON}} -m cache demo {{.CLI_ARGS}}"]

@@ -1,7 +1,7 @@
-"""The build hook of hatchling: with `CACHEGRID_ACCELERATE=1` a wheel has compiled modules in it.
+"""The hatchling build hook, which adds compiled modules to the wheel if `CACHEGRID_ACCELERATE=1`.
 
-Without it, and for editable installs, nothing is compiled, nothing is needed for it, and the wheel fits
-every Python and platform.
+Without that variable, and for editable installs, the build needs no compiler, and the wheel works on every
+Python and platform.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from cache.compiling import REQUIREMENTS, compile_sources
 
 
 class Accelerate(BuildHookInterface[BuilderConfig]):
-    """Compiles into a folder of its own, and takes the files from there into the wheel."""
+    """Compiles into a temporary folder and adds the resulting files to the wheel."""
 
     def dependencies(self) -> list[str]:
-        """Return what is installed before the build."""
+        """Return the additional build requirements."""
         return list(REQUIREMENTS) if self._is_asked() else []
 
-    def initialize(self, version: str, build_data: dict[str, Any]) -> None:  # Any: of hatchling
-        """Compile, and say that the wheel is for this Python and platform only."""
+    def initialize(self, version: str, build_data: dict[str, Any]) -> None:  # Any: hatchling's
+        """Compile the modules, and tag the wheel for this Python and platform only."""
         if version != "standard" or not self._is_asked():
             return
         self._folder = tempfile.TemporaryDirectory(prefix="accelerate-")
@@ -39,7 +39,7 @@ class Accelerate(BuildHookInterface[BuilderConfig]):
         build_data["infer_tag"] = True
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
-        """Take the folder away."""
+        """Remove the temporary folder."""
         if "_folder" in self.__dict__:
             self._folder.cleanup()
 

@@ -1,8 +1,7 @@
-"""Bars and what was measured against them; comparing two runs. Pure.
+"""Performance targets ("bars"), their measurements, and the comparison of two runs. Pure.
 
-A figure is the values of all rounds, so that its median and its spread are both there. Ratios (unit "×")
-can be compared between runs and machines; other units only tell how it was on the machine that they are
-of.
+A figure holds the values of all rounds, so it has a median and a spread. Only ratios (unit "×") can be
+compared between runs and machines.
 """
 
 from __future__ import annotations
@@ -21,14 +20,14 @@ differ by up to a fifth between runs of the same code."""
 
 @dataclass(frozen=True, slots=True)
 class Bar:
-    """What a path is held to."""
+    """The performance target of one code path."""
 
     path: str
     limit: float | None
-    """None: there is no bar, the figure is shown beside the others."""
+    """The target value, or None for a figure that is only reported."""
     unit: str = RATIO
     is_least: bool = True
-    """Whether the figure has to be `limit` or more; else that or less."""
+    """Whether `limit` is a minimum. Otherwise it is a maximum."""
 
     def holds(self, figure: float) -> bool:
         """Return whether a figure meets the bar."""
@@ -37,7 +36,7 @@ class Bar:
         return figure >= self.limit if self.is_least else figure <= self.limit
 
     def text(self) -> str:
-        """Return the bar as it stands in a table."""
+        """Return the bar as a table cell."""
         if self.limit is None:
             return ""
         return f"{'≥' if self.is_least else '≤'} {self.limit:g}{space(self.unit)}"
@@ -52,7 +51,7 @@ class Figure:
 
     @property
     def median(self) -> float:
-        """The figure that counts."""
+        """The median of all rounds, which decides the verdict."""
         return statistics.median(self.values)
 
     def row(self) -> list[str]:
@@ -104,25 +103,25 @@ def figures_from(saved: Mapping[str, Any]) -> dict[str, Figure]:  # Any: JSON va
 
 
 def ratios(ours: Sequence[float], theirs: Sequence[float]) -> list[float]:
-    """Return the ratio of each round: what disturbs a round disturbs both sides."""
+    """Return the ratio of each round, because noise in a round affects both sides."""
     return [mine / other for mine, other in zip(ours, theirs, strict=True)]
 
 
 def percentile(values: Sequence[float], share: float) -> float:
-    """Return the value that `share` of all values are at most, 0.99 for p99; nearest rank."""
+    """Return a percentile by nearest rank. `share` is 0.99 for p99."""
     ordered = sorted(values)
     return ordered[max(0, math.ceil(share * len(ordered)) - 1)]
 
 
 def number(value: float) -> str:
-    """Return a figure with as many digits as mean something."""
+    """Format a figure without insignificant digits."""
     if 0 < abs(value) < 0.1:
         return f"{value:.2g}"
     return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.2f}"
 
 
 def space(unit: str) -> str:
-    """Return a unit as it is put behind a number."""
+    """Return `unit` as the suffix of a number."""
     return unit if unit in ("", RATIO) else f" {unit}"
 
 
@@ -133,7 +132,7 @@ class Change:
     path: str
     recorded: float
     measured: float | None
-    """None: not measured any more."""
+    """The new ratio, or None if it was not measured."""
     is_fall: bool
 
     def row(self) -> list[str]:
@@ -152,12 +151,11 @@ CHANGE_HEADER: Final = ("path", "recorded", "measured", "change", "")
 def compare(
     recorded: Mapping[str, Figure], measured: Mapping[str, Figure], *, tolerance: float
 ) -> list[Change]:
-    """Return how each recorded ratio is now.
+    """Compare each recorded ratio with its new measurement.
 
-    A fall is a median that is worse than the recorded one by more than `tolerance`, and worse than every
-    recorded round: where rounds of one run differ more than that, a difference says nothing. What is better
-    is known from the bar's sign: less cost, more rate. A ratio that is not measured any more, or that is no
-    number, is a fall; one that was not recorded has nothing to fall from.
+    A ratio has fallen if its median is worse than the recorded one by more than `tolerance`, and worse than
+    every recorded round, because a difference within the spread is noise. The bar says which direction is
+    worse. A missing or NaN ratio counts as fallen. Ratios that were not recorded are ignored.
     """
     changes: list[Change] = []
     for path, before in recorded.items():

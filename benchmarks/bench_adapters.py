@@ -1,8 +1,8 @@
-"""Our cache on Redis against bare redis-py on the same server: `python benchmarks/bench_adapters.py`.
+"""Compares `RedisCache` with bare redis-py on the same server: `python benchmarks/bench_adapters.py`.
 
-Rounds alternate; each figure is the median rate of `--rounds`, and what counts is the ratio to
-`redis.asyncio` with hiredis of the same run. Ours encodes values, keeps types, and each write outdates loads
-and tags in a script; redis-py moves bytes.
+Rounds alternate. Each figure is a median rate, also shown as a ratio to `redis.asyncio` with hiredis.
+`RedisCache` encodes values, keeps their types, and invalidates loads and tags in a script on each write.
+redis-py only moves bytes.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ async def main() -> int:
 
 
 def pairs(bare: redis_py.Redis, ours: cache.Cache[bytes]) -> list[tuple[str, Operation, Operation]]:
-    """Return the same operation on both; they write before they read."""
+    """Return each operation for both clients. The write comes first, because the reads need its keys."""
     many = [f"key:{number}" for number in range(BATCH)]
 
     def key(count: int) -> str:

@@ -1,10 +1,9 @@
-"""All benchmarks that fit in a quarter of an hour: `python benchmarks/bench_all.py [--record]`.
+"""Runs the benchmarks that fit in 15 minutes: `python benchmarks/bench_all.py [--record]`.
 
-Each script of `SUITE` is a process of its own, one after the other; their figures become one JSON file
-with the date, the commit, versions, the machine and the command. Without `--record` everything goes to
-`results/latest`, which git ignores. With it: `results/recorded.json`, which `bench_compare.py` compares
-with, the plots, and the tables of README.md; nothing of that is written unless every script has brought
-its figures. A missed bar is a figure like others, and no failure.
+The scripts of `SUITE` run in sequence, each in its own process. Their figures go into one JSON file with the
+date, commit, versions, machine and command, by default in `results/latest`, which git ignores.
+`--record` draws the plots of README.md. If every script produced its figures, it also writes the tables of
+README.md and `results/recorded.json`, the baseline of `bench_compare.py`. A missed bar is not a failure.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ SUITE: Final = (
     "bench_siblings",
 )
 DRAWING: Final = ("bench_curves", "bench_local")
-"""Those that take `--plots`."""
+"""The scripts that accept `--plots`."""
 SCRIPT_TIMEOUT: Final = 900.0
 """Seconds until a script is stopped."""
 LIBRARIES: Final = [
@@ -72,7 +71,7 @@ Results = dict[str, Any]  # Any: JSON values
 
 
 def run_script(name: str, options: list[str], folder: Path) -> Results | None:
-    """Run one script; return its figures, or None when it brought none."""
+    """Run one script; return its figures, or None if it wrote none."""
     path = folder / f"{name}.json"
     command = [sys.executable, str(HERE / f"{name}.py"), "--json", str(path), *options]
     print(f"\n# {name}", flush=True)
@@ -83,7 +82,7 @@ def run_script(name: str, options: list[str], folder: Path) -> Results | None:
     except subprocess.TimeoutExpired:
         print(f"{name}: stopped after {SCRIPT_TIMEOUT:.0f} s", flush=True)
     finally:
-        if process.poll() is None:  # With the servers it started; members end with their input.
+        if process.poll() is None:  # Kill its servers too. Members exit when their input closes.
             os.killpg(process.pid, signal.SIGKILL)
             process.wait()
     print(f"# {name} took {time.monotonic() - began:.0f} s", flush=True)
@@ -94,7 +93,7 @@ def run_script(name: str, options: list[str], folder: Path) -> Results | None:
 
 
 def about_run() -> Results:
-    """Return when, of what and with what figures were made."""
+    """Return the date, command, commit, machine and versions of this run."""
     return {
         "date": datetime.now(UTC).date().isoformat(),
         "command": shlex.join(["python", "benchmarks/bench_all.py", *sys.argv[1:]]),

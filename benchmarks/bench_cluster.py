@@ -1,11 +1,10 @@
-"""A cluster of processes while members come and go: `python benchmarks/bench_cluster.py [--keys 100000]`.
+"""Measures joins, crashes and a drain: `python benchmarks/bench_cluster.py [--keys 100000]`.
 
-Three `cache node` processes hold two copies of every key. Measured, each with a reader and a writer running
-against the members that stay: a fourth one joins; one is killed (SIGKILL); one is stopped (SIGSTOP), which
-no refused connection gives away; the coordinator drains. Every key is read at the end.
+Three `cache node` processes hold two replicas of every key. Reads and writes go to the members that stay,
+while a fourth member joins, one is killed (SIGKILL), one is paused (SIGSTOP, so no rejected connection
+reveals it), and the coordinator drains. Every key is read at the end.
 
-Olric's figures beside ours are those of its own measurement (100,000 keys, another run): seconds apart
-from ours by orders of magnitude can be compared, anything closer cannot.
+Olric's figures come from its own measurement (100,000 keys, another run). Compare orders of magnitude only.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ OLRIC: Final = {
 
 @dataclass(slots=True)
 class Load:
-    """One writer and one reader that go on while something happens to the cluster."""
+    """Reads and writes continuously while the membership changes."""
 
     nodes: Sequence[DemoNode]
     key_count: int
@@ -60,7 +59,7 @@ class Load:
     slowest: float = 0.0
 
     async def run(self) -> None:
-        """Read and write in turns, through the members in turns."""
+        """Alternate reads and writes, through each member in turn."""
         clock = SystemClock()
         for number in range(sys.maxsize):
             client = self.nodes[number % len(self.nodes)].client
@@ -81,7 +80,7 @@ class Load:
 
 
 class Bench:
-    """The cluster and what was measured of it."""
+    """A cluster and its measurements."""
 
     def __init__(self, cluster: DemoCluster, key_count: int) -> None:
         self.cluster = cluster
@@ -92,7 +91,7 @@ class Bench:
         self.operations = 0
 
     def note(self, what: str, seconds: float) -> None:
-        """Keep one figure."""
+        """Record and print one figure."""
         self.seconds[what] = seconds
         print(f"{what}: {seconds:.2f} s", flush=True)
 
@@ -146,7 +145,7 @@ class Bench:
         assert newcomer.id in ids
 
     async def crash(self, signum: signal.Signals) -> None:
-        """Lose a member by a signal; SIGSTOP leaves its sockets open and silent."""
+        """Kill or pause a member. After SIGSTOP its sockets stay open but do not respond."""
         step = signum.name
         victim = self.cluster.nodes[-1]
         staying = [node for node in self.cluster.nodes if node is not victim]
@@ -177,7 +176,7 @@ class Bench:
             self.failures.append("the drain's receipt is not complete")
 
     async def count_lost(self) -> int:
-        """Read every key."""
+        """Read every key; return how many are missing or wrong."""
         client, lost = self.cluster.nodes[0].client, 0
         for start in range(0, self.key_count, BATCH):
             keys = [f"user:{n}" for n in range(start, min(start + BATCH, self.key_count))]
@@ -188,7 +187,7 @@ class Bench:
 
 @asynccontextmanager
 async def cluster_bench(key_count: int) -> AsyncIterator[Bench]:
-    """Yield a bench without members; what it starts is stopped when the block is left."""
+    """Yield a `Bench` without members, and stop its processes on exit."""
     with tempfile.TemporaryDirectory(prefix="bench-cluster-") as folder:
         options = ["--preset", "local", "--replicas", str(COPIES), "--log-level", "error"]
         options += ["--cluster-name", "bench"]

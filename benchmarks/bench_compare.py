@@ -1,10 +1,9 @@
-"""Compare ratios with the recorded ones: `python benchmarks/bench_compare.py [--tolerance 0.25]`.
+"""Compares ratios with the recorded ones: `python benchmarks/bench_compare.py [--tolerance 0.25]`.
 
-It measures what `bench_speed.py` measures, or takes the figures of a run from `--figures FILE`, and ends
-with exit code 1 when a ratio is worse than the recorded one by more than the tolerance and worse than
-all recorded rounds, or is not measured any more. With `--parts` only some are measured, and what was not
-is passed over. Only ratios are compared: both sides of one are measured in the same run, so that another
-machine, or a busier one, moves them less.
+Runs `bench_speed.py`, or reads an earlier run from `--figures FILE`. Exits with code 1 if a ratio is missing,
+or is worse than the recorded one by more than the tolerance and worse than all recorded rounds. `--parts`
+measures and compares only the named parts. Only ratios are compared, because both sides of a ratio come from
+the same run, so the machine and its load affect them less.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ def bars_of(results: dict[str, Any]) -> dict[str, Figure]:  # Any: JSON values
 
 
 def measured(arguments: argparse.Namespace) -> dict[str, Figure]:
-    """Return the figures of a run, made now unless there is a file of them."""
+    """Return the figures in `--figures`, or else measure them now."""
     if arguments.figures is not None:
         return bars_of(json.loads(arguments.figures.read_text()))
     with tempfile.TemporaryDirectory(prefix="bench-compare-") as folder:
@@ -42,9 +41,8 @@ def measured(arguments: argparse.Namespace) -> dict[str, Figure]:
         command += ["--rounds", str(arguments.rounds)]
         if arguments.parts is not None:
             command += ["--parts", arguments.parts]
-        subprocess.run(
-            command, check=False
-        )  # What it could not measure is missing from its figures.
+        # A part that fails shows up as missing figures.
+        subprocess.run(command, check=False)
         if not path.exists():
             raise SystemExit("bench_speed.py brought no figures; what it said is above")
         return bars_of(json.loads(path.read_text()))
@@ -76,7 +74,7 @@ def fraction(text: str) -> float:
 
 
 def parser() -> argparse.ArgumentParser:
-    """Return the parser of its options."""
+    """Return the command line parser."""
     made = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )

@@ -2,7 +2,7 @@
 
 Latency distribution of single calls, throughput against concurrency, cost against the size of values,
 one client over 1 to 8 members, and reads of owned keys among 10³ to 10⁶. Beside ours redis.asyncio with
-hiredis on a redis-server, or a dict, in rounds that alternate. Plots need matplotlib (extra
+hiredis on a redis-server, or a dict, in rounds that alternate. Plots need matplotlib (dependency group
 `bench-local`).
 """
 
@@ -49,18 +49,18 @@ KEY_COUNTS: Final = (1_000, 10_000, 100_000, 1_000_000)
 FILL_BATCH: Final = 1_000
 
 Curve = dict[str, list[float]]
-"""By name of a line: one figure for each point."""
+"""The figure at each point, by name of the line."""
 
 
 class Curves:
-    """Measures curve by curve."""
+    """Measures and records the curves."""
 
     def __init__(self, arguments: argparse.Namespace) -> None:
         self._arguments = arguments
         self.found: dict[str, dict[str, Any]] = {}  # Any: JSON values
 
     def note(self, title: str, unit: str, points: Sequence[float], lines: Curve) -> None:
-        """Keep a curve, and show it."""
+        """Record and print a curve."""
         self.found[title] = {"unit": unit, "points": list(points), "lines": lines}
         rows = [
             [f"{point:,g}", *(f"{line[place]:,.1f}" for line in lines.values())]
@@ -78,7 +78,7 @@ class Curves:
     # -- against Redis -----------------------------------------------------------------------
 
     async def against_redis(self) -> None:
-        """Measure what has Redis beside it."""
+        """Measure latency, concurrency and value size against Redis."""
         async with AsyncExitStack() as stack:
             one, two, redis = await start_contest(stack, self._arguments.placement)
             calls = single_calls(one, two, redis)
@@ -146,7 +146,7 @@ class Curves:
     # -- owned keys ------------------------------------------------------------------------------
 
     async def owned(self) -> None:
-        """Measure reads of owned keys among more and more of them."""
+        """Measure reads of owned keys as the map grows."""
         lines: Curve = {"dict.get": [], "owned get, no await": [], "owned get, awaited": []}
         config = ClusterConfig.local(bind="127.0.0.1:0", leave_timeout=1.0)
         async with Node(config) as node:
@@ -183,7 +183,7 @@ async def _times(call: Operation, seconds: float) -> list[float]:
 
 
 def single_calls(one: Side, two: Side, redis: Any) -> dict[str, Operation]:
-    """Return calls of 100-byte values by their names.  # Any: no types for strict mode."""
+    """Return reads and writes of 100-byte values, by name."""
 
     async def get(n: int) -> None:
         await one.users.get(one.remote[n % len(one.remote)])
@@ -206,9 +206,9 @@ def single_calls(one: Side, two: Side, redis: Any) -> dict[str, Operation]:
 
 
 def sized_calls(side: Side, redis: Any, keys: list[str], value: bytes) -> dict[str, Operation]:
-    """Return calls with this value by their names.  # Any: no types for strict mode."""
+    """Return reads and writes of `value`, by name."""
 
-    def by_key(call: Callable[[str], Awaitable[Any]]) -> Operation:  # Any: not looked at
+    def by_key(call: Callable[[str], Awaitable[Any]]) -> Operation:  # Any: result is unused
         return lambda n: call(keys[n % len(keys)])
 
     return {

@@ -1,8 +1,8 @@
-"""A decorated hit against other decorators: `python benchmarks/bench_decorator.py`.
+"""Compares a hit of `cached` with other decorators: `python benchmarks/bench_decorator.py`.
 
-Each decorates the same async function of one text argument, and is awaited for 10,000 arguments whose values
-are all there. Rounds alternate, each figure is a median of processor time; the ratios of one run are what
-counts. Others take part where they are installed.
+Each decorator wraps the same async function of one string, which is awaited for 10,000 cached arguments.
+Rounds alternate, and each figure is a median of processor time. Compare ratios within one run only.
+Libraries that are not installed are skipped.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ async def measure(round_count: int) -> dict[str, float]:
     Random(SEED).shuffle(names)
     functions: dict[str, Function] = {"a coroutine that returns": plain, **ours(), **others()}
     taken: dict[str, list[float]] = {title: [] for title in functions}
-    for turn in range(round_count + 1):  # The first loads.
+    for turn in range(round_count + 1):  # The first round fills the caches.
         order = list(functions) if turn % 2 else list(reversed(functions))
         for title in order:
             function = functions[title]

@@ -1,8 +1,8 @@
-"""Expiry at scale: `python benchmarks/bench_expiry.py [--keys 100000]`.
+"""Measures expiry at scale: `python benchmarks/bench_expiry.py [--keys 100000]`.
 
-One member; all keys end within the same second. Measured: when the memory of the last value was given back
-after its end, and how much processor time the longest turn of the event loop took meanwhile (wall time would
-be that of the machine's other work, too). The same for entries that end because nobody used them.
+All keys of one member expire within the same second, first by time to live, then by idle time. The figures
+are the delay until the last value is freed, and the longest iteration of the event loop until then. The
+iteration is measured in processor time, because wall time would include other work on the machine.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ BATCH: Final = 2000
 
 
 async def fill(node: Node, name: str, count: int, ttl: float | None) -> float:
-    """Write the keys so that all end at the same time; return when the first does."""
+    """Write keys that all expire together; return the instant of their expiry."""
     users = node.map(name)
     started = time.monotonic()
     for start in range(0, count, BATCH):
@@ -35,7 +35,7 @@ async def fill(node: Node, name: str, count: int, ttl: float | None) -> float:
 
 
 async def held_up(longest: list[float], done: asyncio.Event) -> None:
-    """Note the processor time of the longest turn."""
+    """Record the processor time of the longest loop iteration in `longest[0]`."""
     while not done.is_set():
         began_at = time.thread_time()
         await asyncio.sleep(0)
@@ -43,7 +43,7 @@ async def held_up(longest: list[float], done: asyncio.Event) -> None:
 
 
 async def measure(node: Node, name: str, count: int, ttl: float | None) -> list[str]:
-    """Return a row: seconds until all values were given back, longest turn, bytes given back."""
+    """Return a table row: delay until all values are freed, longest iteration, bytes before and after."""
     usage = node._services.replication.budget.usage
     before = usage.bytes
     ends_at = await fill(node, name, count, ttl)
@@ -51,7 +51,7 @@ async def measure(node: Node, name: str, count: int, ttl: float | None) -> list[
     await asyncio.sleep(max(0.0, ends_at - time.monotonic() - 0.5))
     longest, done = [0.0], asyncio.Event()
     watching = asyncio.ensure_future(held_up(longest, done))
-    while full - usage.bytes < count * len(VALUE):  # noqa: ASYNC110  Nothing says when.
+    while full - usage.bytes < count * len(VALUE):  # noqa: ASYNC110  No event.
         await asyncio.sleep(0.01)
     late = time.monotonic() - ends_at
     done.set()

@@ -1,7 +1,7 @@
-"""One load per key for all processes: `python benchmarks/bench_flight.py [--processes 8 --callers 1000]`.
+"""Checks that a key is loaded once: `python benchmarks/bench_flight.py [--processes 8 --callers 1000]`.
 
-Each process starts so many concurrent `get_or_set` of the same absent key at the same moment. The exit code
-is 1 if any key was loaded more than once, or a caller got another value.
+All processes start `--callers` concurrent `get_or_set` calls for the same absent key at the same moment.
+The exit code is 1 if a key was loaded more than once, or if callers received different values.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ LOAD_SECONDS: Final = 0.2
 
 
 async def work(peers: list[str], callers: int, members: int) -> None:
-    """Be one of the processes: take orders on standard input, one key per line."""
+    """Run a worker that loads each key named on standard input, one per line."""
     reader = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(
         lambda: asyncio.StreamReaderProtocol(reader), sys.stdin

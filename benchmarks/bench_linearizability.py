@@ -1,4 +1,4 @@
-"""How long the checker takes: registers of one key, 10 clients; right histories, and one with a stale read.
+"""Times the checker on histories of one register and 10 clients, with and without a stale read.
 
 `python benchmarks/bench_linearizability.py [--operations 10000]`
 """

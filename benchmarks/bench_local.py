@@ -1,10 +1,9 @@
-"""The cache in this process against a dict and other caches: `python benchmarks/bench_local.py`.
+"""Compares `LocalCache` with a dict and other caches: `python benchmarks/bench_local.py`.
 
-Speed: rounds alternate, each figure is a median of processor time (on a busy machine, long rounds would be
-preempted more often than short ones); what counts is the ratio to `dict.get` of the same run. The loop around
-the call is in all of them. Hit ratios are deterministic for a seed. Bytes per entry are growth of a fresh
-process's resident size; keys and values exist before, so they are not in it. Stalls of the loop are processor
-time of one turn. Others take part where they are installed, see `rivals.py`.
+Speed is a ratio to `dict.get` in alternating rounds, and includes the loop around the call. It is a median of
+processor time, because a busy machine preempts long rounds more often than short ones. Hit ratios are
+deterministic for a seed. Bytes per entry are the growth of a fresh process's resident size, without keys and
+values. A stall is the processor time of one loop iteration. `rivals.py` lists the other caches.
 """
 
 from __future__ import annotations
@@ -112,7 +111,7 @@ async def alternate(
     for turn in range(round_count + 4):
         order = list(rounds) if turn % 2 else list(reversed(rounds))
         for name in order:
-            await asyncio.sleep(0)  # A turn of its own: the cache reads its clock once in it.
+            await asyncio.sleep(0)  # The cache reads its clock once per loop iteration.
             started = time.thread_time()
             done = rounds[name](keys)
             if done is not None:
@@ -145,7 +144,7 @@ def zipf(rng: Random, count: int, *, exponent: float = 0.99) -> list[int]:
 
 
 def shifting(rng: Random, count: int) -> list[int]:
-    """Zipf, whose hot keys become others ten times."""
+    """Return a Zipf trace in ten phases, each with different hot keys."""
     every = count // 10
     return [
         (key + place // every * 7_919) % TRACE_KEYS for place, key in enumerate(zipf(rng, count))
@@ -153,7 +152,7 @@ def shifting(rng: Random, count: int) -> list[int]:
 
 
 def scans(rng: Random, count: int, *, repeated: bool) -> list[int]:
-    """Zipf, and after each 20,000 requests 10,000 keys in a row: others each time, or the same."""
+    """Return a Zipf trace that scans 10,000 keys every 20,000 requests; the same keys if `repeated`."""
     trace: list[int] = []
     fresh = itertools.count(TRACE_KEYS)
     for place, key in enumerate(zipf(rng, count * 2 // 3)):
@@ -233,17 +232,17 @@ def measure_entries() -> dict[str, float]:
 
 
 class HandClock(SystemClock):
-    """A clock that is moved on by hand."""
+    """A clock that is advanced by setting `now`."""
 
     now = 1_000.0
 
     def monotonic(self) -> float:
-        """Return where it was moved to."""
+        """Return `now`."""
         return self.now
 
 
 async def longest_turn(policy: PolicyName) -> dict[str, float]:
-    """Let all entries end at once; return the longest turn of the loop until they are gone, and all."""
+    """Expire all entries at once; return the longest loop iteration, the total time and the iterations."""
     clock = HandClock()
     cache: LocalCache[bytes] = LocalCache(max_entries=ENTRIES, policy=policy, clock=clock)
     await cache.set_many({f"key:{number}": b"v" for number in range(ENTRIES)}, ttl=5)
@@ -291,7 +290,7 @@ def collect(kind: str) -> float:
     elif kind == "cachetools" and (module := optional("cachetools")):
         held = module.TTLCache(ENTRIES, 3_600)
         held.update(items)
-    gc.collect()  # This one finds out which tuples hold atoms only.
+    gc.collect()  # The first collection untracks tuples of atomic values.
     times = []
     for _ in range(9):
         started = time.thread_time()
@@ -348,7 +347,7 @@ def draw(speed: dict[str, float], hits: dict[str, dict[str, list[float]]], folde
 
 
 def cost_of(name: str, times: Sequence[float], plain: Sequence[float]) -> Figure:
-    """Return what a call costs of a `dict.get` of the same round."""
+    """Return the cost of a call as a multiple of `dict.get` in the same round."""
     return Figure(Bar(name, None, is_least=False), tuple(ratios(times, plain)))
 
 
@@ -369,7 +368,7 @@ def verdicts(
     hits: dict[str, dict[str, list[float]]],
     pauses: dict[str, Any],
 ) -> list[tuple[str, bool]]:
-    """Return each bar with what was measured, and whether it holds. Any: see `measure_pauses`."""
+    """Return each bar with its measurement, and whether it is met."""
     ratio = speed["s3fifo get_nowait"] / speed["dict.get"]
     others = [ns for name, ns in speed.items() if name.startswith(("await ", "dogpile"))]
     longest = max(turn["longest"] for turn in pauses["turns"].values())

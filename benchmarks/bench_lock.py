@@ -1,8 +1,8 @@
-"""Locks against Redis: `python benchmarks/bench_lock.py [--seconds 1.0] [--rounds 5]`.
+"""Compares locks with Redis: `python benchmarks/bench_lock.py [--seconds 1.0] [--rounds 5]`.
 
-A lock here is held by its key's owner, a `cache node` process, with one copy and with two; Redis's is the
-`Lock` of `redis.asyncio` (SET NX PX, a script to release), which asks again every `sleep` seconds while
-another holds it: 0.1 by default, 0.001 beside it. Hand-overs: 16 tasks want one lock and give it back.
+Our lock lives on its key's owner, a `cache node` process, with one or two replicas. The `Lock` of
+`redis.asyncio` (SET NX PX, and a script to release) polls every `sleep` seconds while it waits: 0.1, the
+default, or 0.001. In the hand-over rows, 16 tasks acquire and release the same lock.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Timed:
         self.seconds: list[float] = []
 
     async def __call__(self, number: int) -> None:
-        """Run it once."""
+        """Run the operation once and record its duration."""
         started = time.perf_counter()
         await self._operation(number)
         self.seconds.append(time.perf_counter() - started)

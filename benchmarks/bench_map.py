@@ -48,7 +48,7 @@ class Side:
     remote: list[str]
     node: Node
     group: ProcessGroup
-    """Where the other processes were started, as `other0` and so on."""
+    """The other processes, named `other0` and so on."""
 
 
 async def start_side(
@@ -91,7 +91,7 @@ async def start_side(
 
 
 async def settled(node: Node, members: int, copies: int) -> None:
-    """Wait until every member owns its share and every partition has its copies."""
+    """Wait until every member owns partitions and every partition has all its replicas."""
     async with asyncio.timeout(SETTLE_TIMEOUT):
         while True:
             rows = node.partition_table().rows
@@ -124,7 +124,7 @@ async def start_contest(
 
 
 def batch_of(keys: list[str], number: int) -> list[str]:
-    """Return the `number`-th hundred of keys, beginning anew after the last."""
+    """Return batch `number` of `keys`, wrapping around after the last batch."""
     start = number * BATCH % (len(keys) - BATCH)
     return keys[start : start + BATCH]
 
@@ -142,7 +142,7 @@ class Bench:
         self.results: dict[str, dict[str, float]] = {}
 
     async def compare(self, title: str, in_flight: int, ours: Any, theirs: Any) -> None:
-        """Measure two operations in turns.  # Any: coroutine functions of a running number."""
+        """Measure two operations in alternating rounds."""
         pair = [Contender("cache", ours), Contender("redis", theirs)]
         await compete(
             pair,

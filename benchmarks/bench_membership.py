@@ -1,9 +1,8 @@
-"""Membership at scale: `python benchmarks/bench_membership.py [--quick] [--json FILE] [--plots]`.
+"""Measures membership at scale: `python benchmarks/bench_membership.py [--quick] [--json FILE] [--plots]`.
 
-Up to 1,000 SWIM machines run in one simulation (`tests/unit/cluster/membership/simulation.py`) with the
-defaults of a LAN: every figure is virtual time and can be had again from its seed. A crash is silent: streams
-to the member are not refused, they time out. T1 to T9 are the targets of the issue. The full run takes about
-ten minutes on two cores, `--quick` less than one.
+Up to 1,000 SWIM machines run in one simulation (`tests/unit/cluster/membership/simulation.py`) with LAN
+defaults. Every figure is in virtual time and reproducible from its seed. Connections to a crashed member time
+out instead of being rejected. A full run takes about ten minutes on two cores, `--quick` less than one.
 """
 
 from __future__ import annotations
@@ -68,7 +67,7 @@ def crashes(size: int, batches: int, victims: int, seed: int) -> list[tuple[floa
 
 
 def joins(size: int, times: int, seed: int) -> list[float]:
-    """Let members join one by one, as the `size`-th; return how long until all knew all."""
+    """Join a `size`-th member `times` times; return the seconds until all views were complete."""
     world = formed(size - 1, seed)
     results = []
     for number in range(size, size + times):
@@ -82,7 +81,7 @@ def joins(size: int, times: int, seed: int) -> list[float]:
 
 
 def mass_join(size: int, seed: int) -> float:
-    """Let all but one join at once through that one; return how long until all knew all."""
+    """Join all members at once through one peer; return the seconds until all views were complete."""
     world = formed(1, seed)
     for number in range(1, size):
         world.join(number)
@@ -90,7 +89,7 @@ def mass_join(size: int, seed: int) -> float:
 
 
 def heal(size: int, cut: float, seed: int) -> float:
-    """Cut a cluster into halves for `cut` seconds; return how long after that until all knew all."""
+    """Split a cluster in half for `cut` seconds; return the seconds that it then takes to heal."""
     world = formed(size, seed)
     world.split(lambda number: number % 2)
     world.run(cut)
@@ -100,7 +99,7 @@ def heal(size: int, cut: float, seed: int) -> float:
 
 
 def lossy(size: int, seconds: float, seed: int) -> int:
-    """Lose 5 % of all packets; return how many deaths were declared of members that all lived."""
+    """Drop 5 % of all packets; return the number of false deaths."""
     world = formed(size, seed, loss=0.05)
     world.run(seconds)
     return len(world.deaths())
@@ -115,10 +114,10 @@ def slow_members(
     deaf: bool,
     seed: int,
 ) -> tuple[int, int]:
-    """Block members again and again; return false deaths of the others: all, and those at healthy ones.
+    """Block members repeatedly; return false deaths of the others: in total, and at healthy members.
 
-    Deaf ones have timers that run on while all their messages wait, as in memberlist's measurement; the
-    others stop altogether, as a blocked event loop does.
+    With `deaf`, a blocked member's timers keep running while its messages wait, as in memberlist's
+    measurement. Otherwise the member pauses completely, like a blocked event loop.
     """
     world = formed(size, seed)
     sick = world.rng.sample(list(world.hosts.values()), slow)
@@ -169,7 +168,7 @@ class Row:
     bar: str
     measured: str
     ok: bool | None = None
-    """None for what has no bar here."""
+    """Whether the bar is met, or None if the row has no bar."""
 
 
 @dataclass(slots=True)
@@ -208,7 +207,7 @@ def percentile(values: Sequence[float], share: float) -> float:
 
 
 def report_crashes(report: Report) -> None:
-    """T1 and T2."""
+    """Report how fast a crash is detected, and how fast all members learn of it."""
     plan = [(16, 5.6, 0.1, (1, 1), 200), (128, 8.1, 0.1, (6, 1), 30), (1000, 10.8, 0.4, (2, 12), 4)]
     if report.quick:
         plan = [(16, 5.6, 0.1, (1, 1), 100), (128, 8.1, 0.1, (4, 2), 16)]
@@ -230,7 +229,7 @@ def report_crashes(report: Report) -> None:
 
 
 def report_joins(report: Report) -> None:
-    """T3 and T4."""
+    """Report how fast all members learn of single and simultaneous joins."""
     for size in (16, 128):
         times = 15 if report.quick else 50
         results = [seconds for each in report.run(joins, size, times, seeds=4) for seconds in each]
@@ -246,7 +245,7 @@ def report_joins(report: Report) -> None:
 
 
 def report_heals(report: Report) -> None:
-    """T7."""
+    """Report how fast a split heals."""
     plan: list[tuple[int, float, float, int]] = [(16, 20, 35, 20), (16, 600, 65, 20)]
     if not report.quick:
         plan += [(128, 20, 35, 6), (128, 600, 65, 2)]
@@ -258,7 +257,7 @@ def report_heals(report: Report) -> None:
 
 
 def report_false_deaths(report: Report) -> None:
-    """T8 and T9, and stalls of the event loop."""
+    """Report false deaths under packet loss, slow members and stalls of the event loop."""
     seconds = 600.0 if report.quick else 3600.0
     hours = f"{seconds / 3600:.2g} h"
     for size, seeds in ((50, 2),) if report.quick else ((50, 2), (200, 1)):
@@ -284,12 +283,12 @@ def report_false_deaths(report: Report) -> None:
         what = f"one member stalls {blocked:g} s a minute for {hours}, n={size}: false deaths"
         if blocked < 5:
             report.add(what, "0", str(own + others), own + others == 0)
-        else:  # It is rightly called dead: others cannot know that it will come back.
+        else:  # Declaring it dead is correct, because the others cannot know that it will resume.
             report.add(f"{what} of others", "0", str(others), others == 0)
 
 
 def report_traffic(report: Report) -> None:
-    """T5, and what T6 asks for."""
+    """Report the gossip and exchange traffic of an idle cluster."""
     for size in (16, 128) if report.quick else (16, 128, 1000):
         # Longer than the time between two exchanges of a member, which is 180 s at 1,000.
         [(size_bytes, packets, exchanged)] = report.run(traffic, size, 200.0, seeds=1)

@@ -35,14 +35,14 @@ BATCH: Final = 200
 ENTRIES: Final = 1_000_000
 PARTITIONS: Final = 256
 WRITTEN_AT: Final = 1_700_000_000.0
-"""The wall clock that versions are made of, as an owner makes them."""
+"""The wall time from which the versions of entries are made."""
 HOUR: Final = 3_600.0
 
 
 def measure_entry() -> dict[str, float]:
-    """Return the bytes of an entry, what it takes on top of key and value, and a plain dict's bytes.
+    """Return the size of an entry, its overhead over key and value, and its size in a plain dict.
 
-    Each is measured in a process of its own: what one gives back, the other would take again.
+    Each side runs in its own process, because one side would reuse the memory that the other freed.
     """
     ours = in_fresh_process(_grown, fill_replicas)
     plain = in_fresh_process(_grown, _fill_dict)
@@ -77,9 +77,9 @@ def fill_replicas(
     partitions: int = PARTITIONS,
     ends: float = math.inf,
 ) -> list[PartitionReplica]:
-    """Return copies of partitions with so many entries of 100 bytes; `inserted` is called after each.
+    """Return replicas with `count` entries of 100 bytes in total, calling `inserted` after each insert.
 
-    If `ends` is finite, they end at instants evenly distributed from 0 to it, in seconds.
+    If `ends` is finite, the entries expire at instants spread evenly from 0 to `ends` seconds.
     """
     usage, clock = Usage(), HybridClock()
     replicas = [PartitionReplica(tombstone_lifetime=600.0, usage=usage) for _ in range(partitions)]
@@ -94,7 +94,7 @@ def fill_replicas(
 
 
 def write_to_each(replicas: list[PartitionReplica], stamp: int) -> None:
-    """Overwrite one entry of each partition; a later stamp is a later write."""
+    """Overwrite one entry of each partition. A higher `stamp` gives a later version."""
     clock = HybridClock()
     for number, replica in enumerate(replicas):
         version = clock.stamp(WRITTEN_AT + HOUR + stamp)

@@ -1,8 +1,8 @@
 """Near hits against owned and remote reads: `python benchmarks/bench_near.py [--seconds 0.5] [--rounds 5]`.
 
-One process is an embedded member and the load at once; the other keys are owned by a second member, a `cache
-node` process. 100-byte values, loopback, rounds alternating, one read after the other. "Invalidated" is a
-near read of which every one comes after a write of its key through this member: the worst case.
+This process is an embedded member and generates the load. A `cache node` process owns the remote keys. Reads
+are sequential, of 100-byte values on loopback, in alternating rounds. The row "set, then near get" is the
+worst case, because a write through this member invalidates the key before every read.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from benchmarks.support import (
 from cache.cluster import NearCache
 
 HOT: Final = 500
-"""Keys read near."""
+"""Number of keys read through the near cache."""
 
 
 async def main(arguments: argparse.Namespace) -> int:

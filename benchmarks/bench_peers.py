@@ -1,10 +1,9 @@
-"""Clients of servers against each other: `python benchmarks/bench_peers.py [--rounds 5] [--seconds 0.3]`.
+"""Compares clients of cache servers: `python benchmarks/bench_peers.py [--rounds 5] [--seconds 0.3]`.
 
-redis.asyncio, redis-py (both with hiredis) and coredis on a redis-server, pymemcache on memcached, and
-an embedded member here reading from another one. 100-byte values, everything on one core unless
-`--placement` says otherwise; rounds alternate; what counts is the ratio to redis.asyncio of the same
-round. Blocking clients take part where one call is in flight. Who is not installed is left out, and the
-table says so.
+The clients are redis.asyncio, redis-py (both with hiredis) and coredis on a redis-server, pymemcache on
+memcached, and an embedded member that calls another member. Values have 100 bytes. All processes share one
+core unless `--placement` says otherwise. Rounds alternate, and each figure is a ratio to redis.asyncio in the
+same round. Blocking clients run only with one call in flight. Missing clients are listed and skipped.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ from benchmarks.support import (
 
 BASE: Final = "redis.asyncio"
 YIELD_EVERY: Final = 32
-"""Blocking calls between two turns of the loop, on which the member of this process lives as well."""
+"""Blocking calls between two iterations of the event loop, which the embedded member needs too."""
 
 
 @dataclass(slots=True)
@@ -54,7 +53,7 @@ class Peer:
 
 @dataclass(slots=True)
 class Peers:
-    """Who takes part, and who does not for what reason."""
+    """The available clients, and the reasons why the others are missing."""
 
     present: list[Peer] = field(default_factory=list)
     missing: list[str] = field(default_factory=list)
@@ -65,7 +64,7 @@ def key_at(count: int) -> str:
 
 
 def ours(side: Side) -> Peer:
-    """Return the member of this process; all keys of its calls are the other member's."""
+    """Return the embedded member as a client. The other member owns all keys that it uses."""
     users, keys = side.users, side.remote
 
     async def get(n: int) -> None:
@@ -155,7 +154,7 @@ async def _add_memcached(stack: AsyncExitStack, peers: Peers, placement: str) ->
 
 
 class Table:
-    """Measures a kind of call with all that can do it, and keeps the ratios."""
+    """Measures each kind of call with the clients that support it, and records the ratios."""
 
     def __init__(self, arguments: argparse.Namespace) -> None:
         self._arguments = arguments
@@ -163,7 +162,7 @@ class Table:
         self.figures: dict[str, Figure] = {}
 
     async def add(self, title: str, peers: Sequence[Peer], kind: str, *, in_flight: int) -> None:
-        """Let them take turns."""
+        """Measure one kind of call in alternating rounds, and add a row for each client."""
         able = [peer for peer in peers if in_flight == 1 or not peer.is_blocking]
         found = [Contender(peer.name, getattr(peer, kind)) for peer in able]
         rounds, seconds = self._arguments.rounds, self._arguments.seconds

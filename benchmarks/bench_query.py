@@ -1,9 +1,9 @@
-"""Scans and queries of many keys on one member: `python benchmarks/bench_query.py [--keys 1000000]`.
+"""Measures scans and queries on one member: `python benchmarks/bench_query.py [--keys 1000000]`.
 
-Measured: a whole scan, and the longest time that it kept the event loop; the memory of the order and of an
-index for each key; writes without a view, with an order, and with an index; finding by an index against
-looking at everything. The garbage collector is off, but for the row that counts its full collections. Few
-partitions are the hard case: each is large. Rounds of what is compared alternate.
+The figures are the duration of scans and indexed queries, their longest iteration of the event loop, the
+memory per key of a key order and of an index, and the cost of a write without a view, with an order and with
+an index (in alternating rounds). The garbage collector is off, except in the row that counts its full
+collections. Few partitions are the hard case, because each is large.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ ROUNDS: Final = 7
 
 
 class Stalls:
-    """The longest turn of the event loop."""
+    """Measures the longest iteration of the event loop."""
 
     def __init__(self) -> None:
         self.longest = 0.0
@@ -48,22 +48,22 @@ class Stalls:
         self._handle = asyncio.get_running_loop().call_soon(self._tick)
 
     def stop(self) -> None:
-        """Stop looking."""
+        """Stop measuring."""
         self._handle.cancel()
 
 
 def full_collections() -> int:
-    """Return how often the garbage collector went through everything so far."""
+    """Return the number of full garbage collections so far."""
     return int(gc.get_stats()[2]["collections"])
 
 
 async def drained(
     entries: AsyncIterator[Any], *, collecting: bool = False
 ) -> tuple[int, float, float]:
-    """Return how many there were, the seconds it took, and the longest turn meanwhile."""
+    """Consume `entries`; return their count, the seconds taken, and the longest loop iteration."""
     gc.collect()
     if not collecting:
-        gc.disable()  # How long a full collection of all entries takes is no matter of scans.
+        gc.disable()  # A full collection is not part of the cost of a scan.
     stalls, started, count = Stalls(), time.perf_counter(), 0
     async for _ in entries:
         count += 1
@@ -125,7 +125,7 @@ def measure_memory(count: int) -> dict[str, float]:
 
 
 def complete(view: KeyOrder | MapIndex) -> None:
-    """Make a view as far as it goes."""
+    """Build `view` completely."""
     if isinstance(view, KeyOrder):
         while not view.is_complete:
             view.grow()
@@ -135,7 +135,7 @@ def complete(view: KeyOrder | MapIndex) -> None:
 
 
 def filled(count: int) -> PartitionReplica:
-    """Return a partition of so many entries."""
+    """Return a replica with `count` entries."""
     replica = PartitionReplica(tombstone_lifetime=600.0)
     for number in range(count):
         replica.apply("users", b"suser:%08d" % number, entry(number, 1))

@@ -1,14 +1,14 @@
-"""Consensus against etcd: `python benchmarks/bench_raft.py [--seconds 1.0] [--rounds 5] [--kills 10]`.
+"""Compares consensus with etcd: `python benchmarks/bench_raft.py [--seconds 1.0] [--rounds 5] [--kills 10]`.
 
-Three members each, on loopback, with the same election timeouts (0.15 to 0.3 s), in memory (etcd: on tmpfs)
-and on disk; rounds alternate, also with a bare write and fsync on that disk. A member here is a process on
-uvloop that embeds a `Node` and writes to a consistent map itself, as an application does: through the leader,
-or through another member. etcd is written to by this process with `grpc.aio`, one connection, to its leader,
-or to another member; the requests are encoded by hand, so that the client's cost is as small as Python
-allows. 100-byte values; writers write to 1,000 keys.
+Each side has three members on loopback with the same election timeouts (0.15 to 0.3 s), in memory (etcd: on
+tmpfs) and on disk. Rounds alternate between both sides and a bare write and fsync on that disk. Writers store
+100-byte values under 1,000 keys, through the leader or through another member.
 
-Re-election: the leader's process is killed (SIGKILL); it counts until a write through a survivor, begun at
-once, is acknowledged. Then it is started again, and voters are whole before the next one.
+Our member is a process on uvloop that embeds a `Node` and writes to a consistent map, as an application does.
+This process writes to etcd over one `grpc.aio` connection, and encodes requests by hand to minimise its cost.
+
+An outage lasts from the SIGKILL of the leader until a write through a survivor, started at once, is
+acknowledged. The killed member restarts and is a voter again before the next kill.
 """
 
 from __future__ import annotations
@@ -51,13 +51,13 @@ KEY_COUNT: Final = 1000
 SECRET: Final = "benchmark"
 PATIENCE: Final = 60.0
 PAUSE: Final = 0.02
-"""Seconds between two looks at who leads."""
+"""Seconds between two polls for the leader."""
 
 ELECTION_MIN_MS: Final = 150
-"""etcd waits one to two times this; so do members here, with the settings for one host."""
+"""The shortest election timeout. etcd, and our members with the local preset, wait up to twice as long."""
 
 HEARTBEAT_MS: Final = 30
-"""etcd asks for at most a fifth of its election timeout; members here send one each 50 ms."""
+"""etcd's heartbeat interval, at most a fifth of its election timeout. Our members use 50 ms."""
 
 ELECTION_MAX: Final = ClusterConfig.local().consistent.raft.election_timeout_max
 
@@ -69,11 +69,11 @@ class Load:
     rate: float
     """Writes per second."""
     seconds: list[float]
-    """What each write took."""
+    """The duration of each write."""
 
 
 async def loaded(operation: Operation, writers: int, seconds: float) -> Load:
-    """Let `writers` write, each waiting for its own answer."""
+    """Run `writers` concurrent writers, each with one write in flight."""
     taken: list[float] = []
 
     async def timed(number: int) -> None:
@@ -86,12 +86,12 @@ async def loaded(operation: Operation, writers: int, seconds: float) -> Load:
 
 
 class Cluster:
-    """Three servers that agree. What is named by a number is the member of that number."""
+    """A consensus cluster of three members, identified by their indexes."""
 
     name: str
 
     async def leader(self) -> int | None:
-        """Return who leads, once all three follow it; None while they do not."""
+        """Return the leader, or None unless all three members agree on it."""
         raise NotImplementedError
 
     async def load(self, member: int, writers: int, seconds: float) -> Load:
@@ -111,7 +111,7 @@ class Cluster:
         raise NotImplementedError
 
     async def settled(self) -> int:
-        """Return who leads when all follow it."""
+        """Wait until all members agree on a leader, and return it."""
         async with asyncio.timeout(PATIENCE):
             while True:
                 if (leader := await self.leader()) is not None:
@@ -123,7 +123,7 @@ class Cluster:
 
 
 class Members(Cluster):
-    """Processes of this file with `--member`, told what to do by lines of JSON."""
+    """Our cluster: processes that run this file with `--member` and receive commands as JSON lines."""
 
     def __init__(self, folder: Path, *, on_disk: bool, profile: Path | None) -> None:
         self.name = "cache"
@@ -134,7 +134,7 @@ class Members(Cluster):
         self._addresses = [""] * MEMBERS
 
     async def restart(self, member: int) -> None:
-        """Start one and wait until it is a member."""
+        """Start a member and wait until it has joined."""
         others = [address for address in self._addresses if address]
         peers = [address for address in others if address != self._addresses[member]]
         settings = {
@@ -158,7 +158,7 @@ class Members(Cluster):
         self._addresses[member] = (await self._answer(member))["address"]
 
     async def stop(self) -> None:
-        """Let them end by themselves, which writes profiles; kill who does not."""
+        """Let the members exit, so that they write their profiles. Kill any that takes over 10 seconds."""
         for process in self._processes:
             if process is None:
                 continue
@@ -214,7 +214,7 @@ class Members(Cluster):
 
 
 async def serve(settings: dict[str, Any]) -> int:  # Any: JSON
-    """Be a member, until standard input ends."""
+    """Run a member until standard input closes."""
     config = ClusterConfig.local(
         bind="127.0.0.1:0",
         name=settings["name"],
@@ -256,12 +256,12 @@ async def _obey(node: Node, command: dict[str, Any]) -> None:  # Any: JSON
 
 
 def answer(**fields: Any) -> None:  # Any: JSON
-    """Tell the process that drives this one."""
+    """Send a response to the parent process."""
     print(json.dumps(fields), flush=True)
 
 
 def serve_profiled(settings: dict[str, Any]) -> int:  # Any: JSON
-    """Be a member, and write down where the time went if that is wanted."""
+    """Run a member, and write its profile if `settings` names a file for it."""
     if settings["profile"] is None:
         return run(serve(settings))
     import cProfile
@@ -279,11 +279,11 @@ LEADER: Final = 4
 """Fields of an etcdserverpb.StatusResponse."""
 
 MEMBER_ID: Final = 2
-"""Field of its header."""
+"""Field of an etcdserverpb.ResponseHeader."""
 
 
 def _field(number: int, data: bytes) -> bytes:
-    """Return a field of bytes in protocol buffers; short ones, which is all that is needed here."""
+    """Encode a protobuf field of fewer than 128 bytes."""
     assert len(data) < 128, "one byte says the length"
     return bytes((number << 3 | 2, len(data))) + data
 
@@ -294,7 +294,7 @@ def _put(key: bytes) -> bytes:
 
 
 def _fields(message: bytes) -> dict[int, int | bytes]:
-    """Return what a message has, by the numbers of its fields: numbers and bytes, which is all there is."""
+    """Decode the fields of a protobuf message by number. Only varints and bytes are supported."""
     found: dict[int, int | bytes] = {}
     rest = iter(message)
 
@@ -314,7 +314,7 @@ def _fields(message: bytes) -> dict[int, int | bytes]:
 
 
 class Etcd(Cluster):
-    """Processes of `etcd`, written to from here."""
+    """A cluster of `etcd` processes, with this process as their client."""
 
     def __init__(self, folder: Path) -> None:
         program = shutil.which("etcd")
@@ -335,7 +335,7 @@ class Etcd(Cluster):
         self._ids: dict[int | bytes, int] = {}
 
     async def restart(self, member: int) -> None:
-        """Start one; it is not waited for."""
+        """Start a member without waiting for it."""
         client, peer = self._ports[member]
         everyone = (f"m{i}=http://127.0.0.1:{port}" for i, (_, port) in enumerate(self._ports))
         options = {
@@ -364,7 +364,7 @@ class Etcd(Cluster):
         )
 
     async def stop(self) -> None:
-        """Kill them, by their ids."""
+        """Close the channels and kill the members."""
         for channel in self._channels:
             if channel is not None:
                 await channel.close()
@@ -410,7 +410,7 @@ class Etcd(Cluster):
         return await loaded(write, writers, seconds)
 
     async def written(self, member: int) -> float:
-        """See `Cluster`. What fails is asked again after 5 ms, as is what has no answer for 50 ms."""
+        """See `Cluster`. Retries 5 ms after a failure, or after 50 ms without a response."""
         call = self._channels[member].unary_unary("/etcdserverpb.KV/Put")
         pending: set[asyncio.Task[bytes]] = set()
         try:
@@ -442,14 +442,14 @@ async def _awaited(call: Awaitable[bytes]) -> bytes:
 
 @dataclass(slots=True)
 class Figures:
-    """Of one contender, writers and place; medians over rounds."""
+    """Rates and latencies per round, for one contender, number of writers and storage."""
 
     rates: list[float] = field(default_factory=list)
     middles: list[float] = field(default_factory=list)
     tails: list[float] = field(default_factory=list)
 
     def add(self, load: Load) -> None:
-        """Take in a round."""
+        """Record a round."""
         ordered = sorted(load.seconds)
         self.rates.append(load.rate)
         self.middles.append(median(ordered))
@@ -468,7 +468,7 @@ class Figures:
 async def clusters(
     folder: Path, shared: Path, arguments: argparse.Namespace, *, on_disk: bool
 ) -> AsyncIterator[list[Cluster]]:
-    """Run one of each; `shared` is on tmpfs."""
+    """Run our cluster and, unless `--alone`, an etcd cluster. `shared` is a folder on tmpfs."""
     async with AsyncExitStack() as stack:
         members = Members(folder, on_disk=on_disk, profile=arguments.profile)
         stack.push_async_callback(members.stop)
@@ -486,7 +486,7 @@ async def clusters(
 async def writes(
     found: Sequence[Cluster], arguments: argparse.Namespace, disk: Path | None
 ) -> dict[str, dict[str, float]]:
-    """Let writers of all kinds take turns; the first turn warms up."""
+    """Measure all kinds of writers in alternating rounds. The first round warms up."""
     figures: dict[str, Figures] = {}
     for turn in range(arguments.rounds + 1):
         for cluster in found if turn % 2 else reversed(found):
@@ -507,7 +507,7 @@ async def writes(
 
 
 async def elections(cluster: Cluster, kills: int) -> list[float]:
-    """Kill leaders; return how long each time no write came through."""
+    """Kill the leader `kills` times; return the seconds of each outage."""
     outages: list[float] = []
     for _ in range(kills):
         leader = await cluster.settled()
@@ -557,7 +557,7 @@ def print_writes(place: str, figures: Mapping[str, Mapping[str, float]]) -> None
 
 
 def print_elections(place: str, outages: Mapping[str, Sequence[float]]) -> None:
-    """Print how long no write came through, also as multiples of the longest election timeout."""
+    """Print the outages, also as multiples of the longest election timeout."""
     rows = [
         [
             name,

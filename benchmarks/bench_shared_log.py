@@ -1,7 +1,7 @@
-"""Consistent structures of one host, a shared log against Raft: `python benchmarks/bench_shared_log.py`.
+"""Compares the shared log with Raft on one host: `python benchmarks/bench_shared_log.py`.
 
-Four worker processes count one counter up, first one call at a time each, then 32 at once. They have a shared
-log when they are siblings, and a Raft group in memory when `peers` lead them to each other. Rounds alternate.
+Four worker processes increment one counter, each with 1 and then 32 calls in flight. They use a shared log
+with `Siblings`, and a Raft group in memory with `peers`. Rounds alternate.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ PATIENCE: Final = 60.0
 
 
 async def serve(kind: str, where: str) -> int:
-    """Be one worker: say where it is, then count for as long as each line of input says."""
+    """Run a worker: print its address, then run one round for each line of input."""
     if kind == "raft":
         config = ClusterConfig.local(peers=(where,) if where else (), secret="benchmark")
     else:
@@ -43,10 +43,10 @@ async def serve(kind: str, where: str) -> int:
 
 
 async def count(node: Node, at_once: int, seconds: float) -> dict[str, float]:
-    """Count up by so many tasks; return how often, how long one took, and what it cost."""
+    """Increment from `at_once` tasks; return the number of calls, median latency and processor time."""
     counter, taken = node.consistent.counter("n"), list[float]()
     async with asyncio.timeout(PATIENCE):
-        while seconds == 0:  # Until there is a group.
+        while seconds == 0:  # Wait until the group exists.
             with suppress(CacheError):
                 return {"value": await counter.get()}
     ends_at, processor = time.perf_counter() + seconds, time.process_time()
@@ -79,7 +79,7 @@ async def start(stack: AsyncExitStack, kind: str, where: str) -> list[asyncio.su
 
 
 async def ask(worker: asyncio.subprocess.Process, at_once: int, seconds: float) -> Any:  # Any: JSON
-    """Let a worker count."""
+    """Run one round on `worker` and return its figures."""
     assert worker.stdin is not None
     assert worker.stdout is not None
     worker.stdin.write(json.dumps([at_once, seconds]).encode() + b"\n")
@@ -87,7 +87,7 @@ async def ask(worker: asyncio.subprocess.Process, at_once: int, seconds: float) 
 
 
 async def main(rounds: int, seconds: float) -> int:
-    """Let both take turns; print medians of all rounds."""
+    """Measure both sides in alternating rounds and print the medians."""
     found: dict[tuple[str, int], list[tuple[float, float, float]]] = {}
     async with AsyncExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory())

@@ -1,8 +1,8 @@
-"""Streams between siblings, Unix sockets against TCP on loopback: `python benchmarks/bench_siblings.py`.
+"""Compares Unix sockets with TCP on loopback: `python benchmarks/bench_siblings.py`.
 
-Two clusters of two processes each, alike but for how their members find each other: `Siblings`, whose streams
-are Unix sockets, and `peers`, whose streams are TCP. This process is a member of both and the load; the other
-two are on uvloop as well. Rounds alternate, 100-byte values, one copy.
+Two clusters of two processes differ only in discovery: `Siblings` uses Unix sockets, and `peers` uses TCP.
+This process is a member of both and generates the load. All processes run on uvloop. Rounds alternate, and
+values have 100 bytes and one replica.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def config_of(found_by: str) -> ClusterConfig:
 
 
 async def serve(found_by: str) -> int:
-    """Be the other member until the input ends; the first line says where."""
+    """Run the other member until standard input closes. Print its address first."""
     async with Node(config_of(found_by)) as node:
         print(node.address, flush=True)
         await asyncio.to_thread(sys.stdin.read)
@@ -67,7 +67,7 @@ async def other_member(found_by: str, placement: str) -> AsyncIterator[str]:
 
 
 class Side:
-    """One of the two clusters, as seen from here: what the other member of it owns."""
+    """The local member of one cluster, and the keys that the other member owns."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
@@ -76,7 +76,7 @@ class Side:
         self.large = ""
 
     async def fill(self) -> None:
-        """Wait until each member owns what it will keep, then write what is read."""
+        """Wait until the partitions are balanced, then write the keys."""
         async with asyncio.timeout(SETTLE_TIMEOUT):
             while not self._is_shared():  # noqa: ASYNC110  No event.
                 await asyncio.sleep(0.05)

@@ -1,13 +1,12 @@
-"""The speed bars: `python benchmarks/bench_speed.py [--rounds 5] [--parts calls,mixed]`.
+"""Measures the speed bars: `python benchmarks/bench_speed.py [--rounds 5] [--parts calls,mixed]`.
 
-Each line is measured in this run, rounds alternating between the sides, beside the bar it is held to:
-median, and spread over the rounds. Both sides run on uvloop; `plain` measures single calls on asyncio's
-own loop, on both sides again, `loops` one loop against the other. Everything is on loopback; values have
-100 bytes unless said. `--placement same`, the default, puts all processes of `calls`, `plain`, `loops`
-and `mixed` on one core, so that a ratio is one of work done, not of how fast another core wakes up; the
-other parts are about several processes at once and use all cores.
+Each row shows a bar with the median and spread of alternating rounds. Both sides run on uvloop, except that
+`plain` measures single calls on asyncio's loop, and `loops` compares the two loops. All traffic is on
+loopback, and values have 100 bytes unless stated. `--placement same`, the default, puts all processes of
+`calls`, `plain`, `loops` and `mixed` on one core, so that a ratio measures work, not how fast another core
+wakes up. The other parts use all cores.
 
-Rivals in one process are in `bench_local.py`, other clients of servers in `bench_peers.py`.
+`bench_local.py` compares in-process caches, and `bench_peers.py` compares clients of servers.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ from benchmarks.speed.report import Report
 from benchmarks.support import contest_parser, print_table, run_contest, write_json
 
 ON_ASYNCIO: Final = ("remote get, ", "set with a copy")
-"""How the rows begin that are told of asyncio's loop as well."""
+"""Prefixes of the rows that are also reported for asyncio's loop."""
 
 
 def plain(report: Report) -> None:
@@ -100,7 +99,7 @@ async def main(arguments: argparse.Namespace) -> int:
 
 
 def parts_of(text: str) -> list[str]:
-    """Return the names in a list with commas."""
+    """Parse a comma-separated list of part names."""
     names = text.split(",")
     if unknown := [name for name in names if name not in PARTS]:
         raise argparse.ArgumentTypeError(f"{unknown[0]!r} is none of {', '.join(PARTS)}")

@@ -20,7 +20,7 @@ ROUNDS = 3
 
 
 def bare(folder: Path, seconds: float) -> list[float]:
-    """Append 4 KiB and fsync, again and again; return what each took."""
+    """Append 4 KiB and fsync repeatedly; return the duration of each write."""
     path = folder / "bare"
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     taken, end = [], time.perf_counter() + seconds
@@ -34,7 +34,7 @@ def bare(folder: Path, seconds: float) -> list[float]:
 
 
 async def commits(folder: Path, writers: int, seconds: float) -> tuple[list[float], int]:
-    """Let writers append to a log each; return what each commit took, and the transactions."""
+    """Append to one log per writer; return the duration of each commit, and the transaction count."""
     storage = SqliteStorage(folder / "store", Identity("bench", "node"))
     await storage.open()
     end = time.perf_counter() + seconds

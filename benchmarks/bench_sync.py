@@ -1,8 +1,8 @@
-"""What a blocking hit costs: `python benchmarks/bench_sync.py`.
+"""Measures the cost of a blocking hit: `python benchmarks/bench_sync.py`.
 
-Rounds alternate, each figure is a median of processor time; what counts is the ratio to a dict under a lock
-of the same run. The loop around the call is in all of them. cachetools takes part where it is installed.
-The calls that cross to a loop are measured by the wall clock.
+Rounds alternate. Each figure is a median of processor time, including the loop around the call, and is
+compared with a dict under a lock. cachetools takes part if it is installed. Calls that cross to the event
+loop's thread are measured in wall time.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ Get = Callable[[str], object]
 
 
 class LockedDict:
-    """The least that threads need."""
+    """The baseline: a dict under a lock."""
 
     def __init__(self, items: dict[str, bytes]) -> None:
         self._lock = threading.Lock()

@@ -1,7 +1,7 @@
-"""Topics between two processes, against redis pub/sub in the same run: latency one way, and rate.
+"""Compares topics between two processes with Redis pub/sub, by one-way latency and by rate.
 
-Both subscribers are processes of their own. Each message carries a stamp of the system's monotonic clock.
-Latency: one message at a time, a millisecond apart. Rate: a burst, by what the subscriber received.
+Each subscriber is a separate process, and each message carries a monotonic timestamp. Latency is measured
+with single messages a millisecond apart. The rate is measured at the subscriber during a burst.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ TOPIC: Final = "bench"
 PADDING: Final = b"x" * 92
 CLUSTER: Final = "bench-topics"
 
-Publish = Callable[[bytes], Awaitable[Any]]  # Any: what it returns is not looked at
+Publish = Callable[[bytes], Awaitable[Any]]  # Any: result is unused
 
 
 def stamp() -> bytes:
-    """A message of 100 bytes: now, in nanoseconds, and padding."""
+    """Return a 100-byte message: the current time in nanoseconds, and padding."""
     return time.monotonic_ns().to_bytes(8, "big") + PADDING
 
 
@@ -45,7 +45,7 @@ def report(sent: list[int], received: list[int]) -> None:
 
 
 async def read(messages: Any) -> None:  # Any: an iterator of bytes
-    """Report each round; "end" ends one, and "stop" everything."""
+    """Report each round. The message "end" finishes a round, and "stop" finishes the run."""
     sent: list[int] = []
     received: list[int] = []
     async for message in messages:
@@ -60,7 +60,7 @@ async def read(messages: Any) -> None:  # Any: an iterator of bytes
 
 
 async def subscribe_here(address: str) -> int:
-    """Be the subscriber of ours."""
+    """Run the subscriber of our topic."""
     config = ClusterConfig.local(cluster_name=CLUSTER, bind="127.0.0.1:0", peers=(address,))
     async with (
         Node(config) as node,
@@ -72,7 +72,7 @@ async def subscribe_here(address: str) -> int:
 
 
 async def subscribe_redis(port: str) -> int:
-    """Be the subscriber of redis."""
+    """Run the Redis subscriber."""
     import redis.asyncio
 
     async with redis.asyncio.Redis(port=int(port)) as client, client.pubsub() as pubsub:
@@ -97,14 +97,14 @@ class Side:
         return (await asyncio.wait_for(self.process.stdout.readline(), 60)).decode().strip()
 
     async def latency(self, count: int) -> None:
-        """One message at a time."""
+        """Publish `count` messages, one at a time."""
         for _ in range(count):
             await self.publish(stamp())
             await asyncio.sleep(0.001)
         await self._end("latency")
 
     async def rate(self, count: int) -> None:
-        """As fast as the publisher can, 64 at once."""
+        """Publish as fast as possible, 64 messages at a time."""
         for _ in range(count // 64):
             await asyncio.gather(*(self.publish(stamp()) for _ in range(64)))
         await self._end("rate")
@@ -127,7 +127,7 @@ async def start(mode: str, target: str) -> asyncio.subprocess.Process:
 
 
 async def compare(arguments: argparse.Namespace) -> int:
-    """Measure both, rounds alternating."""
+    """Measure both sides in alternating rounds."""
     import redis.asyncio
 
     config = ClusterConfig.local(cluster_name=CLUSTER, bind="127.0.0.1:0")

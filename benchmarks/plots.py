@@ -1,4 +1,4 @@
-"""Plots of curves, where matplotlib is installed; SVG, the same bytes for the same figures."""
+"""Draws curves as SVG if matplotlib is installed. The same figures give the same bytes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from benchmarks.support import optional
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """How a curve is drawn."""
+    """The axes and file name of a plot."""
 
     horizontal: str
     file: str
@@ -65,5 +65,5 @@ def draw_curves(curves: Mapping[str, Any], folder: Path) -> None:  # Any: JSON v
 
 
 def _places(title: str, points: list[float]) -> list[float]:
-    """Return where points are drawn: percentiles side by side, as each next one is rarer."""
+    """Return the horizontal positions of `points`. Percentiles are spaced evenly to show the tail."""
     return list(range(len(points))) if title == "latency" else points

@@ -1,6 +1,6 @@
-"""The tables of README.md that are made from recorded figures. Pure.
+"""Generates the tables of README.md from recorded figures. Pure.
 
-A table stands between `<!-- NAME: begin -->` and `<!-- NAME: end -->`; what is there is replaced.
+A table replaces the text between `<!-- NAME: begin -->` and `<!-- NAME: end -->`.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ LOCAL_HEADER: Final = ("call", "of dict.get", "spread")
 
 
 def with_tables(text: str, results: Mapping[str, Any]) -> str:  # Any: JSON values
-    """Return the text with its tables made anew.
+    """Return `text` with its tables regenerated.
 
     Raises:
-        ValueError: the place of a table is missing; names it.
+        ValueError: the markers of a table are missing.
     """
     scripts = results["scripts"]
     tables = {
@@ -47,7 +47,7 @@ def figures_of(
 
 
 def about(run: Mapping[str, Any]) -> str:  # Any: JSON values
-    """Return when and with what the figures were made."""
+    """Describe the date, machine and versions of a run."""
     machine = run["machine"]
     servers = [f"{name} {version_in(said)}" for name, said in run["servers"].items()]
     libraries = [f"{name} {version}" for name, version in run["libraries"].items()]
@@ -60,7 +60,7 @@ def about(run: Mapping[str, Any]) -> str:  # Any: JSON values
 
 
 def version_in(said: str) -> str:
-    """Return the version number in what a server says of itself."""
+    """Return the version number in a server's `--version` output."""
     found = re.search(r"\d+(?:\.\d+)+", said)
     return found[0] if found else "of unknown version"
 

@@ -22,7 +22,7 @@ LIFETIME: Final = 3600
 
 @contextmanager
 def blocking(items: Mapping[str, bytes]) -> Iterator[dict[str, Get]]:
-    """Yield how to read `items` from each cache without a loop; all are there, in twice the room."""
+    """Yield the read function of each blocking cache. Bounded caches are half full with `items`."""
     size, gets = 2 * len(items), dict[str, Get]()
     if module := optional("cachetools"):
         gets["cachetools LRUCache"] = _filled(module.LRUCache(size), items)
@@ -61,7 +61,7 @@ def _filled(cache: Any, items: Mapping[str, bytes]) -> Get:  # Any: their types 
 
 
 async def awaited(items: Mapping[str, bytes]) -> dict[str, Callable[[str], Awaitable[Any]]]:
-    """Return how to await a hit in each async cache; `items` are there. Any: as in `Get`."""
+    """Return the read function of each async cache, filled with `items`."""
     gets: dict[str, Callable[[str], Awaitable[Any]]] = {}
     if module := optional("async_lru"):
 
@@ -91,7 +91,7 @@ HitCounter = Callable[[int, Sequence[int]], int]
 
 
 def hit_counters() -> dict[str, HitCounter]:
-    """Return what counts the hits of a trace at a capacity."""
+    """Return, for each cache, a function that counts the hits of a trace at a given capacity."""
     found: dict[str, HitCounter] = {}
     for name, library, kind in (
         ("cachetools LRU", "cachetools", "LRUCache"),

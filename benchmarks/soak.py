@@ -1,9 +1,8 @@
-"""Hours in minutes: a steady load on real processes while memory, sockets and tasks are watched.
+"""Looks for leaks under a steady load on real processes: `python benchmarks/soak.py --seconds 1800`.
 
-`python benchmarks/soak.py --seconds 1800`: three members, two copies, writes with and without times to live,
-deletes, counters; every ten minutes' worth of load one member is drained and comes back. Resident size, open
-files and running tasks of each member are sampled; at the end none may have grown by more than 5 %
-(memory) or at all (files, tasks) since the first fifth.
+Three members with two replicas serve reads, writes with and without a time to live, deletes and increments.
+The resident size, open files and running tasks of each member are sampled. From the second to the last fifth
+of the run, memory may grow by 5 %, and files and tasks by 20 %.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ GROWTH_MAX: Final = 0.05
 
 
 async def work(cluster: TestCluster, number: int, until: float, counts: list[int]) -> None:
-    """One client: batches of writes, reads, deletes and increments through all members in turn."""
+    """Run one client: batches of writes, reads, deletes and increments through random members."""
     rng = Random(number)
     while time.monotonic() < until:
         users = cluster.member(rng.randrange(3)).map("users")
@@ -46,7 +45,7 @@ async def work(cluster: TestCluster, number: int, until: float, counts: list[int
 
 
 async def watch(cluster: TestCluster, until: float, samples: list[dict[str, Any]]) -> None:
-    """Sample every member.  # Any: numbers."""
+    """Sample every member periodically."""
     while time.monotonic() < until:
         pids = process_ids(cluster)
         readings = [await member.inspect("stats") for member in cluster.members]
@@ -62,7 +61,7 @@ async def watch(cluster: TestCluster, until: float, samples: list[dict[str, Any]
 
 
 def growth(samples: list[dict[str, Any]], what: str) -> tuple[float, float]:
-    """Return the largest value of any member after the first fifth, and in the last fifth."""
+    """Return the largest value of any member in the second fifth of the run, and in the last fifth."""
     fifth = max(1, len(samples) // 5)
     early = samples[fifth : 2 * fifth] or samples
     return (
@@ -109,8 +108,8 @@ def main(arguments: argparse.Namespace) -> int:
 
 
 def plot(samples: list[dict[str, Any]], path: Path) -> None:
-    """Draw resident size against time.  # Any: numbers."""
-    import matplotlib.pyplot as plt  # type: ignore[import-not-found, unused-ignore]  # Only where somebody wants to look.
+    """Draw resident size against time."""
+    import matplotlib.pyplot as plt  # type: ignore[import-not-found, unused-ignore]  # Only for --plot.
 
     start = samples[0]["at"]
     for member in range(len(samples[0]["rss"])):

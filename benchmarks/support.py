@@ -1,7 +1,7 @@
-"""What the benchmarks share: peers started and stopped by id, alternating rounds, tables of ratios.
+"""Shared benchmark tools: server processes, alternating rounds, and tables of ratios.
 
-Machines are shared and noisy, so two things are only ever compared inside one run: their rounds alternate,
-each figure is a median over rounds, and what is reported is the ratio.
+Contenders are compared only within one run, because machines are shared and noisy. Their rounds alternate,
+each figure is a median over the rounds, and the result is a ratio.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ START_TIMEOUT: Final = 20.0
 """Seconds until a started server must answer."""
 
 Operation = Callable[[int], Awaitable[Any]]
-"""Any: results are not looked at; the argument counts the calls of one worker."""
+"""A measured call. It receives a running number, and its result is ignored."""
 
 
 def optional(name: str) -> Any | None:  # Any: a module that may be missing
@@ -47,7 +47,7 @@ def free_port() -> int:
 
 
 def pin(pid: int, placement: str, *, index: int) -> None:
-    """Place a process: `same` core for all, `cross` the `index`-th core, `free` wherever it likes."""
+    """Pin a process: `same` to the first core, `cross` to core `index`, `free` not at all."""
     if placement == "free" or not hasattr(os, "sched_setaffinity"):
         return
     cores = sorted(os.sched_getaffinity(0) if index == 0 else range(os.cpu_count() or 1))
@@ -69,7 +69,7 @@ async def redis_server(placement: str) -> AsyncIterator[int]:
 
 @asynccontextmanager
 async def memcached_server(placement: str) -> AsyncIterator[int]:
-    """Run memcached, with room for all that is measured, on a free port; yield the port."""
+    """Run memcached on a free port, with enough memory for all benchmarks; yield the port."""
     options = ["-l", "127.0.0.1", "-U", "0", "-m", "256", "-I", "2m", "-t", "1", "-u", "nobody"]
     async with _server("memcached", "-p", options, placement) as port:
         yield port
@@ -120,7 +120,7 @@ async def _answering(port: int) -> None:
 
 @dataclass(slots=True)
 class Contender:
-    """One of the things compared: `operation` is run by `in_flight` workers at once."""
+    """A named operation and its rate in each round."""
 
     name: str
     operation: Operation
@@ -133,7 +133,7 @@ class Contender:
 
 
 async def measure(operation: Operation, *, in_flight: int, seconds: float) -> float:
-    """Return operations per second with `in_flight` workers, each waiting for its own answer."""
+    """Return operations per second with `in_flight` workers, each making one call at a time."""
     done = 0
     started = time.perf_counter()
     until = started + seconds
@@ -175,7 +175,7 @@ def print_table(title: str, header: Sequence[str], rows: Sequence[Sequence[str]]
 
 
 def write_json(path: Path | None, results: Mapping[str, Any]) -> None:  # Any: JSON values
-    """Write the figures with what they were measured on."""
+    """Write the figures and a description of the machine, unless `path` is None."""
     if path is None:
         return
     path.write_text(json.dumps({"machine": about_machine(), **results}, indent=2) + "\n")
@@ -183,7 +183,7 @@ def write_json(path: Path | None, results: Mapping[str, Any]) -> None:  # Any: J
 
 
 def about_machine() -> dict[str, Any]:  # Any: JSON values
-    """Return what figures depend on besides the code."""
+    """Return the Python version, platform, core count and load average."""
     return {
         "python": platform.python_version(),
         "system": platform.system(),
@@ -194,7 +194,7 @@ def about_machine() -> dict[str, Any]:  # Any: JSON values
 
 
 def run(main: Awaitable[int], *, loop: str = "auto") -> int:
-    """Run on uvloop when it is installed, as `cache node` does; `asyncio` for the loop of that name."""
+    """Run `main` on uvloop if it is installed, as `cache node` does, unless `loop` is "asyncio"."""
     factory = None
     if loop == "auto" and (uvloop := optional("uvloop")):
         factory = uvloop.new_event_loop
@@ -207,7 +207,7 @@ def run(main: Awaitable[int], *, loop: str = "auto") -> int:
 
 
 def contest_parser(description: str | None, *, seconds: float) -> argparse.ArgumentParser:
-    """Return a parser of what contests share: how many rounds, their length, processes placed where."""
+    """Return a parser for the common options: rounds, their length, placement and JSON output."""
     parser = argparse.ArgumentParser(
         description=description, formatter_class=argparse.RawTextHelpFormatter
     )
@@ -219,7 +219,7 @@ def contest_parser(description: str | None, *, seconds: float) -> argparse.Argum
 
 
 def run_contest(name: str, main: Awaitable[int], *, loop: str = "auto") -> NoReturn:
-    """Run and end with its exit code, or with the name of the server that is missing."""
+    """Run `main` and exit with its code, or with a message that names a missing server."""
     try:
         raise SystemExit(run(main, loop=loop))
     except MissingServerError as error:

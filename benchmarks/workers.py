@@ -1,8 +1,7 @@
-"""Processes that take orders: a member with an application's load in it, a client of Redis, a sink.
+"""Worker processes for benchmarks: a member with an application's load, a Redis client, and a sink.
 
-`start_worker(stack, "member", …)` starts one; each `order` is a line of JSON to its standard input, its
-answer a line of JSON back. A worker ends when its standard input ends, so that it never outlives who
-started it.
+`start_worker(stack, "member", …)` starts one. Each `order` is a JSON line on its standard input, and each
+response is a JSON line on its output. A worker exits when its input closes, so it never outlives its parent.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ ORDER_TIMEOUT: Final = 120.0
 """Seconds until an order must be answered."""
 LINE_BYTES_MAX: Final = 2**20
 WRITE_EVERY: Final = 10
-"""Of so many operations of the mixed load one is a write."""
+"""Operations per write in the mixed load."""
 BATCH: Final = 500
 STREAM_CHUNK: Final = 16 * 1024
 STREAM_WINDOW: Final = 4
@@ -43,17 +42,17 @@ def key_of(number: int) -> str:
 
 
 class WorkerError(Exception):
-    """A worker ended, or did not answer in time."""
+    """A worker exited, or did not respond in time."""
 
 
 class Worker:
-    """One process; made by `start_worker`."""
+    """The handle of a process started by `start_worker`."""
 
     def __init__(self, process: asyncio.subprocess.Process, ready: dict[str, Any]) -> None:
         # Any: JSON values
         self._process = process
         self.ready = ready
-        """What it said when it was ready."""
+        """The message that the worker sent when it became ready."""
 
     @property
     def pid(self) -> int:
@@ -61,17 +60,17 @@ class Worker:
         return self._process.pid
 
     async def order(self, what: str, **settings: Any) -> Any:  # Any: JSON values
-        """Let it do something; return its answer.
+        """Send the command `what` to the worker and return its response.
 
         Raises:
-            WorkerError: it ended, or `ORDER_TIMEOUT` has passed.
+            WorkerError: the worker exited, or `ORDER_TIMEOUT` passed.
         """
         assert self._process.stdin is not None, "started with a pipe"
         self._process.stdin.write(json.dumps({"what": what, **settings}).encode() + b"\n")
         return await _line_of(self._process, what)
 
     async def stop(self) -> None:
-        """Kill it, if it still runs, and wait for its end."""
+        """Kill the worker if it is running, and wait until it exits."""
         if self._process.returncode is None:
             self._process.kill()
         await self._process.wait()
@@ -119,7 +118,7 @@ async def start_worker(
 
 
 class Member:
-    """An embedded member, and what an application would do through it."""
+    """An embedded member that generates an application's load."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -128,7 +127,7 @@ class Member:
         self._keys: list[str] = []
 
     def orders(self) -> Orders:
-        """Return what it can be told to do."""
+        """Return the command handlers by name."""
         return {
             "settled": self.settled,
             "fill": self.fill,
@@ -149,7 +148,7 @@ class Member:
             await asyncio.sleep(POLL_INTERVAL)
 
     async def fill(self, *, count: int, size: int) -> int:
-        """Write keys; return how many bytes of keys and values that were."""
+        """Write `count` keys; return the total bytes of keys and values."""
         keys = await self.use(count=count, size=size)
         for start in range(0, keys, BATCH):
             await self._users.set_many(
@@ -158,7 +157,7 @@ class Member:
         return sum(map(len, self._keys)) + keys * size
 
     async def use(self, *, count: int, size: int, remote: bool = False) -> int:
-        """Work with these keys from now on, or those of them that others own; return how many."""
+        """Select the keys for later loads, with `remote` only those of other owners; return their count."""
         users, here = self._users, self._node.id
         self._keys = [key_of(number) for number in range(count)]
         if remote:
@@ -189,7 +188,7 @@ class Member:
         return await measure(operation, in_flight=in_flight, seconds=seconds)
 
     async def stream(self, *, copies: int) -> list[float]:
-        """Wait until copies are being made, and until they are complete; return both instants."""
+        """Wait until copying of partitions starts and finishes; return both instants."""
         now = asyncio.get_running_loop().time
         began: float | None = None
         while True:
@@ -203,7 +202,7 @@ class Member:
 
 
 class RedisLoad:
-    """The same load through `redis.asyncio`."""
+    """Generates the mixed load through `redis.asyncio`."""
 
     def __init__(self, client: Any) -> None:  # Any: redis.asyncio has no types for strict mode
         self._client = client
@@ -211,7 +210,7 @@ class RedisLoad:
         self._value = b""
 
     def orders(self) -> Orders:
-        """Return what it can be told to do."""
+        """Return the command handlers by name."""
         return {"fill": self.fill, "mixed": self.mixed}
 
     async def fill(self, *, count: int, size: int) -> int:
@@ -236,7 +235,7 @@ class RedisLoad:
 
 
 class _Sink(asyncio.Protocol):
-    """Confirms each chunk of a stream, by a byte."""
+    """Acknowledges each chunk of a stream with one byte."""
 
     def __init__(self) -> None:
         self._held = 0
@@ -309,9 +308,8 @@ KINDS: Final = {"member": _member, "redis": _redis, "sink": _sink}
 
 
 async def main(kind: str, settings: dict[str, Any]) -> int:  # Any: JSON values
-    logging.basicConfig(
-        level=logging.ERROR
-    )  # Others are killed at the end, which would be warned of.
+    # Killing the other members at the end would log warnings.
+    logging.basicConfig(level=logging.ERROR)
     async with AsyncExitStack() as stack:
         orders, ready = await KINDS[kind](stack, settings)
         print(json.dumps(ready), flush=True)

@@ -1,8 +1,7 @@
-"""A copy of the package with compiled modules: for tests of them, and for tests that run on them.
+"""Builds a copy of the package with compiled modules, and runs tests on it.
 
-`python -m tests.compiled [arguments of pytest]` compiles a copy and runs tests on it, by default those of
-what can be compiled (`PATHS`); `./task test-accelerated` is that. Where there is no C compiler, or no headers
-of Python, it says so and runs nothing.
+`./task test-accelerated` calls `python -m tests.compiled [pytest arguments]`. By default it runs the tests of
+the compiled code (`PATHS`). Without a C compiler or Python's headers, it prints the reason and skips.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ CHOSEN: Final = ("-k", "not contract or two or opened")
 
 
 def missing() -> str:
-    """Return what is missing for compiling, "" if nothing is."""
+    """Return the reason why compiling is impossible, or "" if it is possible."""
     if sys.version_info[:2] >= TOO_NEW:
         return too_new(sys.version_info[:2])
     compiler = (sysconfig.get_config_var("CC") or "cc").split()[0]
@@ -53,7 +52,7 @@ def copy_package(folder: Path) -> None:
 
 
 def run(folder: Path, *arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    """Run Python where the copy is what `import cache` finds; return what it wrote."""
+    """Run Python on the copy in `folder`, and capture its output."""
     return subprocess.run(
         [sys.executable, *arguments],
         cwd=folder,
@@ -66,7 +65,7 @@ def run(folder: Path, *arguments: str, **variables: str) -> subprocess.Completed
 
 
 def environment(folder: Path) -> dict[str, str]:
-    """Return the environment in which the copy is what `import cache` finds, and chooses by itself."""
+    """Return an environment in which `import cache` finds the copy and may use its compiled modules."""
     kept = {name: value for name, value in os.environ.items() if name != PURE_VARIABLE}
     return kept | {"PYTHONPATH": str(folder), "PYTHONDONTWRITEBYTECODE": "1"}
 

@@ -1,6 +1,6 @@
 """Shared test set-up: Hypothesis settings, and markers that depend on a test's folder.
 
-Nothing here starts anything: nodes, clocks and networks are made by the tests that use them.
+Tests create their own nodes, clocks and networks.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def _logging_is_enabled() -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark what lies in tests/integration; skip what needs a redis-server where there is none."""
+    """Mark the tests in tests/integration, and skip Redis tests if redis-server is missing."""
     no_redis = pytest.mark.skip(reason="no redis-server on PATH")
     redis_is_missing = shutil.which("redis-server") is None
     for item in items:

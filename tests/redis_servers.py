@@ -1,4 +1,4 @@
-"""Real redis-server processes on free ports of loopback, for tests: started, spoken to, ended by their id."""
+"""Starts, queries and stops real redis-server processes for tests, on free loopback ports."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def free_port(*, with_bus: bool = False) -> int:
 
 
 class RedisServer:
-    """One redis-server without persistence; `close` ends it."""
+    """One redis-server without persistence. `close` stops it."""
 
     def __init__(self, *options: str, port: int | None = None, is_clustered: bool = False) -> None:
         self.port = port or free_port(with_bus=is_clustered)
@@ -53,11 +53,11 @@ class RedisServer:
 
     @property
     def url(self) -> str:
-        """Where it listens."""
+        """The URL of the server."""
         return f"redis://127.0.0.1:{self.port}/0"
 
     def start(self) -> None:
-        """Start it, and wait until it says that it is ready."""
+        """Start the server and wait until it is ready."""
         fixed = ("--port", str(self.port), "--bind", "127.0.0.1", "--save", "")
         place = ("--dir", self._folder.name, "--unixsocket", self.socket_path)
         self.process = subprocess.Popen(
@@ -81,7 +81,7 @@ class RedisServer:
         self._lines.put("")
 
     def wait_for_line(self, text: str) -> None:
-        """Wait until it has logged this."""
+        """Wait until the server logs a line that contains `text`."""
         deadline = time.monotonic() + START_TIMEOUT
         while True:
             line = self._lines.get(timeout=max(0.0, deadline - time.monotonic()))
@@ -89,8 +89,8 @@ class RedisServer:
             if text in line:
                 return
 
-    def execute(self, *command: Any) -> Any:  # Any: words and answers of RESP
-        """Return its answer to a command; an error answer is raised."""
+    def execute(self, *command: Any) -> Any:  # Any: RESP arguments and responses
+        """Return the server's response to a command, or raise its error."""
         if self._stream is None:
             self._stream = socket.create_connection(("127.0.0.1", self.port), 20), hiredis.Reader()
         stream, reader = self._stream
@@ -104,12 +104,12 @@ class RedisServer:
         return reply
 
     def held(self) -> list[bytes]:
-        """Return everything that it holds."""
+        """Return all keys on the server."""
         found: list[bytes] = self.execute("KEYS", "*")
         return found
 
     def advance(self, seconds: float) -> None:
-        """Let everything on it come nearer to its end; what ends then is gone when this returns."""
+        """Shorten every time to live by `seconds`, and wait until the keys that expire are gone."""
         for key in self.held():
             left = self.execute("PTTL", key)
             if left < 0:
@@ -117,7 +117,7 @@ class RedisServer:
             rest = left - round(seconds * 1000)
             self.execute("PEXPIRE", key, max(1, rest))
             deadline = time.monotonic() + START_TIMEOUT
-            while rest <= 0 and self.execute("PTTL", key) in (0, 1):  # or there is another one
+            while rest <= 0 and self.execute("PTTL", key) in (0, 1):  # Until gone or rewritten.
                 assert time.monotonic() < deadline
 
     def signal(self, number: signal.Signals) -> None:
@@ -125,7 +125,7 @@ class RedisServer:
         self.process.send_signal(number)
 
     def kill(self) -> None:
-        """End it at once."""
+        """Kill the server and wait until it exits."""
         self.process.kill()
         self.process.wait(START_TIMEOUT)
         self._reading.join(START_TIMEOUT)
@@ -134,13 +134,13 @@ class RedisServer:
             self._stream = None
 
     def close(self) -> None:
-        """End it and remove what it left."""
+        """Kill the server and remove its files."""
         self.kill()
         self._folder.cleanup()
 
 
 class RedisServers:
-    """Servers that the tests of one session share: empty again for each test that asks."""
+    """Servers shared by a test session. They are flushed for each test that requests them."""
 
     def __init__(self) -> None:
         self._single: RedisServer | None = None
@@ -170,13 +170,13 @@ class RedisServers:
             pytest.skip(WHY_MISSING)
 
     def close(self) -> None:
-        """End all."""
+        """Stop all servers."""
         for server in [*([self._single] if self._single else []), *self._cluster]:
             server.close()
 
 
 def join(servers: list[RedisServer]) -> None:
-    """Make a cluster of them, a range of slots each, and wait until each says that all is well."""
+    """Form a cluster with one slot range per server, and wait until each reports the state "ok"."""
     share = SLOTS // len(servers)
     for number, server in enumerate(servers):
         last = SLOTS - 1 if number == len(servers) - 1 else (number + 1) * share - 1
@@ -189,7 +189,7 @@ def join(servers: list[RedisServer]) -> None:
 
 
 def cluster_url(servers: list[RedisServer]) -> str:
-    """Return the URL of a cluster; the last server is not named, it has to be found."""
+    """Return a cluster URL that omits the last server, so that the client has to discover it."""
     return "redis+cluster://" + ",".join(f"127.0.0.1:{server.port}" for server in servers[:-1])
 
 

@@ -1,4 +1,4 @@
-"""Reads of owned keys as compiled, in a process of their own on a copy of the package."""
+"""Measures compiled reads of owned keys, in a separate process on a copy of the package."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from cache.accelerator import FOLDER, PURE_VARIABLE
 BARS: Final = (
     ("here", "no await", 5),
     ("awaited", "awaited", 7),
-    # A compiled coroutine function is no method to the interpreter, which makes a bound one for each call.
+    # The interpreter does not treat a compiled coroutine function as a method, so it binds it on each call.
     ("looked up", "awaited as `users.get`", None),
 )
 
@@ -50,7 +50,7 @@ run(main())
 
 
 def measure(report: Report) -> None:
-    """Compile a copy and measure there; says so and measures nothing where that cannot be done."""
+    """Compile a copy of the package and measure it. If compiling fails, print the reason and skip."""
     with tempfile.TemporaryDirectory(prefix="bench-accelerated-") as name:
         folder = Path(name)
         ignored = shutil.ignore_patterns("__pycache__", FOLDER)
@@ -71,7 +71,7 @@ def measure(report: Report) -> None:
 
 
 def _run(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run Python where the copy is found first, and the benchmarks after it."""
+    """Run Python with the copy first on its path, and the benchmarks second."""
     kept = {name: value for name, value in os.environ.items() if name != PURE_VARIABLE}
     return subprocess.run(
         [sys.executable, *arguments],

@@ -20,15 +20,15 @@ from cache.cluster.maps.map import DistributedMap
 LARGE: Final = b"v" * 2**20
 LARGE_COUNT: Final = 16
 LOOKUPS: Final = 10_000
-"""Reads of random keys in one turn of a loop without a network."""
+"""Reads of scattered keys in one round of the in-process measurements."""
 
 WAYS: Final = {"here": "no await", "awaited": "awaited"}
 BLOCKING_RIVALS: Final = ("cachetools TTLCache", "theine Cache", "dogpile.cache memory")
-"""Caches in pure Python, or with times to live; compiled ones without are in `bench_local.py`."""
+"""The pure Python caches to compare with. `bench_local.py` also measures compiled ones."""
 
 
 async def measure(report: Report) -> None:
-    """Measure all of them; on asyncio's own loop single calls only, which show it most."""
+    """Measure all calls. On asyncio's loop measure only single calls, where the loop matters most."""
     placement, loop = report.arguments.placement, report.arguments.loop
     async with AsyncExitStack() as stack:
         one, two, redis = await start_contest(stack, placement, loop=loop)
@@ -43,7 +43,7 @@ async def measure(report: Report) -> None:
 
 
 async def remote_reads(report: Report, one: Side, redis: Any, echo: Operation) -> None:
-    """Single reads of what another member owns.  # Any: no types that strict mode accepts."""
+    """Measure single reads of keys that another member owns."""
     ours, theirs = _get(one), _redis_get(redis)
     for in_flight, limit in ((1, 3.0), (64, 15.0), (512, 15.0)):
         bar = Bar(f"remote get, {in_flight} in flight, against redis.asyncio", limit)
@@ -67,7 +67,7 @@ def _redis_get(redis: Any) -> Operation:  # Any: no types that strict mode accep
 
 
 async def batches(report: Report, one: Side, two: Side, redis: Any) -> None:
-    """A hundred keys at a time.  # Any: no types that strict mode accepts."""
+    """Measure reads of 100 keys at a time."""
 
     async def one_owner(n: int) -> None:
         await one.users.get_many(batch_of(one.remote, n))
@@ -84,7 +84,7 @@ async def batches(report: Report, one: Side, two: Side, redis: Any) -> None:
 
 
 async def writes(report: Report, two: Side, redis: Any) -> None:
-    """With one synchronous copy; Redis has none.  # Any: no types that strict mode accepts."""
+    """Measure writes with one synchronous backup, against Redis without a backup."""
 
     async def ours(n: int) -> None:
         await two.users.set(two.remote[n % len(two.remote)], VALUE)
@@ -97,7 +97,7 @@ async def writes(report: Report, two: Side, redis: Any) -> None:
 
 
 async def large_values(report: Report, one: Side, redis: Any) -> None:
-    """A mebibyte each.  # Any: no types that strict mode accepts."""
+    """Measure reads of 1 MiB values."""
     names = one.remote[:LARGE_COUNT]
     for name in names:
         await one.users.set(name, LARGE)
@@ -114,7 +114,7 @@ async def large_values(report: Report, one: Side, redis: Any) -> None:
 
 
 async def owned_reads(report: Report, one: Side, two: Side) -> None:
-    """What this member owns, against a dictionary with the same keys and caches of one process."""
+    """Measure reads of owned keys, against a dict with the same keys and in-process caches."""
     keys, twice = scattered(one.owned), scattered(two.owned)
     items = dict.fromkeys(keys, VALUE)
 
@@ -137,7 +137,7 @@ async def owned_reads(report: Report, one: Side, two: Side) -> None:
         for name in rivals:
             bar = Bar(f"owned get, {WAYS[what]}, cost of {name}", 1.0, is_least=False)
             report.note(bar, ratios(times[what], times[name]))
-    # By themselves, so that each finds the processor's caches as the other leaves them.
+    # This pair runs separately, so that each side finds the processor's caches as the other leaves them.
     pair: dict[str, Round] = {"one": once, "two": lambda _: doubled(twice)}
     times = await alternate(pair, keys, 3 * report.arguments.rounds)
     bar = Bar("owned get with two copies, cost of one", 1.05, is_least=False)
@@ -145,7 +145,7 @@ async def owned_reads(report: Report, one: Side, two: Side) -> None:
 
 
 def here_each(users: DistributedMap[bytes]) -> Round:
-    """Return what reads each of its keys without a coroutine; all are owned here."""
+    """Return a round that reads owned keys without a coroutine."""
 
     def run(keys: list[str]) -> None:
         get = users.read_here
@@ -156,12 +156,12 @@ def here_each(users: DistributedMap[bytes]) -> Round:
 
 
 def scattered(keys: list[str]) -> list[str]:
-    """Return `LOOKUPS` of the keys, in an order that is not that of their writing."""
+    """Return `LOOKUPS` of the keys, in a different order than they were written."""
     return [keys[(number * 7919) % len(keys)] for number in range(LOOKUPS)]
 
 
 class Echo(asyncio.Protocol):
-    """One end of an echo: it sends back, or settles who waits."""
+    """The server or client end of an echo connection."""
 
     def __init__(self) -> None:
         self.waiting: asyncio.Future[bytes] | None = None
@@ -172,7 +172,7 @@ class Echo(asyncio.Protocol):
         self.stream = transport
 
     def data_received(self, data: bytes) -> None:
-        """Send it back, or settle who waits."""
+        """Echo `data` on the server, or resolve the waiting future on the client."""
         if self.waiting is None:
             self.stream.write(data)
         else:
@@ -192,7 +192,7 @@ run(main(), loop=sys.argv[1])
 
 
 async def start_echo(stack: AsyncExitStack, placement: str, loop_name: str) -> Operation:
-    """Start a process that sends back what comes; return what makes one round trip of 112 bytes."""
+    """Start an echo server process; return an operation that makes one round trip of 112 bytes."""
     process = await asyncio.create_subprocess_exec(
         *[sys.executable, "-c", ECHO_SERVER, loop_name], stdout=asyncio.subprocess.PIPE, cwd=ROOT
     )

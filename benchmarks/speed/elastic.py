@@ -1,4 +1,4 @@
-"""Members come and go: a fourth one joins and takes its share; one is killed, and its keys are written to."""
+"""Measures the join of a fourth member, and the first write to a killed member's keys."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from cache.errors import CacheError
 
 KEYS: Final = 100_000
 JOINS_MAX: Final = 3
-"""Clusters that are made anew for a join, whatever the rounds: each writes all keys."""
+"""Limit on the rounds of joins, because each round starts a new cluster and writes all keys."""
 RECOVERY_TIMEOUT: Final = 30.0
 MEMBERS: Final = 3
 COPIES: Final = 2
@@ -68,7 +68,7 @@ async def _first_write(side: Side, victim: NodeProcess) -> float:
                 await users.set(key, VALUE)
             except CacheError:
                 continue
-            # Before its sockets are closed the victim may have answered; that is not what is waited for.
+            # The victim may still respond before its sockets close. Such a write does not count.
             if users.owner_of(key) != victim.id:
                 break
     took = time.perf_counter() - began

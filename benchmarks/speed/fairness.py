@@ -1,8 +1,8 @@
-"""What a crowd costs a single caller: 512 reads in flight, and somebody else who reads one by one.
+"""Measures how much a crowd of 512 reads in flight delays a single sequential reader.
 
-The owner has a core to itself, the crowd another one. The bar is about a caller in another process, with
-a connection of its own: the owner must not make it wait behind the crowd. A caller in the crowd's own
-process waits for that process as well, 512 reads by 512 reads; its figure has no bar.
+The owner and the crowd each have a core. The reader runs in another process with its own connection, and the
+owner must not make it wait behind the crowd. A reader inside the crowd's process would also wait for that
+process, 512 reads at a time, so no bar applies to it.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from cache.cluster import ClusterClient
 CROWD: Final = 512
 SAMPLE_SECONDS: Final = 1.5
 LEAD_SECONDS: Final = 0.2
-"""The crowd begins so much before the first sample, and goes on so much after the last."""
+"""Seconds that the crowd runs before the first sample and after the last."""
 
 
 async def measure(report: Report) -> None:

@@ -1,4 +1,4 @@
-"""The same two members on uvloop and on asyncio's own loop: reads, and the mixed load, by one of them."""
+"""Compares uvloop with asyncio's loop, for reads and the mixed load between two members."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NAMES: Final = {"reads": "remote get", "mixed": "mixed load"}
 
 
 async def measure(report: Report) -> None:
-    """Let both pairs take turns."""
+    """Measure one pair of members on each loop, in alternating rounds."""
     async with AsyncExitStack() as stack:
         fast = await _pair(stack, report.arguments.placement, "auto")
         plain = await _pair(stack, report.arguments.placement, "asyncio")

@@ -1,7 +1,7 @@
-"""What entries cost: bytes beside a dict, stalls of single inserts, and the garbage collector's pauses.
+"""Measures the cost of entries: bytes compared with a dict, stalls of inserts, and garbage collector pauses.
 
-Each figure is of a fresh process. Pauses are of a process that holds the copies of one member in 1,024
-partitions; times are of the processor, so that others on the machine do not count.
+Each figure comes from a fresh process. For pauses, that process holds one member's replicas of 1,024
+partitions. Times are processor times, so that other work on the machine does not count.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ PREPARATIONS: Final = {
 }
 COLLECTIONS: Final = 5
 ALLOCATED_BYTES: Final = 280
-"""What an entry with its key takes, about."""
+"""Approximate size of an entry with its key."""
 ROUNDS_MAX: Final = 3
-"""Fresh processes for each figure: filling two million entries takes long."""
+"""Limit on the rounds of each figure, because inserting two million entries is slow."""
 
 
 def measure(report: Report) -> None:
-    """Measure all of them."""
+    """Measure memory, stalls and pauses."""
     rounds = min(ROUNDS_MAX, report.arguments.rounds)
     entries = [measure_entry() for _ in range(rounds)]
     bar = Bar("memory of an entry of 100 bytes, of a dict's", 1.35, is_least=False)
@@ -69,7 +69,7 @@ def measure(report: Report) -> None:
             report.note(bar, [1e3 * seconds for seconds in pauses])
 
 
-def longest_insert(is_collected: bool) -> float:  # goes through a pool, by position
+def longest_insert(is_collected: bool) -> float:  # The process pool passes it by position.
     """Return the processor seconds of the slowest of `STALL_ENTRIES` inserts."""
     if not is_collected:
         gc.disable()
@@ -77,7 +77,7 @@ def longest_insert(is_collected: bool) -> float:  # goes through a pool, by posi
 
 
 def longest_allocation() -> float:
-    """Return the processor seconds of the slowest of `STALL_ENTRIES` allocations: what the system takes."""
+    """Return the processor seconds of the slowest of `STALL_ENTRIES` plain allocations, as a baseline."""
     gc.disable()
     held: list[bytes | None] = [None] * STALL_ENTRIES
 
@@ -90,9 +90,9 @@ def longest_allocation() -> float:
 
 
 def _longest(work: Callable[[Callable[[], None]], object]) -> float:
-    """Return the most processor seconds between two calls of what `work` is given to call."""
+    """Run `work` with a callback; return the most processor seconds between two calls of the callback."""
     clock = time.thread_time
-    longest, began = 0.0, math.inf  # What is before the first call is preparation.
+    longest, began = 0.0, math.inf  # The time before the first call is preparation.
 
     def step() -> None:
         nonlocal began, longest
@@ -105,11 +105,11 @@ def _longest(work: Callable[[Callable[[], None]], object]) -> float:
 
 
 def collector_pauses(count: int, before: str) -> list[float]:
-    """Return what full collections take longer beside `count` entries than in this process without.
+    """Return the seconds that `count` entries add to each full collection.
 
-    The first one untracks tuples of atoms, and with them dictionaries that hold nothing else, which it need
-    not look into again; a write of an entry has its dictionary tracked again. What is frozen while it is
-    tracked is never looked at.
+    The first collection untracks tuples of atomic values, and dictionaries that hold nothing else. A write
+    makes the collector track that dictionary again. The collector never visits an object that was frozen
+    while tracked.
     """
     gc.collect()
     empty = statistics.median(_collection() for _ in range(COLLECTIONS))

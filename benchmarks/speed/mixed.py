@@ -30,13 +30,13 @@ its published measurement, GET and PUT by 50 connections."""
 
 
 def olric_share() -> float:
-    """Return the rate of Olric with the mixed load, as a share of redis-server's: a mean by time."""
+    """Return Olric's rate under the mixed load as a share of redis-server's (weighted harmonic mean)."""
     writes = 1 / WRITE_EVERY
     return 1 / ((1 - writes) / OLRIC_READS + writes / OLRIC_WRITES)
 
 
 async def measure(report: Report) -> None:
-    """Let both sides take turns."""
+    """Measure both sides in alternating rounds."""
     placement = report.arguments.placement
     async with AsyncExitStack() as stack:
         port = await stack.enter_async_context(redis_server(placement))

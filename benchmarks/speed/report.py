@@ -1,4 +1,4 @@
-"""Where the parts put their figures."""
+"""Collects the figures of all parts of `bench_speed.py`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Report:
         self.figures: dict[str, Figure] = {}
 
     def note(self, bar: Bar, values: Sequence[float]) -> None:
-        """Keep the values of all rounds, and show the line."""
+        """Record the values of all rounds, and print their row."""
         assert bar.path not in self.figures, f"{bar.path} is measured twice"
         figure = Figure(bar, tuple(values))
         self.figures[bar.path] = figure
@@ -27,7 +27,7 @@ class Report:
     async def contest(
         self, bar: Bar, ours: Operation, theirs: Operation, *, in_flight: int = 1
     ) -> None:
-        """Let both take turns; note how many times the rate of `theirs` ours is."""
+        """Measure in alternating rounds, and record the rate of `ours` divided by the rate of `theirs`."""
         pair = [Contender("ours", ours), Contender("theirs", theirs)]
         rounds, seconds = self.arguments.rounds, self.arguments.seconds
         await compete(pair, in_flight=in_flight, rounds=rounds, seconds=seconds)

@@ -1,4 +1,4 @@
-"""What starting costs, each time in a fresh interpreter."""
+"""Measures the cost of starting, each time in a fresh interpreter."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ print(json.dumps(resident_bytes("self") / 2**20))
 
 
 def measure(report: Report) -> None:
-    """Measure import, a single node, and what it takes of memory."""
+    """Measure the import time, and the start time and memory of a single node."""
     runs = [_output(STARTUP) for _ in range(report.arguments.rounds)]
     bare = _output(BARE)
     imported, ready, resident = zip(*runs, strict=True)

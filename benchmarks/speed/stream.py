@@ -1,9 +1,9 @@
-"""Copying partitions to a new member: how fast flat out, and what readers feel of it by default.
+"""Measures copying partitions to a new member: the top rate, and the effect on readers by default.
 
-One member holds all keys; a second one joins and gets a copy of each. Flat out: chunks of 256 KiB, two of
-them under way, 64 of 128 partitions at once. Default: what `ClusterConfig` says, with a client that reads one
-key after the other from the member that sends. Rates count keys and values. Beside them: bare chunks of
-16 KiB through a socket of the same kind, four of them unconfirmed, between two processes.
+One member holds all keys, and a second one joins and receives a replica of each. "Flat out" uses chunks of
+256 KiB, two in flight, and 64 of 128 partitions at once. With the defaults of `ClusterConfig`, a client reads
+sequentially from the sending member. Rates count keys and values. The baseline sends bare chunks of 16 KiB,
+four in flight, between two processes over the same kind of socket.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ FLAT_OUT: Final = {
     "chunk_bytes": 256 * 1024,
     "chunk_window": 2,
     "migration_parallelism": 64,
-    "partition_count": 128,  # So that a partition is as large as 1.6 million keys make each of 1,024.
+    "partition_count": 128,  # Each partition is then as large as with 1.6 million keys in 1,024.
 }
 READ_KEYS: Final = 2_000
 IDLE_SECONDS: Final = 2.0
 RAW_BYTES: Final = 400_000_000
 ROUNDS_MAX: Final = 3
-"""Pairs of members made anew for each figure: filling one takes long."""
+"""Limit on the rounds of each figure, because each round fills a new member."""
 
 
 async def measure(report: Report) -> None:
@@ -71,7 +71,7 @@ async def _raw_rate() -> float:
 
 
 async def _holder(stack: AsyncExitStack, **settings: Any) -> Worker:
-    """Start a member, alone so far.  # Any: fields of ClusterConfig."""
+    """Start a member. `settings` are fields of `ClusterConfig`."""
     common: dict[str, Any] = {"cluster_name": "workers", "secret": SECRET, "replica_count": 2}
     return await start_worker(stack, "member", placement="free", index=1, **common, **settings)
 
@@ -81,7 +81,7 @@ async def _joined(
     holder: Worker,
     **settings: Any,  # Any: fields of ClusterConfig
 ) -> tuple[float, float]:
-    """Let a member join; return from when to when copies were made."""
+    """Join a member; return the instants at which copying started and finished."""
     watching = asyncio.ensure_future(holder.order("stream", copies=2))
     try:
         await _holder(stack, peers=[holder.ready["address"]], **settings)
@@ -117,7 +117,7 @@ async def _felt(report: Report, rounds: int) -> None:
             reading = asyncio.ensure_future(reads.run())
             try:
                 began, ended = await _joined(stack, holder)
-                if reading.done():  # It goes on until cancelled, unless a read failed.
+                if reading.done():  # The task only finishes early if a read failed.
                     reading.result()
             finally:
                 reading.cancel()
@@ -131,7 +131,7 @@ async def _felt(report: Report, rounds: int) -> None:
 
 
 class Reads:
-    """Reads one key after the other, and remembers when."""
+    """Reads keys sequentially, and records when each read starts and finishes."""
 
     def __init__(self, reader: ClusterClient) -> None:
         self._users = reader.map(MAP)
@@ -139,7 +139,7 @@ class Reads:
         self._times: list[tuple[float, float]] = []
 
     async def run(self) -> None:
-        """Go on until cancelled."""
+        """Read until cancelled."""
         now = self._clock.monotonic
         while True:
             began = now()
@@ -147,7 +147,7 @@ class Reads:
             self._times.append((began, now()))
 
     def between(self, first: float, last: float) -> list[float]:
-        """Return how long those took that were under way between two instants."""
+        """Return the durations of the reads that were in flight between two instants."""
         found = [end - began for began, end in self._times if end >= first and began <= last]
         assert found, "nothing was read while partitions were copied"
         return found

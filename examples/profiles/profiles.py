@@ -1,4 +1,4 @@
-"""A small application: profiles are slow to make, so they are cached. It takes whatever cache it is given."""
+"""A small application that caches profiles, which are slow to fetch. It works with any `Cache`."""
 
 from __future__ import annotations
 
@@ -21,5 +21,5 @@ class Profiles:
         return await self._cache.get_or_set(user, lambda: self._fetch(user), tags=[f"user:{user}"])
 
     async def changed(self, user: int) -> None:
-        """Forget everything about a user, everywhere."""
+        """Remove all cached entries about `user`, on every member."""
         await self._cache.invalidate_tags(f"user:{user}")

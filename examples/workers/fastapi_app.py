@@ -39,20 +39,20 @@ def prices() -> DistributedMap[int]:
 
 @app.put("/prices/{item}")
 async def set_price(item: str, price: int) -> dict[str, Any]:
-    """Write through whichever worker this is."""
+    """Store a price for all workers."""
     await prices().set(item, price)
     return {"worker": os.getpid()}
 
 
 @app.get("/prices/{item}")
 async def get_price(item: str) -> dict[str, Any]:
-    """Read through whichever worker this is."""
+    """Return a price that any worker stored."""
     return {"worker": os.getpid(), "price": await prices().get(item)}
 
 
 @app.get("/reports/{name}")
 async def get_report(name: str) -> dict[str, Any]:
-    """Make a report that takes its time: once, however many ask for it through however many workers."""
+    """Build a slow report once, even if many requests reach different workers at the same time."""
 
     async def make() -> str:
         await asyncio.sleep(0.5)
@@ -63,7 +63,7 @@ async def get_report(name: str) -> dict[str, Any]:
 
 @app.get("/health")
 async def health() -> dict[str, Any]:
-    """Say how many workers share the cache, and whether each key has all its copies."""
+    """Report how many workers share the cache, and whether each key has all its replicas."""
     stats = app.state.node.stats()
     return {
         "worker": os.getpid(),

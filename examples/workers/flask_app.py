@@ -1,7 +1,7 @@
 """Four workers, one cache: `gunicorn -w 4 --preload flask_app:app`.
 
-The application is loaded before the workers are forked; each of them becomes a member of its own at its first
-request, and leaves when it ends.
+gunicorn loads the application before it forks the workers. Each worker joins the cluster on its first
+request, and leaves when it exits.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ prices: SyncCache[Any] = SyncCache.open("cluster://siblings/flask-shop/prices")
 
 @app.put("/prices/<item>")
 def set_price(item: str) -> dict[str, Any]:
-    """Write through whichever worker this is."""
+    """Store a price for all workers."""
     prices.set(item, int(request.args["price"]))
     return {"worker": os.getpid()}
 
 
 @app.get("/prices/<item>")
 def get_price(item: str) -> dict[str, Any]:
-    """Read through whichever worker this is."""
+    """Return a price that any worker stored."""
     return {"worker": os.getpid(), "price": prices.get(item)}
 
 
 @app.get("/reports/<name>")
 def get_report(name: str) -> dict[str, Any]:
-    """Make a report that takes its time: once, however many ask for it through however many workers."""
+    """Build a slow report once, even if many requests reach different workers at the same time."""
 
     def make() -> str:
         time.sleep(0.5)
@@ -45,7 +45,7 @@ def get_report(name: str) -> dict[str, Any]:
 
 @app.get("/health")
 def health() -> dict[str, Any]:
-    """Say how many workers share the cache, and whether each key has all its copies."""
+    """Report how many workers share the cache, and whether each key has all its replicas."""
     prices.exists("any")  # The first call of a worker makes it a member.
 
     async def look() -> dict[str, Any]:

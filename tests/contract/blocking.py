@@ -1,4 +1,4 @@
-"""A `SyncCache` behind the async interface, so that the contract can be held against it."""
+"""Wraps a `SyncCache` in the async interface, so that the contract tests can run on it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NOT_FOR_THREADS: Final[Mapping[str, str]] = {
     "test_the_last_caller_to_leave_ends_the_load": "a thread that waits cannot be cancelled",
     "test_errors_reach_all_and_are_not_kept": "threads come when they come; see tests/unit/test_sync.py",
 }
-"""Tests of the contract that are about tasks."""
+"""Contract tests that only apply to tasks, with the reason."""
 
 
 class Awaited(Cache[Any]):  # Any: as everywhere in the contract
@@ -127,7 +127,7 @@ class Awaited(Cache[Any]):  # Any: as everywhere in the contract
         return await self._call(self.sync.invalidate_tags, *tags)
 
     def stats(self) -> CacheStats:
-        with ThreadPoolExecutor(1) as thread:  # Not here: a loop runs in this one.
+        with ThreadPoolExecutor(1) as thread:  # An event loop runs in the current thread.
             return thread.submit(self.sync.stats).result()
 
     def namespace(self, prefix: str, *, ttl: Ttl = DEFAULT) -> Cache[Any]:

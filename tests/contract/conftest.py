@@ -1,7 +1,7 @@
-"""The caches the contract is held against.
+"""The caches on which the contract tests run.
 
-A `Subject` is a cache and a way to let time pass for it. To add one (a `DistributedMap` on the simulator,
-say), write an async context manager that yields a `Subject`, and put it into `KEEPING`.
+A `Subject` is a cache and a way to advance its time. To add one, write an async context manager that yields
+a `Subject`, and put it into `KEEPING`.
 """
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ class Subject:
 
     cache: Cache[Any]  # Any: the tests store values of every type
     advance: Callable[[float], Awaitable[None]]
-    """Lets so many seconds pass for the cache."""
+    """Advances the cache's time by the given seconds."""
     elapsed: float = 0.0
-    """Seconds that may pass by themselves during a test: none where time goes only when told to."""
+    """Real seconds that may pass for the cache during a test; 0 with a manual clock."""
 
 
 Maker = Callable[[], AbstractAsyncContextManager[Subject]]
 
 
 class ManualClock:
-    """A clock that goes when told to."""
+    """A clock that moves only through `advance`."""
 
     def __init__(self) -> None:
         self.now = 1_000.25
@@ -58,7 +58,7 @@ class ManualClock:
         return self.now
 
     async def advance(self, seconds: float) -> None:
-        """Move on, and let the turn of the loop end: caches read the clock once a turn."""
+        """Advance the clock and yield, because caches read the clock once per loop iteration."""
         self.now += seconds
         await asyncio.sleep(0)
 
@@ -84,7 +84,7 @@ async def null() -> AsyncIterator[Subject]:
 
 
 class ShiftedClock(SystemClock):
-    """The clock of this machine, from which some time may be left out."""
+    """The system clock plus an adjustable offset."""
 
     def __init__(self) -> None:
         self.shift = 0.0
@@ -96,13 +96,13 @@ class ShiftedClock(SystemClock):
         return super().wall() + self.shift
 
     async def advance(self, seconds: float) -> None:
-        """Move on; to a node it is as if its process had been stopped for so long."""
+        """Advance the clock. To a node, this looks like a pause of its process."""
         self.shift += seconds
 
 
 @asynccontextmanager
 async def distributed(members: int, near_cache: NearCache | None = None) -> AsyncIterator[Subject]:
-    """A map of a cluster of real nodes in this process, used through the member that came last."""
+    """Yield a map of real nodes in this process, used through the member that joined last."""
     clock = ShiftedClock()
     environment = replace(system_environment(), clock=clock)
     async with contextlib.AsyncExitStack() as stack:
@@ -115,7 +115,7 @@ async def distributed(members: int, near_cache: NearCache | None = None) -> Asyn
             node = await stack.enter_async_context(Node(config, environment=environment))
             nodes.append(node)
             peers.append(node.address)
-        # While partitions still move, a load may be overtaken by a hand-over, which the contract allows.
+        # A migration may overtake a load, which the contract allows.
         await eventually(lambda: all(is_balanced(node, members) for node in nodes))
         entries = node.map("contract", near_cache=near_cache)
         yield Subject(entries, clock.advance, elapsed=4.0)
@@ -130,14 +130,14 @@ def is_balanced(node: Node, members: int) -> bool:
 
 @asynccontextmanager
 async def through_a_client(near_cache: NearCache | None = None) -> AsyncIterator[Subject]:
-    """A map of two members in this process, used by a client of theirs."""
+    """Yield a map of two members in this process, used through a client."""
     clock = ShiftedClock()
     environment = replace(system_environment(), clock=clock)
     config = ClusterConfig.local(partition_count=16, leave_timeout=0.5)
     async with Node(config, environment=environment) as first:
         joining = config.with_changes(peers=(first.address,))
         async with Node(joining, environment=environment) as second:
-            # A load that is under way while its partition moves is not kept.
+            # A loaded value is not stored if its partition moves during the load.
             await eventually(lambda: all(is_balanced(node, 2) for node in (first, second)))
             seeds = [first.address, second.address]
             async with ClusterClient(seeds, environment=environment) as client:
@@ -174,7 +174,7 @@ async def blocking_local() -> AsyncIterator[Subject]:
 
 @asynccontextmanager
 async def blocking_map() -> AsyncIterator[Subject]:
-    """On the background's loop: it is made in a thread without one."""
+    """Yield a blocking map. It runs on the background loop, because a thread without a loop creates it."""
     clock = ShiftedClock()
     blocking: SyncCache[Any] = await asyncio.to_thread(SyncCache, opened_cluster(clock))
     async with Awaited(blocking) as awaited:
@@ -207,7 +207,7 @@ async def on_a_cluster(servers: RedisServers) -> AsyncIterator[Subject]:
 
 @asynccontextmanager
 async def on_an_evicting_server(servers: RedisServers) -> AsyncIterator[Subject]:
-    """Tagged values are read with a script there."""
+    """Yield a cache on a server that evicts, where a script reads tagged values."""
     server = servers.single()
     server.execute("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
     try:
@@ -267,7 +267,7 @@ def subject_of(request: pytest.FixtureRequest) -> AbstractAsyncContextManager[Su
 
 @pytest.fixture(params=sorted({**KEEPING, **ON_SERVERS}))
 async def keeping(request: pytest.FixtureRequest) -> AsyncIterator[Subject]:
-    """Each cache that keeps what it is given."""
+    """Each cache that stores values."""
     async with subject_of(request) as subject:
         yield subject
 
@@ -278,14 +278,14 @@ async def keeping(request: pytest.FixtureRequest) -> AsyncIterator[Subject]:
     )
 )
 async def holding(request: pytest.FixtureRequest) -> AsyncIterator[Subject]:
-    """Each cache that says what it holds; what a client stores is with the members."""
+    """Each cache whose statistics count its entries. A client's entries are on the members."""
     async with subject_of(request) as subject:
         yield subject
 
 
 @pytest.fixture(params=sorted({**EVERY, **ON_SERVERS}))
 async def every(request: pytest.FixtureRequest) -> AsyncIterator[Subject]:
-    """Each cache, also the one that forgets."""
+    """Each cache, including `NullCache`."""
     test = request.function.__name__
     if request.param.startswith("blocking") and test in NOT_FOR_THREADS:
         pytest.skip(NOT_FOR_THREADS[test])
@@ -295,6 +295,6 @@ async def every(request: pytest.FixtureRequest) -> AsyncIterator[Subject]:
 
 @pytest.fixture
 async def forgetting() -> AsyncIterator[Subject]:
-    """The cache that forgets."""
+    """A `NullCache`."""
     async with contextlib.AsyncExitStack() as stack:
         yield await stack.enter_async_context(null())

@@ -23,7 +23,7 @@ async def turns(count: int = 5) -> None:
 
 
 class Loader:
-    """A factory that waits to be released, and counts."""
+    """A factory that counts its calls and waits until it is released."""
 
     def __init__(self, value: object = "loaded") -> None:
         self.value = value
@@ -51,7 +51,7 @@ class Loader:
 @pytest.mark.slow
 @pytest.mark.parametrize("value", VALUES)
 async def test_what_is_set_is_got(keeping: Subject, value: object) -> None:
-    """Also None: a stored None is a value."""
+    """A stored None is a value, too."""
     await keeping.cache.set("k", value)
 
     assert await keeping.cache.get("k", "default") == value
@@ -59,7 +59,7 @@ async def test_what_is_set_is_got(keeping: Subject, value: object) -> None:
 
 
 async def test_keys_of_different_types_are_different_keys(keeping: Subject) -> None:
-    """Text, bytes and whole numbers, whatever they look like."""
+    """Strings, bytes and integers are distinct keys, even if they look alike."""
     for place, key in enumerate(KEYS):
         await keeping.cache.set(key, place)
 
@@ -68,7 +68,7 @@ async def test_keys_of_different_types_are_different_keys(keeping: Subject) -> N
 
 
 async def test_add_and_replace_look_first(keeping: Subject) -> None:
-    """`add` wants it absent, `replace` present; both say whether they stored."""
+    """`add` requires an absent key and `replace` a present one. Both return whether they stored."""
     cache = keeping.cache
 
     assert not await cache.replace("k", 1)
@@ -80,7 +80,7 @@ async def test_add_and_replace_look_first(keeping: Subject) -> None:
 
 
 async def test_delete_and_pop_say_what_was_there(keeping: Subject) -> None:
-    """A second time nothing is there."""
+    """The second call finds no entry."""
     cache = keeping.cache
     await cache.set_many({"a": 1, "b": None})
 
@@ -92,7 +92,7 @@ async def test_delete_and_pop_say_what_was_there(keeping: Subject) -> None:
 
 
 async def test_a_key_ends_with_its_time_to_live(keeping: Subject) -> None:
-    """Not before; `add` finds it absent afterwards."""
+    """A key does not expire early, and `add` succeeds after it has expired."""
     cache = keeping.cache
     await cache.set("k", 1, ttl=10)
 
@@ -107,7 +107,7 @@ async def test_a_key_ends_with_its_time_to_live(keeping: Subject) -> None:
 
 
 async def test_ttl_touch_and_persist(keeping: Subject) -> None:
-    """The seconds left; infinity without end; None when absent."""
+    """`ttl` returns the seconds left, infinity for a permanent key, and None for an absent one."""
     cache = keeping.cache
     await cache.set("k", 1, ttl="1m")
 
@@ -143,7 +143,7 @@ async def test_counters_keep_the_life_they_were_made_with(keeping: Subject) -> N
 
 @pytest.mark.parametrize("held", ["1", None, 1.5, True, 2**63 - 1])
 async def test_counting_what_is_no_number_changes_nothing(keeping: Subject, held: object) -> None:
-    """Neither another type nor a sum beyond 64 bits."""
+    """`incr` rejects other types, and sums beyond 64 bits."""
     await keeping.cache.set("k", held)
 
     with pytest.raises(WrongTypeError):
@@ -153,7 +153,7 @@ async def test_counting_what_is_no_number_changes_nothing(keeping: Subject, held
 
 
 async def test_many_keys_at_once(keeping: Subject) -> None:
-    """Hits only; deletes are counted."""
+    """`get_many` returns only hits, and `delete_many` counts the keys that it deleted."""
     cache = keeping.cache
     await cache.set_many({"a": 1, "b": 2, "c": 3}, ttl=10)
 
@@ -164,7 +164,7 @@ async def test_many_keys_at_once(keeping: Subject) -> None:
 
 
 async def test_scan_yields_each_key_once(keeping: Subject) -> None:
-    """By prefix, of text and bytes; ended and deleted keys are not there."""
+    """A prefix matches strings and bytes. A scan skips expired keys."""
     cache = keeping.cache
     items: dict[str | bytes | int, int] = {"user:1": 1, b"user:2": 2, "other": 3, 7: 4}
     await cache.set_many(items)
@@ -176,7 +176,7 @@ async def test_scan_yields_each_key_once(keeping: Subject) -> None:
 
 
 async def test_a_scan_survives_writes(keeping: Subject) -> None:
-    """Keys that are present all the while are yielded."""
+    """A scan yields every key that is present from its start to its end."""
     cache = keeping.cache
     await cache.set_many(dict.fromkeys(range(20), "v"))
     seen = []
@@ -191,7 +191,7 @@ async def test_a_scan_survives_writes(keeping: Subject) -> None:
 
 
 async def test_clear_removes_everything(keeping: Subject) -> None:
-    """And says how much that was."""
+    """`clear` returns the number of removed entries."""
     items: dict[str | bytes | int, int] = {"a": 1, b"b": 2, 3: 3}
     await keeping.cache.set_many(items)
 
@@ -201,7 +201,7 @@ async def test_clear_removes_everything(keeping: Subject) -> None:
 
 
 async def test_namespaces_are_apart(keeping: Subject) -> None:
-    """Same names, different keys; clear and scan stay inside; the keys come back as they went in."""
+    """Each namespace has its own keys. `clear` and `scan` stay inside it, and keys keep their types."""
     cache = keeping.cache
     users, items = cache.namespace("users", ttl=10), cache.namespace("items")
     await cache.set("k", 0)
@@ -228,7 +228,7 @@ async def test_stats_count(holding: Subject) -> None:
     await cache.delete("b")
     await holding.advance(2)
     await cache.size()
-    await eventually(lambda: cache.stats().expired > 0)  # A map forgets in the background.
+    await eventually(lambda: cache.stats().expired > 0)  # Maps expire in the background.
 
     stats = cache.stats()
 
@@ -239,7 +239,7 @@ async def test_stats_count(holding: Subject) -> None:
 
 
 async def test_get_or_set_loads_once_and_stores(keeping: Subject) -> None:
-    """A hit, also of None, does not load; sync factories do as well."""
+    """A hit does not load, even if the value is None. A factory may be synchronous."""
     cache = keeping.cache
 
     assert await cache.get_or_set("k", lambda: None, ttl=10) is None
@@ -248,7 +248,7 @@ async def test_get_or_set_loads_once_and_stores(keeping: Subject) -> None:
 
 
 async def test_a_write_during_the_load_wins(keeping: Subject) -> None:
-    """Those who wait get what was loaded; the cache keeps what was written."""
+    """Waiting callers receive the loaded value, but the cache keeps the written one."""
     cache, loader = keeping.cache, Loader()
     async with asyncio.TaskGroup() as group:
         caller = group.create_task(cache.get_or_set("k", loader))
@@ -275,7 +275,7 @@ async def test_a_delete_during_the_load_is_not_undone(keeping: Subject) -> None:
 
 
 async def test_an_entry_is_a_value_with_the_time_it_has_left(keeping: Subject) -> None:
-    """Infinity without end; None when absent, which a stored None is not."""
+    """A permanent entry has an infinite `ttl`. An absent key has no entry, but a stored None has one."""
     cache = keeping.cache
     await cache.set_many({"forever": None})
     await cache.set("k", 1, ttl=60)
@@ -291,7 +291,7 @@ async def test_an_entry_is_a_value_with_the_time_it_has_left(keeping: Subject) -
 
 
 async def test_a_value_with_too_little_time_left_is_loaded_anew(keeping: Subject) -> None:
-    """`min_ttl`: it counts as absent; one that lasts is kept."""
+    """An entry with less than `min_ttl` left counts as absent."""
     cache = keeping.cache
     await cache.set("k", "old", ttl=60)
 
@@ -303,7 +303,7 @@ async def test_a_value_with_too_little_time_left_is_loaded_anew(keeping: Subject
 
 @pytest.mark.parametrize("ttl", [None, 60])
 async def test_without_end_no_time_left_is_enough(keeping: Subject, ttl: float | None) -> None:
-    """`min_ttl=math.inf` always loads, also what does not expire; who comes meanwhile gets that load."""
+    """`min_ttl=math.inf` always loads, even if the entry never expires."""
     cache = keeping.cache
     await cache.set("k", "old", ttl=ttl)
 
@@ -316,7 +316,7 @@ async def test_without_end_no_time_left_is_enough(keeping: Subject, ttl: float |
 
 
 async def test_a_load_says_how_its_value_is_kept(keeping: Subject) -> None:
-    """`Loaded`: its own time to live, its own tags, or not at all."""
+    """`Loaded` sets the time to live, adds tags, or prevents storing."""
     cache = keeping.cache
 
     loaded = await cache.get_or_set("k", lambda: Loaded(1, ttl=60, tags=("own",)), tags=["given"])
@@ -331,7 +331,7 @@ async def test_a_load_says_how_its_value_is_kept(keeping: Subject) -> None:
 
 
 async def test_tags_remove_every_key_that_bears_one(keeping: Subject) -> None:
-    """However it was stored; a key with two of them counts once; values come back without them."""
+    """Tags work with every kind of write and do not change values. A key with two tags counts once."""
     cache = keeping.cache
     await cache.set("a", b"bytes", tags=["red", "round"])
     await cache.add("b", {"n": 1}, tags=["red"])
@@ -364,7 +364,7 @@ async def test_tags_go_with_the_value(keeping: Subject) -> None:
 
 
 async def test_an_invalidation_during_the_load_wins(keeping: Subject) -> None:
-    """Also of a tag that only the load itself names; other tags do not matter."""
+    """Invalidation also covers tags that the factory returns. Loads with other tags are stored."""
     cache = keeping.cache
     late, kept = Loader(Loaded("late", tags=("own",))), Loader("kept")
     early = Loader("early")
@@ -387,7 +387,7 @@ async def test_an_invalidation_during_the_load_wins(keeping: Subject) -> None:
 
 
 async def test_absent_keys_give_the_default(every: Subject) -> None:
-    """And nothing else says that they are there."""
+    """No operation reports an absent key as present."""
     cache = every.cache
 
     assert await cache.get("k") is None
@@ -413,7 +413,7 @@ async def test_concurrent_callers_share_one_load(every: Subject) -> None:
 
 
 async def test_a_cancelled_caller_leaves_the_others_waiting(every: Subject) -> None:
-    """Also when it was the first; the load goes on."""
+    """The load continues even if the caller that started it is cancelled."""
     loader = Loader()
     callers = [asyncio.ensure_future(every.cache.get_or_set("k", loader)) for _ in range(3)]
     await loader.started.wait()
@@ -429,7 +429,7 @@ async def test_a_cancelled_caller_leaves_the_others_waiting(every: Subject) -> N
 
 
 async def test_the_last_caller_to_leave_ends_the_load(every: Subject) -> None:
-    """Nobody wants it any more; who comes next starts anew."""
+    """A load without waiters is cancelled, and the next caller starts a new one."""
     first, second = Loader(), Loader()
     callers = [asyncio.ensure_future(every.cache.get_or_set("k", first)) for _ in range(2)]
     await first.started.wait()
@@ -481,7 +481,7 @@ async def test_who_comes_after_a_write_does_not_join_an_older_load(
 async def test_what_is_no_tag_is_refused(
     every: Subject, tags: Any
 ) -> None:  # Any: wrong on purpose
-    """A text alone, an empty one, a number, one too long, too many."""
+    """Invalid tags: a bare string, an empty tag, a number, a tag that is too long, too many tags."""
     with pytest.raises(CodecError, match="tag"):
         await every.cache.set("k", 1, tags=tags)
 
@@ -490,7 +490,7 @@ async def test_what_is_no_tag_is_refused(
 
 @pytest.mark.parametrize("keys", ["abc", b"abc"])
 async def test_a_single_text_is_no_list_of_keys(every: Subject, keys: Any) -> None:  # Any: wrong
-    """Its characters are hardly what is meant."""
+    """A caller who passes a string does not mean its characters."""
     with pytest.raises(CodecError, match="list of keys"):
         await every.cache.get_many(keys)
     with pytest.raises(CodecError, match="list of keys"):
@@ -505,7 +505,7 @@ async def test_a_value_is_no_factory(every: Subject) -> None:
 
 @pytest.mark.parametrize("key", [True, 1.0, None, ("a",)])
 async def test_what_is_no_key_is_refused(every: Subject, key: Any) -> None:  # Any: wrong on purpose
-    """Also by reads, and also when it equals a key that is there."""
+    """Reads reject an invalid key too, even if it equals a stored key."""
     await every.cache.set(1, "one")
 
     for refuse in (every.cache.get, every.cache.delete, every.cache.exists, every.cache.ttl):
@@ -517,7 +517,7 @@ async def test_what_is_no_key_is_refused(every: Subject, key: Any) -> None:  # A
 
 @pytest.mark.parametrize("ttl", [0, -1, math.inf, "soon"])
 async def test_a_time_to_live_is_above_zero_and_finite(every: Subject, ttl: float | str) -> None:
-    """None means never; the key is not stored."""
+    """A write with an invalid time to live stores nothing. Only None means no expiry."""
     with pytest.raises(ValueError, match="ttl="):
         await every.cache.set("k", 1, ttl=ttl)
 
@@ -528,7 +528,7 @@ async def test_a_time_to_live_is_above_zero_and_finite(every: Subject, ttl: floa
 
 
 async def test_the_null_cache_misses(forgetting: Subject) -> None:
-    """Whatever was written; each write says what it would on an empty cache."""
+    """Every read misses, and every write returns its result for an empty cache."""
     cache = forgetting.cache
     await cache.set("k", 1)
 

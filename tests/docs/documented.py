@@ -1,11 +1,11 @@
-"""The examples of the documentation: what there is to run, and a process to run it in.
+"""Finds the examples in the documentation and runs them.
 
-Examples below one `## ` heading belong together: they run in order, in one namespace, in a process of their
-own (`python -m tests.docs.documented`, examples as JSON on standard input). An `await` outside of a
-function is allowed, as in `python -m asyncio`; those of one section share an event loop. What a framework
-would do with an example, its function in `AFTERWARDS` does: it calls the application that was made.
+The examples below one `## ` heading run in order, in one namespace and in their own process
+(`python -m tests.docs.documented`, which reads them as JSON from standard input). They share an event loop
+and may use top-level `await`, as in `python -m asyncio`. A function in `AFTERWARDS` stands in for the
+framework and calls the application that a section defines.
 
-A block that cannot run by itself begins with ```python title="fragment", and is compiled only.
+A block that cannot run by itself begins with ```python title="fragment", and is only compiled.
 """
 
 from __future__ import annotations
@@ -48,11 +48,11 @@ class Block:
 
     @property
     def place(self) -> str:
-        """Where it is, for tracebacks."""
+        """The page and section of the block, for tracebacks."""
         return f"{self.page}, {self.section or 'top'}"
 
     def code(self) -> CodeType:
-        """Compile it; lines are those of the page."""
+        """Compile the block with the line numbers of its page."""
         text = "\n" * self.line + self.text
         code: CodeType = compile(
             text, self.place, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True
@@ -98,10 +98,10 @@ async def _ask(app: Any, method: str, path: str) -> bytes:  # Any: an ASGI appli
         "http_version": "1.1",
     }
 
-    async def receive() -> dict[str, Any]:  # Any: as above
+    async def receive() -> dict[str, Any]:  # Any: ASGI's messages
         return {"type": "http.request", "body": b"", "more_body": False}
 
-    async def send(message: dict[str, Any]) -> None:  # Any: as above
+    async def send(message: dict[str, Any]) -> None:  # Any: ASGI's messages
         sent.append(message)
 
     await app(scope, receive, send)
@@ -160,7 +160,7 @@ async def _nightly(names: Names) -> None:
 
     names["make_report"] = make_report
     app, run_if_due = names["app"], names["run_if_due"]
-    async with app.router.lifespan_context(app):  # Its own timer asks for today.
+    async with app.router.lifespan_context(app):  # The app's own timer runs today's job.
         hours = (datetime(2000, 1, 2, hour, tzinfo=UTC) for hour in (2, 3, 3, 23))
         await asyncio.gather(*map(run_if_due, hours))
         await run_if_due(datetime(2000, 1, 3, 3, tzinfo=UTC))

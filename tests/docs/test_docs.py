@@ -1,4 +1,4 @@
-"""Every example of README.md and docs/ runs as it stands, prints what it says, and names what exists."""
+"""The examples in README.md and docs/ run unchanged, and their output, commands and links are correct."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ asyncio_default_fixture_loop_scope = function
 """
 
 FRAGMENTS_MAX: Final = 2
-"""Blocks in all that are compiled only: a reader should be able to copy what he reads."""
+"""Limit on the blocks that are only compiled, because readers should be able to copy the examples."""
 
 BLOCKS: Final = [block for page in PAGES for block in blocks_of(page)]
 PYTHON: Final = [block for block in BLOCKS if block.language == "python"]
@@ -56,7 +56,7 @@ def name_of(blocks: list[Block] | Block) -> str:
 
 @pytest.fixture
 def environment() -> Iterator[dict[str, str]]:
-    """A runtime directory of its own: no other run's siblings, and nothing left behind."""
+    """An environment with a temporary runtime directory, so that examples find no workers of other runs."""
     with tempfile.TemporaryDirectory(prefix="pc") as made:
         paths = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
         own = {
@@ -85,7 +85,7 @@ def run(arguments: list[str], folder: Path, environment: dict[str, str], given: 
 
 
 def said(blocks: list[Block]) -> list[str]:
-    """Return what the comments after `print(…)` say is printed."""
+    """Return the comments after `print(…)` calls, which state the expected output."""
     lines = "\n".join(block.text for block in blocks).splitlines()
     prints = [line for line in lines if line.lstrip().startswith("print(")]
     for line in prints:
@@ -94,7 +94,7 @@ def said(blocks: list[Block]) -> list[str]:
 
 
 def assert_printed(blocks: list[Block], output: str) -> None:
-    """A comment is what is printed, or that and an explanation after a mark."""
+    """Assert that each comment is the printed line, optionally followed by an explanation."""
     comments, printed = said(blocks), output.splitlines()
     assert len(comments) == len(printed), output
     for comment, line in zip(comments, printed, strict=True):
@@ -114,7 +114,7 @@ def assert_printed(blocks: list[Block], output: str) -> None:
     ],
 )
 def test_a_comment_that_does_not_say_what_is_printed_is_noticed(text: str, output: str) -> None:
-    """The check below would otherwise be worth nothing."""
+    """`assert_printed` is able to fail."""
     with pytest.raises(AssertionError):
         assert_printed([Block("page", "section", 1, "python", text)], output)
 
@@ -128,7 +128,7 @@ def test_the_examples_of_a_section_run_and_print_what_their_comments_say(
     tmp_path: Path,
     request: pytest.FixtureRequest,
 ) -> None:
-    """A newcomer copies them first of all."""
+    """New users start by copying the examples."""
     for block in blocks:
         block.code()
     if any(SERVER_URL in block.text for block in blocks):
@@ -148,7 +148,7 @@ def test_the_examples_of_a_section_run_and_print_what_their_comments_say(
 
 
 def test_every_block_names_its_language_and_few_are_fragments() -> None:
-    """Python that nobody runs is wrong sooner or later: give it what it needs, or mark it."""
+    """Examples that never run go out of date. Make a block runnable, or mark it as a fragment."""
     fragments = [block for block in BLOCKS if block.language == FRAGMENT]
 
     assert {block.language for block in BLOCKS} <= set(LANGUAGES)
@@ -174,7 +174,7 @@ def check_command(words: list[str]) -> None:
             extras = re.findall(r"\[([\w,]+)\]", " ".join(packages))
             assert {extra for found in extras for extra in found.split(",")} <= known
         case ["uvicorn" | "gunicorn" | "celery" | "pytest" | "curl", *_]:
-            pass  # Of others; `test_workers.py` runs the first two.
+            pass  # Third-party commands. `test_workers.py` runs the first two.
         case ["python" | ".venv/bin/python", "-m", module, *_]:
             assert importlib.util.find_spec(module.partition(".")[0]) is not None
         case ["python", "-c", program]:
@@ -193,7 +193,7 @@ def parse_command(name: str, arguments: list[str]) -> None:
 
 @pytest.mark.parametrize("block", SHELL, ids=name_of)
 def test_the_commands_of_a_shell_block_exist(block: Block) -> None:
-    """With the options that they are given."""
+    """Each command accepts the options that the block gives it."""
     lines = [shlex.split(line, comments=True) for line in block.text.splitlines()]
 
     for words in filter(None, lines):
@@ -201,14 +201,14 @@ def test_the_commands_of_a_shell_block_exist(block: Block) -> None:
 
 
 def anchors_of(page: Path) -> set[str]:
-    """Return what headings of a page are called in links, as GitHub does it."""
+    """Return the anchors that GitHub generates for the headings of a page."""
     titles = re.findall(r"^#+ (.+)$", page.read_text(), re.MULTILINE)
     return {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
 
 
 @pytest.mark.parametrize("page", PAGES)
 def test_links_lead_to_files_and_headings(page: str) -> None:
-    """Those into this repository."""
+    """Only links within this repository are checked."""
     links = re.findall(r"\]\(([^)\s]+)\)", (ROOT / page).read_text())
 
     for link in links:

@@ -18,7 +18,7 @@ EXAMPLES: Final = Path(__file__).resolve().parents[2] / "examples"
     "project", sorted(path.parent.name for path in EXAMPLES.glob("*/pyproject.toml"))
 )
 def test_the_tests_of_an_example_pass(project: str) -> None:
-    """In a process of their own, where only the installed plug-in provides the fixtures."""
+    """The tests run in a separate process, where only the installed plugin provides the fixtures."""
     run = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"],
         cwd=EXAMPLES / project,

@@ -38,12 +38,12 @@ def named(text: str) -> list[tuple[str, str]]:
 
 
 def path_of(file: str) -> Path:
-    """Return where a file is; without a folder it is one of the integration tests."""
+    """Return the path of a test file. A name without a folder refers to an integration test."""
     return ROOT / file if "/" in file else next(ROOT.glob(f"tests/integration/*/{file}"))
 
 
 def test_every_test_that_any_page_names_exists() -> None:
-    """Most pages shorten the path: any file that it ends will do."""
+    """Any file whose path ends with the name matches, because most pages shorten paths."""
     sources = {f"/{path.relative_to(ROOT)}": path.read_text("utf-8") for path in TESTS}
     missing = [
         (name, file, test)
@@ -75,7 +75,7 @@ def test_every_test_that_a_guarantee_card_names_exists() -> None:
     ("file", "name"), sorted({pair for name in PAGES for pair in named(page(name))})
 )
 def test_what_a_page_names_exists(file: str, name: str) -> None:
-    """The file, and the test in it."""
+    """The file exists and defines the test."""
     source = path_of(file).read_text("utf-8")
 
     assert not name or re.search(rf"def {name}\(", source)
@@ -83,7 +83,7 @@ def test_what_a_page_names_exists(file: str, name: str) -> None:
 
 @pytest.mark.parametrize("name", PAGES)
 def test_a_page_names_tests(name: str) -> None:
-    """Some for each row."""
+    """Each page names more tests than its minimum in `PAGES`."""
     assert len(named(page(name))) > PAGES[name]
 
 
@@ -99,7 +99,7 @@ def test_no_row_of_the_comparison_is_without_a_test() -> None:
 
 
 def test_no_promise_is_without_evidence() -> None:
-    """A test, or a campaign that checks whole histories."""
+    """Each guarantee names a test, or a campaign that checks whole histories."""
     lines = page("guarantees.md").splitlines()
     rows = [line.split(" | ") for line in lines if re.match(r"\| [^*-]", line)]
 
@@ -108,7 +108,7 @@ def test_no_promise_is_without_evidence() -> None:
 
 
 def test_the_transcripts_that_are_named_exist() -> None:
-    """By the names of their files."""
+    """The page refers to transcripts by file name."""
     names = set(TRANSCRIPT.findall(page("internals/consensus-rows.md")))
 
     assert len(names) > 20

@@ -15,13 +15,13 @@ from tests.fuzz.mutate import Mutation
 
 
 class Violation(AssertionError):  # noqa: N818  (a verdict, not an error of the library)
-    """An input did what no input may do."""
+    """An input broke an invariant."""
 
 
 class Target(ABC):
-    """Something that takes bytes from strangers. State is kept between inputs until `reset`.
+    """Code that receives untrusted bytes. It keeps its state between inputs until `reset`.
 
-    What `feed` raises is a finding: it lets through only what the library documents.
+    Any exception from `feed` is a finding, so `feed` catches only the errors that the library documents.
     """
 
     name: str
@@ -33,13 +33,13 @@ class Target(ABC):
 
     @abstractmethod
     def feed(self, data: bytes) -> str:
-        """Take one input and return what became of it, in a word or two: the outcome."""
+        """Process one input and return its outcome in a word or two."""
 
     async def reset(self) -> None:  # noqa: B027  (most have no state between inputs)
-        """Begin anew, so that a failure depends on few inputs."""
+        """Discard all state, so that a failure depends on few inputs."""
 
     def facts(self) -> dict[str, float]:
-        """Return what was measured, for the report."""
+        """Return measurements for the report."""
         return {}
 
 
@@ -50,7 +50,7 @@ def expect(condition: bool, complaint: str) -> None:
 
 
 def cuts(data: bytes, count_max: int = 6) -> Iterable[bytes]:
-    """Yield the bytes in pieces, the same ones each time: as a stream may arrive."""
+    """Yield `data` in pieces, as a stream may deliver it. The same data is always cut the same way."""
     rng = Random(crc32(data))
     count = rng.randrange(count_max) if len(data) > 1 else 0
     edges = sorted(rng.randrange(1, len(data)) for _ in range(count))
@@ -59,7 +59,7 @@ def cuts(data: bytes, count_max: int = 6) -> Iterable[bytes]:
 
 
 class PushedClock:
-    """A clock that stands still until it is pushed."""
+    """A clock that is advanced by setting `now`."""
 
     def __init__(self) -> None:
         self.now = 1000.0
@@ -105,7 +105,7 @@ class Stream(asyncio.Transport):
             self._protocol.resume_writing()
             self._buffered = 0
 
-    def writelines(self, list_of_data: Iterable[Any]) -> None:  # Any: as above
+    def writelines(self, list_of_data: Iterable[Any]) -> None:  # Any: bytes-like
         for data in list_of_data:
             self.write(data)
 
@@ -135,7 +135,7 @@ class Stream(asyncio.Transport):
 
 
 class NoNetwork:
-    """`Transport` whose streams are all refused; packets are handed to `packets`, a real sender."""
+    """A `Transport` that rejects all connections, and passes packets to the real sender `packets`."""
 
     def __init__(self, packets: Any) -> None:  # Any: `sockets._Packets`, private to its module
         self._packets = packets

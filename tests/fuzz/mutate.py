@@ -22,7 +22,7 @@ from cache.cluster.wire.packets import (
 )
 
 Mutation = Callable[[bytes, bytes, Random], bytes]
-"""(input, another input, rng) to a new input."""
+"""Makes a new input from an input, another input and a random generator."""
 
 INPUT_BYTES_MAX: Final = 16 * 1024
 NODES_MAX: Final = 400
@@ -108,7 +108,7 @@ def mutate_body(body: bytes, other: bytes, rng: Random) -> bytes:
         return mutate_bytes(body, other, rng)
 
 
-def _mutate_tree(tree: Any, rng: Random) -> Any:  # Any: whatever MessagePack can say
+def _mutate_tree(tree: Any, rng: Random) -> Any:  # Any: any MessagePack value
     places = _places(tree)
     if not places:
         return rng.choice(ODD)
@@ -133,7 +133,7 @@ def _mutate_tree(tree: Any, rng: Random) -> Any:  # Any: whatever MessagePack ca
 
 
 def _odd(replaced: object, rng: Random) -> object:
-    if rng.random() < 0.95:  # Of the same type, so that it passes the decoder.
+    if rng.random() < 0.95:  # Keep the type, so that the value passes the decoder.
         alike = [odd for odd in ODD if type(odd) is type(replaced)]
         if alike and not isinstance(replaced, (list, dict)):
             return rng.choice(alike)
@@ -166,9 +166,9 @@ def _places(tree: Any) -> list[tuple[Any, Any]]:  # Any: (container, key or inde
 
 
 class PacketMutation:
-    """Mutations of packets: of the bytes, of the header, and of a body that is sealed anew.
+    """Mutates the bytes of a packet, its header, or its body, which it then reseals.
 
-    A sealed one mostly gets a fresh number, so that replay protection does not hide what is behind it.
+    Most resealed packets get a fresh number, so that replay protection does not hide the code behind it.
     """
 
     def __init__(self, cluster_name: str, secret: str | None) -> None:
@@ -212,12 +212,12 @@ class PacketMutation:
 
 
 def packet_key(secret: str | None) -> bytes | None:
-    """Return the key of packets: written down here once more, so as to judge the codec by it."""
+    """Derive the packet key independently of the codec, in order to check the codec."""
     return None if secret is None else hashlib.blake2b(secret.encode()).digest()
 
 
 def packet_mac(header: bytes, body: bytes, key: bytes) -> bytes:
-    """Return the seal of a packet, as `packet_key`."""
+    """Compute the MAC of a packet independently of the codec."""
     return hashlib.blake2b(header + body, digest_size=MAC_BYTES, key=key).digest()
 
 
@@ -225,7 +225,7 @@ def packet_mac(header: bytes, body: bytes, key: bytes) -> bytes:
 
 
 def mutate_frames(data: bytes, other: bytes, rng: Random) -> bytes:
-    """Change a run of frames: one's length, kind, id or body, their order, or the bytes."""
+    """Mutate a sequence of frames: the length, kind, id or body of one, their order, or the bytes."""
     if rng.random() < 0.2:
         return mutate_bytes(data, other, rng)[:INPUT_BYTES_MAX]
     cut = split_frames(data)
@@ -254,7 +254,7 @@ def mutate_frames(data: bytes, other: bytes, rng: Random) -> bytes:
 
 
 def split_frames(data: bytes) -> list[bytes]:
-    """Cut bytes into frames as far as they are well-formed, the rest is dropped."""
+    """Return the well-formed frames at the start of `data`."""
     cut: list[bytes] = []
     offset = 0
     while len(data) - offset >= frames.HEADER_BYTES:

@@ -24,7 +24,7 @@ from tests.fuzz.base import NoNetwork, PushedClock, Target, expect
 from tests.fuzz.mutate import Mutation, PacketMutation, mutate_body, packet_key, packet_mac
 
 SPOOFED: Final = Address("203.0.113.77:4321")
-"""Where the inputs claim to come from; no member listens there."""
+"""The forged source address of all inputs. No member listens there."""
 
 REPLAY_EVERY: Final = 8
 MEMBERS_MAX: Final = 64
@@ -34,7 +34,7 @@ STEP: Final = 0.02
 
 
 class _Datagrams:
-    """The operating system's side of UDP: counts what leaves, and for whom."""
+    """A fake UDP socket that counts the bytes sent to each address."""
 
     def __init__(self) -> None:
         self.bytes_to: dict[tuple[Any, ...], int] = {}  # Any: a socket address
@@ -58,7 +58,7 @@ class _Datagrams:
 
 
 class PacketTarget(Target):
-    """Packets of strangers, with a secret, or of anybody, without one."""
+    """Feeds untrusted packets to a member, with or without a secret."""
 
     def __init__(self, secret: str | None) -> None:
         self.name = "packets" if secret is None else "packets-secret"
@@ -94,7 +94,7 @@ class PacketTarget(Target):
         self._scope = Scope("fuzz")
         self._datagrams = _Datagrams()
         packets = sockets._Packets(lambda source, payload: None)
-        packets.connection_made(cast("Any", self._datagrams))  # Any: only what is used is there
+        packets.connection_made(cast("Any", self._datagrams))  # Any: a partial fake
         shared: dict[str, Any] = {  # Any: arguments of both constructors
             "config": config,
             "member": MemberId(seeds.LOCAL_ID),
@@ -145,7 +145,7 @@ class PacketTarget(Target):
             self._check_replay(data)
 
     def _check_replay(self, data: bytes) -> None:
-        """With a secret a repeat is dropped unanswered; without, it changes nothing."""
+        """Check that a replayed packet is dropped with a secret, and changes nothing without one."""
         assert self._service is not None
         replayed = self._metrics.counter(f"packets.dropped.{Drop.REPLAYED.value}")
         before, sent = replayed.value, self._datagrams.count
@@ -154,7 +154,7 @@ class PacketTarget(Target):
             expect(replayed.value == before + 1, "a replayed packet was taken in")
             expect(sent == self._datagrams.count, "a replayed packet was answered")
             return
-        # The order of parts matters once; from then on a repeat has nothing new to say.
+        # The order of parts can matter for the first repeat. Later repeats must change nothing.
         views: list[list[object]] = []
         for _ in range(2):
             self._service.receive_packet(SPOOFED, data)
@@ -175,7 +175,7 @@ class PacketTarget(Target):
         ]
 
     def _is_authentic(self, data: bytes) -> bool:
-        """Judge the seal by a second implementation of the format."""
+        """Verify the MAC with a second implementation of the format."""
         if self._key is None:
             return True
         head, mac = data[:HEADER_BYTES], data[HEADER_BYTES : HEADER_BYTES + MAC_BYTES]
@@ -186,7 +186,7 @@ class PacketTarget(Target):
 
 
 class ExchangeTarget(PacketTarget):
-    """The records of a push-pull, as a stream brings them: any number, in any state, at once."""
+    """Feeds the member records of a push-pull exchange, in any number and state."""
 
     def __init__(self) -> None:
         super().__init__(None)

@@ -29,7 +29,7 @@ R = TypeVar("R")
 
 
 class TableTarget(Target):
-    """A table is refused, or is whole and can be sent on."""
+    """Checks that a table is either rejected, or is valid and can be forwarded."""
 
     name = "tables"
     mutation = staticmethod(mutate_body)
@@ -50,7 +50,7 @@ class TableTarget(Target):
 
 
 class ChangesTarget(Target):
-    """Changes to a table are refused, or make one that is whole; the table itself stays as it was."""
+    """Checks that changes are either rejected or give a valid table, and never modify the base table."""
 
     name = "table-changes"
     mutation = staticmethod(mutate_body)
@@ -83,7 +83,7 @@ class ChangesTarget(Target):
 
 
 def _check_table(table: Table) -> None:
-    """A table that was taken from a peer is whole, and can be sent on."""
+    """Check that a table accepted from a peer is valid and can be forwarded."""
     expect(len(table.rows) == PARTITIONS, "a table of another size")
     expect(0 <= table.id.version <= VERSION_MAX, "a version out of range")
     for row in table.rows:
@@ -97,7 +97,7 @@ def _check_table(table: Table) -> None:
 
 
 class ReplicaTarget(Target):
-    """An entry is refused, or is stored, expires and can be sent on."""
+    """Checks that an entry is either rejected, or is stored, expires and can be forwarded."""
 
     name = "replica"
     mutation = staticmethod(mutate_body)
@@ -110,7 +110,7 @@ class ReplicaTarget(Target):
         return seeds.entries(rng)
 
     async def reset(self) -> None:
-        self.__init__()  # type: ignore[misc]  # a replica is cheap to make anew
+        self.__init__()  # type: ignore[misc]  # a replica is cheap to recreate
 
     def feed(self, data: bytes) -> str:
         record = _decoded(ENTRIES, data)
@@ -133,7 +133,7 @@ class ReplicaTarget(Target):
 
 
 def _decoded(decoder: msgspec.msgpack.Decoder[R], data: bytes) -> R | None:
-    """Return the record, checked as it is inside a message; None when that is refused."""
+    """Return the record, validated as inside a message, or None if it is rejected."""
     try:
         return decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError):

@@ -1,8 +1,8 @@
-"""The fuzzer: `python -m tests.fuzz.run --inputs 1000000 --seed 0`; exit code 1 when it found something.
+"""The fuzzer: `python -m tests.fuzz.run --inputs 1000000 --seed 0`. Exits with code 1 on a finding.
 
-Valid inputs of every kind are mutated and fed to the code that strangers reach. An input that gives a new
-outcome, or (for a sample of inputs) reaches a new line, is kept and mutated further. A failing input is
-written to `tests/fuzz/corpus/` with the inputs it depends on; `--replay FILE` feeds it again.
+It mutates valid inputs of every kind and feeds them to the code that untrusted peers can reach. It keeps and
+mutates further any input that gives a new outcome or, in a traced sample, reaches a new line. It writes a
+failing input to `tests/fuzz/corpus/` with the inputs that it depends on. `--replay FILE` feeds them again.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from tests.fuzz.streams import FrameTarget, InboundTarget, LinkTarget
 CORPUS: Final = Path(__file__).with_name("corpus")
 LIBRARY: Final = str(Path(__file__).parents[2] / "cache")
 RESET_EVERY: Final = 400
-"""Inputs that one machine sees; a failure depends on no more than these."""
+"""Inputs between two resets of a target, and so the most that a failure can depend on."""
 
 TURN_EVERY: Final = 64
 TRACE_EVERY: Final = 40
@@ -46,7 +46,7 @@ GROWTH_MIB_MAX: Final = 64.0
 
 
 def all_targets() -> list[Target]:
-    """Return everything that takes bytes from strangers."""
+    """Return a target for each component that receives untrusted bytes."""
     targets: list[Target] = [PacketTarget(None), PacketTarget(seeds.SECRET), FrameTarget()]
     for kind in (InboundTarget, LinkTarget):
         for secret in (None, seeds.SECRET):
@@ -55,7 +55,7 @@ def all_targets() -> list[Target]:
 
 
 class Lines:
-    """Which lines of the library have run, for the calls that are traced."""
+    """Records the lines of the library that traced calls execute."""
 
     def __init__(self) -> None:
         self.seen: dict[tuple[str, int], None] = {}
@@ -80,7 +80,7 @@ class Lines:
 
 @dataclass
 class Pool:
-    """One target, the inputs kept for it, and what happened to them."""
+    """One target, the inputs kept for it, and their outcomes."""
 
     target: Target
     inputs: list[bytes]
@@ -89,7 +89,7 @@ class Pool:
     """Inputs since the last reset."""
 
     def keep(self, data: bytes, rng: Random) -> None:
-        """Mutate this one further; beyond the limit it replaces another."""
+        """Keep `data` for further mutation. In a full pool it replaces a random input."""
         if len(self.inputs) < POOL_MAX:
             self.inputs.append(data)
         else:
@@ -119,7 +119,7 @@ class Fuzzer:
         self._loop_errors: list[BaseException] = []
 
     async def run(self, inputs: int) -> float:
-        """Feed so many inputs; return the seconds it took."""
+        """Feed `inputs` inputs; return the seconds taken."""
         isolate_loop(self._loop_errors)
         for pool in self.pools:
             await self._reset(pool)
@@ -149,7 +149,7 @@ class Fuzzer:
                 outcome, reached = self.lines.feed(pool.target, data)
             else:
                 outcome = pool.target.feed(data)
-        except Exception as error:  # noqa: BLE001 - whatever escapes is what is looked for
+        except Exception as error:  # noqa: BLE001 - any exception is a finding
             await self._fail(pool, error)
             return
         count = pool.outcomes.get(outcome, 0)
@@ -168,7 +168,7 @@ class Fuzzer:
         self._loop_errors.clear()
 
     async def _fail(self, pool: Pool, error: Exception) -> None:
-        """Keep the last input alone if it fails alone, else all since the reset."""
+        """Save the last input if it fails by itself, or else all inputs since the reset."""
         inputs = list(pool.trace)
         await self._reset(pool)
         alone = False
@@ -194,7 +194,7 @@ class Fuzzer:
 
 
 def isolate_loop(errors: list[BaseException]) -> None:
-    """Resolve no names, and collect what escapes from callbacks of the running loop."""
+    """Disable name resolution, and collect exceptions from the running loop's callbacks in `errors`."""
     loop = asyncio.get_running_loop()
     loop.set_default_executor(NoResolver())
 
@@ -206,7 +206,7 @@ def isolate_loop(errors: list[BaseException]) -> None:
 
 
 class NoResolver(ThreadPoolExecutor):
-    """An executor that runs nothing: every name is unknown, at once."""
+    """An executor that runs nothing, so that every name lookup fails at once."""
 
     def submit(self, fn: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:  # Any: as the base
         future: Future[Any] = Future()  # Any: as the base
@@ -215,7 +215,7 @@ class NoResolver(ThreadPoolExecutor):
 
 
 async def replay(case: bytes, targets: Sequence[Target]) -> None:
-    """Feed a saved case again; raises what it found."""
+    """Feed a saved case again, and raise its error if it still fails."""
     name, inputs = msgspec.msgpack.decode(case, type=tuple[str, list[bytes]])
     errors: list[BaseException] = []
     isolate_loop(errors)
@@ -229,7 +229,7 @@ async def replay(case: bytes, targets: Sequence[Target]) -> None:
 
 
 def peak_mib() -> float:
-    """Return the most memory this process has had, in MiB."""
+    """Return the peak resident size of this process, in MiB."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
 
 
@@ -239,7 +239,7 @@ def say(text: str) -> None:
 
 
 def report(fuzzer: Fuzzer, inputs: int, seconds: float) -> bool:
-    """Print what was measured and the verdict; return whether all is well."""
+    """Print the measurements and the verdict; return whether the run passed."""
     for pool in fuzzer.pools:
         facts = "".join(f", {name}: {value}" for name, value in pool.target.facts().items())
         say(f"{pool.target.name}: {len(pool.outcomes)} outcomes, {len(pool.inputs)} kept{facts}")

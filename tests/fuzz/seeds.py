@@ -76,7 +76,7 @@ def _example_of(kind: type[msgspec.Struct], rng: Random) -> msgspec.Struct:
 
 
 def _copy_entries(rng: Random) -> CopyEntries:
-    """Return one: its columns depend on each other too much to be found by chance."""
+    """Build a valid `CopyEntries`, whose columns depend on each other too much to match by chance."""
     counts = [rng.randrange(1, 4) for _ in range(rng.randrange(1, 3))]
     count = sum(counts)
 
@@ -138,7 +138,7 @@ def _update(number: int, state: int) -> Part:
 
 
 def requests(rng: Random) -> list[bytes]:
-    """Return frames with a request and a notice of every type, and heartbeats."""
+    """Return frames with every type of request and one-way message, and a heartbeat."""
     told = [encode_frame(frames.NOTICE, 0, _encoded(kind, rng)) for kind in NOTICES]
     apart = [
         _apart(frames.REQUEST, Set("m", 1, b"k", b"", -1.0, 7), 1),
@@ -163,7 +163,7 @@ def replies(rng: Random) -> list[bytes]:
 
 
 def _apart(kind: int, message: msgspec.Struct, step: int) -> bytes:
-    """Return a message with two places at most, `step - 1` apart, and detached values for them before it."""
+    """Return the frame of `message`, preceded by out-of-band values for the indexes 0 and `step - 1`."""
     indexes = sorted({0, step - 1})
     values = [encode_frame(frames.DETACHED, n, bytes([n]) * DETACHED_BYTES_MIN) for n in indexes]
     return b"".join([*values, encode_frame(kind, 1, msgspec.msgpack.encode(message))])
@@ -187,10 +187,10 @@ def a_hello(member: str = IDS[0], nonce: bytes = NONCE) -> Hello:
 
 
 def sessions(role: Side, rng: Random, *, secret: str | None) -> list[bytes]:
-    """Return what one side says from the first byte on: greetings, then requests or replies.
+    """Return whole streams as one side sends them: greetings, then requests or replies.
 
-    With a secret, the proofs are those of a session with other nonces (a replay), or made with a
-    secret that is not the cluster's: nothing here must be believed.
+    With a secret, the target must accept none of them, because the proofs come from a session with other
+    nonces (a replay) or use the wrong secret.
     """
     traffic = requests(rng) if role is Side.INITIATOR else replies(rng)
     other = Side.ACCEPTOR if role is Side.INITIATOR else Side.INITIATOR
@@ -212,7 +212,7 @@ def _encoded(kind: type, rng: Random) -> bytes:
 
 
 def greetings(one: Handshake, two: Handshake) -> bytes:
-    """Let two sides shake hands; return what the first one sent."""
+    """Run a handshake between two sides; return the bytes that `one` sent."""
     said: list[bytes] = []
     turn = [(one, body) for body in two.start()] + [(two, body) for body in one.start()]
     said += [body for to, body in turn if to is two]

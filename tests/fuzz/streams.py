@@ -86,16 +86,16 @@ class FrameTarget(Target):
             try:
                 return type(decode(body)).__name__
             except RemoteProtocolError as error:
-                # The text reaches a log and a `Failure`: it is text that can be sent.
+                # The text must be encodable, because it goes into a log and a `Failure`.
                 str(error).encode()
         return f"bad {kind}"
 
 
 class StreamTarget(Target):
-    """One end of a connection, a fresh one for each input.
+    """One end of a connection, recreated for each input.
 
     Args:
-        established: the input arrives after a good handshake; else it is all that the stranger says.
+        established: whether the input follows a valid handshake. Otherwise it is the whole stream.
     """
 
     mutation = staticmethod(mutate_frames)
@@ -133,7 +133,7 @@ class StreamTarget(Target):
         self._sealer = None if keys is None else Sealer(keys[0])
 
     def deliver(self, connection: Connection, stream: Stream, data: bytes) -> str:
-        """Hand over the bytes in pieces, then the end of the stream; return how it went."""
+        """Deliver `data` in pieces, check the connection's invariants, and return the outcome."""
         before = self._context.malformed.value
         stream.written_bytes = 0
         for piece in cuts(data):
@@ -162,7 +162,7 @@ class StreamTarget(Target):
 
 
 class InboundTarget(StreamTarget):
-    """The serving end."""
+    """The serving end of a connection."""
 
     peer_role = Side.INITIATOR
 
@@ -174,7 +174,7 @@ class InboundTarget(StreamTarget):
         self._late: list[asyncio.Future[Reply]] = []
 
     def _handle(self, request: object, peer: Peer) -> Reply | Awaitable[Reply]:
-        """Answer at once, refuse, or answer late: by the number of the request."""
+        """Respond at once, respond late and reject, in rotation."""
         self._handled += 1
         if self._handled % 3 == 0:
             raise UnavailableError(f"refused {request!r}"[:200])
@@ -184,7 +184,7 @@ class InboundTarget(StreamTarget):
         return self._late[-1]
 
     def _take_notice(self, notice: object, peer: Peer) -> None:
-        """Fail every third one: that is no affair of the sender."""
+        """Fail on every third one-way message, which must not affect the sender."""
         self._handled += 1
         if self._handled % 3 == 0:
             raise UnavailableError(f"not taken: {notice!r}"[:200])
@@ -220,7 +220,7 @@ class InboundTarget(StreamTarget):
 
 
 class LinkTarget(StreamTarget):
-    """The calling end, with calls that wait."""
+    """The calling end of a connection, with pending calls."""
 
     peer_role = Side.ACCEPTOR
 

@@ -42,7 +42,7 @@ HOSTILE_BODIES: Final = (
 
 @pytest.fixture(autouse=True)
 def quiet() -> Iterator[None]:
-    """Strangers' mistakes are logged; thousands of them are not worth keeping."""
+    """Disable logging, because invalid inputs would log thousands of lines."""
     logging.disable(logging.CRITICAL)
     yield
     logging.disable(logging.NOTSET)
@@ -51,7 +51,7 @@ def quiet() -> Iterator[None]:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 async def test_valid_inputs_and_fixed_mutations_find_nothing(name: str, tmp_path: Path) -> None:
-    """A short run of the fuzzer with a fixed seed, for each thing that strangers reach."""
+    """A short run of the fuzzer with a fixed seed passes for each target."""
     targets = [target for target in all_targets() if target.name == name]
     fuzzer = Fuzzer(targets, 1, tmp_path)
 
@@ -69,7 +69,7 @@ async def test_saved_findings_are_fixed(path: Path) -> None:
 
 @pytest.mark.parametrize("secret", [None, seeds.SECRET])
 async def test_hostile_bodies_with_a_good_seal_are_dropped(secret: str | None) -> None:
-    """Huge counts, deep nesting, nothing at all: each is one counted drop."""
+    """Huge counts, deep nesting and an empty body each count as one dropped packet."""
     target = PacketTarget(secret)
     await target.reset()
     mutation = PacketMutation(seeds.CLUSTER, secret)
@@ -96,7 +96,7 @@ async def test_updates_with_addresses_of_nobody_are_survived(secret: str | None)
 
 @pytest.mark.parametrize("length", LENGTHS)
 def test_any_length_is_one_kind_of_error_or_a_wait(length: int) -> None:
-    """From 0 to 2^32 - 1, at once and byte by byte."""
+    """The parser handles lengths from 0 to 2^32 - 1, whole or in pieces."""
     header = struct.pack(">IBQ", length, frames.REQUEST, 1)
 
     outcome = FrameTarget().feed(header)
@@ -110,7 +110,7 @@ def test_any_length_is_one_kind_of_error_or_a_wait(length: int) -> None:
 async def test_hostile_bodies_end_a_connection(
     kind: type[StreamTarget], secret: str | None, *, established: bool
 ) -> None:
-    """Each ends it, before the handshake and after it, at either end."""
+    """Each hostile body closes the connection, at either end, before and after the handshake."""
     target = kind(secret=secret, established=established)
     frame = frames.GREETING if not established else frames.REQUEST
     if established and target.peer_role is Side.ACCEPTOR:
@@ -123,7 +123,7 @@ async def test_hostile_bodies_end_a_connection(
 
 @pytest.mark.parametrize("ttl", [math.nan, -math.inf, -1.5])
 def test_times_to_live_below_never_are_refused(ttl: float) -> None:
-    """A NaN compares as false with every instant: an entry that ended then would never end."""
+    """An entry with a NaN deadline would never expire, because every comparison with NaN is false."""
     for value in (None, b"v"):
         record = EntryRecord("m", b"k", value, 1, 1, ttl)
         assert "not an entry" == ReplicaTarget().feed(msgspec.msgpack.encode(record))
@@ -131,7 +131,7 @@ def test_times_to_live_below_never_are_refused(ttl: float) -> None:
 
 @pytest.mark.parametrize("ttl", [NEVER, -0.5, 0.0, 5e-324, 1e308, math.inf])
 def test_other_times_to_live_are_stored(ttl: float) -> None:
-    """From nothing to for ever; the largest number is no instant that overflows."""
+    """Times to live from zero to infinity are stored, and the largest does not overflow."""
     for value in (None, b"v"):
         record = EntryRecord("m", b"k", value, 1, 1, ttl)
         assert ReplicaTarget().feed(msgspec.msgpack.encode(record)).startswith("True")
@@ -160,7 +160,7 @@ class _Broken(Target):
 
 
 async def test_a_planted_bug_is_found_written_and_replayed(tmp_path: Path) -> None:
-    """A checker that cannot fail is a defect; what it writes fails again, with what came before."""
+    """The fuzzer is able to fail, and it saves the earlier inputs that reproduce the failure."""
     fuzzer = Fuzzer([_Broken()], 0, tmp_path)
 
     await fuzzer.run(2000)
@@ -171,7 +171,7 @@ async def test_a_planted_bug_is_found_written_and_replayed(tmp_path: Path) -> No
 
 
 async def test_an_answer_to_a_stranger_would_be_noticed() -> None:
-    """The judge of seals is not the codec: a codec that opens anything is found."""
+    """The target verifies MACs independently, so it detects a codec that accepts forged packets."""
     target = PacketTarget(seeds.SECRET)
     await target.reset()
     assert target._service is not None
@@ -188,7 +188,7 @@ async def test_an_answer_to_a_stranger_would_be_noticed() -> None:
 async def test_a_stranger_who_guessed_the_secret_would_be_noticed(
     kind: type[StreamTarget],
 ) -> None:
-    """The other side of the check: with the right key, and nonces known beforehand, it does fire."""
+    """The handshake check fires for a peer that has the right key and knows the nonces in advance."""
     target = kind(secret=seeds.SECRET, established=False)
     role, key = target.peer_role, derive_key(seeds.SECRET)
     ours = Side.ACCEPTOR if role is Side.INITIATOR else Side.INITIATOR

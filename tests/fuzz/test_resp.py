@@ -1,4 +1,4 @@
-"""The parser of the RESP port under any bytes in any pieces."""
+"""Feeds arbitrary bytes in arbitrary pieces to the parser of the RESP port."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def encode(words: list[bytes]) -> bytes:
 
 
 def outcome(data: bytes, cuts: list[int]) -> tuple[list[list[bytes]], str]:
-    """Return the commands of a stream that comes in pieces of these lengths, and how it ended."""
+    """Parse `data` in pieces of the lengths `cuts`; return the commands and the error text, if any."""
     parser = RequestParser(LIMITS)
     found: list[list[bytes]] = []
     at = turn = 0

@@ -6,7 +6,7 @@ from profiles import Profile, Profiles
 
 
 class Database:
-    """Counts how often it is asked."""
+    """A fake database that counts its queries."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -17,7 +17,7 @@ class Database:
 
 
 async def test_a_profile_is_fetched_again_after_five_minutes(local_cache, frozen_clock):
-    """No waiting: the clock is moved."""
+    """The test advances the clock instead of waiting."""
     database = Database()
     profiles = Profiles(local_cache, database.fetch)
 
@@ -45,7 +45,7 @@ async def test_a_change_is_seen_by_every_member(cache_cluster):
 
 
 async def test_profiles_survive_the_death_of_a_member(cache_cluster):
-    """Every profile has two copies."""
+    """Every profile has two replicas."""
     database = Database()
     async with cache_cluster(3, replica_count=2) as cluster:
         profiles = Profiles(cluster.member(0).node.map("app"), database.fetch)
