@@ -60,8 +60,6 @@ class _SigtermHandler:
         self._is_leaving = self._has_left = False
 
     def __call__(self, *_: object) -> None:
-        if not isinstance(signal.getsignal(signal.SIGTERM), _SigtermHandler):
-            return  # The application's handler calls its predecessor, and ends the process itself.
         if self._has_left:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.raise_signal(signal.SIGTERM)
