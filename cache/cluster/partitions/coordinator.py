@@ -58,6 +58,8 @@ class Coordinator:
         self._struck: dict[tuple[int, MemberId], None] = {}
         self._released: dict[int, MemberId] = {}
         self._renewed: dict[int, None] = {}
+        self._stand_ins: dict[int, MemberId] = {}
+        """Per partition: a temporary backup, while the owner cannot reach the planned one."""
         self._merged: list[TableVersion] = []
         self._reported: dict[int, None] = {}
         """Partitions with a report since the last table was computed."""
@@ -139,6 +141,21 @@ class Coordinator:
             self._struck[partition, replica] = None
             self._reported[partition] = None
             self._caught_up.pop((partition, replica), None)
+            is_joining = replica in self.table.rows[partition].joining
+            if is_joining and self._stand_ins.get(partition, replica) == replica:
+                self._choose_stand_in(partition, replica)
+
+    def _choose_stand_in(self, partition: int, unreachable: MemberId) -> None:
+        """Choose a temporary backup, on another host if possible. Repeated failures try each in turn."""
+        row = self.table.rows[partition]
+        hosts = [one.host for one in self._candidates if one.id in row.replicas and one.host]
+        free = [one for one in self._candidates if one.id not in row.holders and one.weight]
+        if free:
+            is_first = partition not in self._stand_ins
+            chosen = min(
+                free, key=lambda one: (is_first and one.host in hosts, one.id < unreachable, one.id)
+            )
+            self._stand_ins[partition] = chosen.id
 
     def advance(self, members: Sequence[Member]) -> Plan:
         """Compute the next plan from the live `members` and the reports so far."""
@@ -249,6 +266,7 @@ class Coordinator:
         if self._merged:  # After a fork, backups may have diverged and must catch up again.
             del replicas[1:]
         missing = tuple(member for member in target if member not in replicas)
+        missing += self._stand_in(partition, replicas, missing, live)
         if target and not missing:
             owner, serving = replicas[0], row.owner
             if owner in (target[0], self._released.get(partition)) or owner != serving:
@@ -262,6 +280,21 @@ class Coordinator:
         same = replicas[0] == row.owner and not self._merged and partition not in self._renewed
         epoch = row.epoch if same else epoch_of(TableVersion(version, self._me))
         return Row(epoch, tuple(replicas), missing, lost_at), releasing
+
+    def _stand_in(
+        self,
+        partition: int,
+        replicas: list[MemberId],
+        missing: tuple[MemberId, ...],
+        live: dict[MemberId, Member],
+    ) -> tuple[MemberId, ...]:
+        """Return the temporary backup that is to join; discard one that is no longer needed."""
+        member = self._stand_ins.get(partition)
+        is_short = bool(missing) and len(replicas) < self._replica_count
+        if is_short and member in live and member not in (*replicas, *missing):
+            return (member,)
+        self._stand_ins.pop(partition, None)
+        return ()
 
     def _complete_copies(
         self, partition: int, row: Row, live: dict[MemberId, Member]

@@ -139,3 +139,27 @@ async def test_writes_continue_on_a_member_that_cannot_reach_the_coordinator(
 
     assert items == await users.get_many(list(items))
     cluster.heal()
+
+
+@pytest.mark.slow
+@pytest.mark.sim
+@pytest.mark.parametrize("other", [0, 2], ids=["the coordinator", "another member"])
+@pytest.mark.parametrize("dies", [True, False])
+def test_a_broken_link_gets_temporary_backups(other: int, dies: bool) -> None:
+    async def scene(cluster: TestCluster) -> None:
+        users, items = cluster.member(2 - other).map("users"), dict.fromkeys(range(100), "new")
+        cluster.set_cuts([(1, other), (other, 1)])
+        await cluster.sleep(10)
+        await users.set_many(dict.fromkeys(items, "old"))
+        await cluster.sleep(15)
+        await users.set_many(items)
+
+        if dies:
+            await cluster.kill(1)
+        cluster.heal()
+        await cluster.wait_for_convergence()
+
+        assert items == await users.get_many(list(items))
+        assert {2} == set(map(len, (await cluster.key_copies("users")).values()))
+
+    run_cluster(scene, size=3, partition_count=16)
