@@ -389,13 +389,10 @@ class _SqliteReader:
 
 def _check_owners(directory: Path) -> None:
     """Raise `StorageMismatchError` if another user could have prepared the folder in order to read it."""
-    if (
-        not directory.parent.stat().st_mode & stat.S_IWOTH
-        and not directory.stat().st_mode & stat.S_IWOTH
-    ):
-        return  # An administrator chose the owner, as with a volume of a container.
-    for path in (directory, *directory.glob(f"{DATABASE}*")):
-        if (owner := path.stat().st_uid) not in (0, os.geteuid()):
+    for path in (*directory.glob(f"{DATABASE}*"), directory, *directory.absolute().parents):
+        if not any(above.stat().st_mode & stat.S_IWOTH for above in path.absolute().parents):
+            continue  # An administrator chose the owner, as with a volume of a container.
+        if (owner := path.lstat().st_uid) not in (0, os.geteuid()):
             raise StorageMismatchError(
                 f"{path} belongs to user {owner}, who could read or change the log; give it to user"
                 f" {os.geteuid()} with chown, or choose another data_dir"

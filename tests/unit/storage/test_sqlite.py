@@ -456,8 +456,9 @@ async def test_a_damaged_schema_is_reported(tmp_path: Path, old: bytes, new: byt
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can create a file of another user")
 async def test_a_database_that_another_user_planted_is_refused(tmp_path: Path) -> None:
     await asyncio.to_thread(tmp_path.chmod, 0o777)
-    (tmp_path / "records.sqlite").touch()
-    os.chown(tmp_path / "records.sqlite", 65534, 65534)
+    folder = tmp_path / "app" / "node"
+    folder.mkdir(parents=True)
+    os.chown(folder.parent, 65534, 65534)
 
     with pytest.raises(StorageMismatchError, match="belongs to user 65534"):
-        await SqliteStorage(tmp_path, IDENTITY).open()
+        await SqliteStorage(folder, IDENTITY).open()
