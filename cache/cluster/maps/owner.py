@@ -148,6 +148,7 @@ class MapOwner:
             replication.address_of,
             self._handlers,
             replication.check_current,
+            replication.config.limits.in_flight_max,
         )
 
     def start(self) -> None:

@@ -6,6 +6,7 @@ neither is declared dead and the table does not change. Map requests therefore n
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Container, Mapping
 from typing import Final
 
@@ -15,7 +16,7 @@ from cache.cluster.ids import Address, MemberId
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.encoding import decode_request
 from cache.cluster.wire.registry import Reply
-from cache.errors import RemoteProtocolError, UnavailableError
+from cache.errors import OverloadedError, RemoteProtocolError, UnavailableError
 
 CONNECT_INTERVAL: Final = 2.0
 """Seconds between two attempts to reach a member directly again, while there are requests for it."""
@@ -86,6 +87,7 @@ def serve_forwarding(
     address_of: Callable[[MemberId], Address | None],
     kinds: Container[type],
     check_current: Callable[[], None],
+    in_flight_max: int,
 ) -> None:
     """Forward requests of the types in `kinds` to members of the table.
 
@@ -96,6 +98,7 @@ def serve_forwarding(
     3. Other callers write the key.
     4. This member resumes and forwards the old request.
     """
+    forwarded: set[asyncio.Future[Reply]] = set()
 
     def forward(message: ForwardRequest, peer: Peer) -> Awaitable[Reply]:
         check_current()
@@ -105,6 +108,13 @@ def serve_forwarding(
         address = address_of(MemberId(message.to))
         if address is None:
             raise UnavailableError(f"{message.to} is not a member")
-        return rpc.call(address, request, timeout=message.timeout)
+        if len(forwarded) > in_flight_max // 4:  # The rest is for this member's own requests.
+            raise OverloadedError(
+                "forwarded requests take a quarter of limits.in_flight_max already"
+            )
+        call = rpc.call(address, request, timeout=message.timeout)
+        forwarded.add(call)
+        call.add_done_callback(forwarded.discard)
+        return call
 
     rpc.register(ForwardRequest, forward)

@@ -7,13 +7,15 @@ from typing import Any
 
 import pytest
 
-from cache.cluster import DistributedMap
+from cache.cluster import DistributedMap, LimitsConfig, Node
 from cache.cluster.client.messages import Drain, ForwardRequest
 from cache.cluster.maps.messages import CountEntries
+from cache.cluster.owner.answers import outcomes
 from cache.cluster.routing.forwarding import CONNECT_INTERVAL
+from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.registry import Request
-from cache.errors import RemoteProtocolError, UnavailableError
+from cache.errors import OverloadedError, RemoteProtocolError, UnavailableError
 from cache.testing import MapHandle, TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, run_on
 
@@ -163,3 +165,18 @@ def test_a_broken_link_gets_temporary_backups(other: int, dies: bool) -> None:
         assert {2} == set(map(len, (await cluster.key_copies("users")).values()))
 
     run_cluster(scene, size=3, partition_count=16)
+
+
+@cluster_test("simulated", size=2, partition_count=8, limits=LimitsConfig(in_flight_max=16))
+async def test_forwarded_requests_leave_room_for_the_members_own(cluster: TestCluster) -> None:
+    cluster.link(0, 1, latency=0.1)
+    request = ForwardRequest(cluster.member(1).id, 5.0, encode_message(CountEntries("users", [])))
+
+    async def flood(node: Node) -> None:
+        forward = node._rpc._handlers[ForwardRequest]
+        calls = [forward(request, Peer(None, None)) for _ in range(5)]
+        with pytest.raises(OverloadedError, match="quarter"):
+            forward(request, Peer(None, None))
+        await outcomes(calls)
+
+    await cluster.member(0).run(flood)
