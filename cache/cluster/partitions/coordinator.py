@@ -13,6 +13,7 @@ Every member has a `Coordinator`, but only the member chosen by `elect` publishe
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
@@ -60,6 +61,8 @@ class Coordinator:
         self._renewed: dict[int, None] = {}
         self._stand_ins: dict[int, MemberId] = {}
         """Per partition: a temporary backup, while the owner cannot reach the planned one."""
+        self._unreachable: dict[int, Counter[MemberId]] = {}
+        """Per partition that needs a temporary backup: how often its owner failed to reach each member."""
         self._merged: list[TableVersion] = []
         self._reported: dict[int, None] = {}
         """Partitions with a report since the last table was computed."""
@@ -146,14 +149,18 @@ class Coordinator:
                 self._choose_stand_in(partition, replica)
 
     def _choose_stand_in(self, partition: int, unreachable: MemberId) -> None:
-        """Choose a temporary backup, on another host if possible. Repeated failures try each in turn."""
-        row = self.table.rows[partition]
-        hosts = [one.host for one in self._candidates if one.id in row.replicas and one.host]
+        """Choose a temporary backup: on a third host, else on an unreachable one, else beside the owner."""
+        row, failures = (
+            self.table.rows[partition],
+            self._unreachable.setdefault(partition, Counter()),
+        )
+        failures[unreachable] += 1
+        used = [one.host for one in self._candidates if one.host and one.id in row.replicas]
+        cut = [one.host for one in self._candidates if one.host and failures[one.id]]
         free = [one for one in self._candidates if one.id not in row.holders and one.weight]
         if free:
-            is_first = partition not in self._stand_ins
             chosen = min(
-                free, key=lambda one: (is_first and one.host in hosts, one.id < unreachable, one.id)
+                free, key=lambda one: (failures[one.id], one.host in used, one.host in cut)
             )
             self._stand_ins[partition] = chosen.id
 
@@ -294,6 +301,7 @@ class Coordinator:
         if is_short and member in live and member not in (*replicas, *missing):
             return (member,)
         self._stand_ins.pop(partition, None)
+        self._unreachable.pop(partition, None)
         return ()
 
     def _complete_copies(

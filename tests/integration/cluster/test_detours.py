@@ -180,3 +180,20 @@ async def test_forwarded_requests_leave_room_for_the_members_own(cluster: TestCl
         await outcomes(calls)
 
     await cluster.member(0).run(flood)
+
+
+@pytest.mark.slow
+@cluster_test("simulated", size=1, partition_count=32, host="a")
+async def test_temporary_backups_go_to_a_third_host(cluster: TestCluster) -> None:
+    for host in "abbcc":
+        await cluster.add_member(host=host)
+    await cluster.wait_for_convergence()
+    cluster.set_cuts([cut for a in (0, 1) for b in (2, 3) for cut in ((a, b), (b, a))])
+    await cluster.sleep(20)
+    await cluster.member(4).map("users").set_many(dict.fromkeys(range(200), 1))
+    await cluster.sleep(30)
+
+    node = cluster.member(4).node
+    hosts = {member.id: member.host for member in node.members()}
+    assert {2} == {len({hosts[one] for one in row.replicas}) for row in node.partition_table().rows}
+    cluster.heal()
