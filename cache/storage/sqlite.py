@@ -147,7 +147,7 @@ class SqliteStorage(RecordedStorage):
             raise StorageFailedError(f"{self.directory}: a store needs flock, which Windows lacks")
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         _check_owners(self.directory)
-        descriptor = os.open(self.directory / LOCK, os.O_RDWR | os.O_CREAT, 0o600)
+        descriptor = os.open(self.directory / LOCK, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         if not lock_file(descriptor):
             owner = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip()
             os.close(descriptor)
@@ -299,7 +299,9 @@ class SqliteStorage(RecordedStorage):
 
     def _compare_with_mark(self, connection: sqlite3.Connection) -> None:
         """Mark every group as permanently damaged if transactions are missing."""
-        self._mark_descriptor = os.open(self.directory / MARK, os.O_RDWR | os.O_CREAT, 0o600)
+        self._mark_descriptor = os.open(
+            self.directory / MARK, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600
+        )
         self._count = records.unseal_count(_SqliteReader(connection).find(records.COUNT_POSITION))
         try:
             marked = records.unseal_count(os.pread(self._mark_descriptor, 64, 0) or None)
@@ -389,7 +391,9 @@ class _SqliteReader:
 
 def _check_owners(directory: Path) -> None:
     """Raise `StorageMismatchError` if another user could have prepared the folder in order to read it."""
-    for path in (*directory.glob(f"{DATABASE}*"), directory, *directory.absolute().parents):
+    real = directory.resolve()
+    files = [path for path in real.iterdir() if path.name.startswith((DATABASE, LOCK, MARK))]
+    for path in (*files, real, *real.parents, directory, *directory.absolute().parents):
         if not any(above.stat().st_mode & stat.S_IWOTH for above in path.absolute().parents):
             continue  # An administrator chose the owner, as with a volume of a container.
         if (owner := path.lstat().st_uid) not in (0, os.geteuid()):
