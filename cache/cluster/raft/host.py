@@ -167,9 +167,12 @@ class RaftHost:
                         error.record,
                     ) from error
                 logger.error("raft.log_damaged group=%s error=%s", group.name, error)
+                await self._logs.keep_uuid(group.name)
                 await self._logs.forget(group.name)
-                continue
-            if kept is not None:
+                kept = None
+            if kept is None:  # Former voters that start first must not create a second group.
+                group.witness.learn(await self._logs.former_uuid(group.name))
+            else:
                 group.resume(kept, self._logs)
                 self._membership.resume_store(replica_store(group.me))
         for group in self._all():
@@ -318,11 +321,13 @@ class RaftHost:
 
     async def _end(self, group: GroupReplica, reason: str) -> None:
         """Stop the replica and remove its log. The caller holds `group.changing`."""
-        replica = group.replica
+        replica, is_born = group.replica, not group.is_unborn
         group.end(reason)
         if replica is not None:
             await replica.wait_written()
         if self._logs is not None:
+            if is_born:
+                await self._logs.keep_uuid(group.name)
             await self._logs.forget(group.name)
 
     async def forget(self, group: GroupReplica) -> None:

@@ -33,6 +33,8 @@ from cache.storage.base import GroupState, Storage, Write
 T = TypeVar("T")
 
 NAMESPACE: Final = "raft.logs"
+FORMER: Final = "raft.former"
+"""Namespace of the uuids of groups whose logs were here."""
 FORMAT: Final = 1
 """Version of the stored format. A later version is rejected."""
 
@@ -122,6 +124,18 @@ class StoredLogs:
         which = msgspec.msgpack.encode((FORMAT, log_id, uuid))
         await self._persist(group, whole, [store.Put(NAMESPACE, group.encode(), which)])
         self._known.add(group)
+
+    async def keep_uuid(self, group: GroupId) -> None:
+        """Record the uuid of a log that is about to be removed, unless damage has made it unreadable."""
+        with suppress(CorruptStorageError):
+            if (kept := await self._storage.get(NAMESPACE, group.encode())) is not None:
+                await self._commit(store.Put(FORMER, group.encode(), _read_kept(kept, group)[1]))
+
+    async def former_uuid(self, group: GroupId) -> bytes:
+        """Return the uuid that `keep_uuid` recorded; empty if there is none."""
+        with suppress(CorruptStorageError):
+            return await self._storage.get(FORMER, group.encode()) or b""
+        return b""
 
     async def forget(self, group: GroupId) -> None:
         """Remove the log of a group, damaged or not; returns when that is durable."""

@@ -461,3 +461,20 @@ async def test_a_member_that_leaves_gives_its_session_back(cluster: TestCluster)
 
     assert cluster.now() - begun < ALONE.session_ttl / 2
     assert [session] == lost
+
+
+@pytest.mark.slow
+@consensus_test("simulated", size=3, data_dir="kept")
+async def test_members_that_lost_their_logs_create_no_second_group(cluster: TestCluster) -> None:
+    for _ in range(10):
+        await cluster.member(0).run(lambda node: node.consistent.counter("c").add(1))
+    await cluster.sleep(1)
+    for index in range(3):
+        cluster.rot(index, "entry 7")
+    for _ in range(2):
+        for step in (cluster.kill, cluster.restart):
+            for index in range(3):
+                await step(index)
+
+        with pytest.raises(NoQuorumError):
+            await cluster.member(0).run(lambda node: node.consistent.counter("c").add(1))
