@@ -48,8 +48,10 @@ class Lives:
             os.close(file)
 
     def dead(self) -> list[int]:
-        """Return the sessions whose files no process has locked."""
-        found = [(path, self._pattern.fullmatch(path.name)) for path in self._folder.iterdir()]
+        """Return the sessions whose files no process has locked; none if the folder was removed."""
+        found = [
+            (path, self._pattern.fullmatch(path.name)) for path in self._folder.glob(f"*{SUFFIX}")
+        ]
         return sorted(int(match[1]) for path, match in found if match and _is_free(path))
 
     def bury(self, session: int) -> None:

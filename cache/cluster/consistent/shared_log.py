@@ -257,7 +257,10 @@ class SharedLog:
     def has_name(self) -> bool:
         """Return whether other processes can still open the file that is open here."""
         assert self._file is not None
-        return os.fstat(self._file).st_nlink > 0
+        try:
+            return os.path.samestat(os.fstat(self._file), self.path(self.number).stat())
+        except FileNotFoundError:
+            return False
 
     def room(self) -> int:
         """Return the bytes that are free on the disk."""

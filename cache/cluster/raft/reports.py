@@ -29,6 +29,7 @@ def why_not(host: RaftHost, name: str) -> str:
     if group.is_lost and host.has_disk:
         text += (
             "; a majority of its logs is lost, or stopped by their disks (raft.halted): "
+            "start all members that stopped later than this one, or "
             "repair the disks and restart those members with their data_dir"
         )
     elif group.is_lost:

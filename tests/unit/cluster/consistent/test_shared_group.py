@@ -496,3 +496,19 @@ def test_a_large_state_survives_the_removal_of_its_folder(
         assert f".{number + 1}" == machine.file.suffix
 
     play(tmp_path, scene)
+
+
+@pytest.mark.parametrize("is_renamed", [False, True])
+def test_a_lone_process_restores_its_folder(tmp_path: Path, is_renamed: bool) -> None:
+    async def scene(machine: Machine) -> None:
+        await machine.process().counter("c").add(10)
+        if is_renamed:
+            machine.folder.rename(tmp_path / "moved")
+            await machine.process().counter("c").get()  # It creates another file of the same name.
+        else:
+            shutil.rmtree(machine.folder)
+        await pause(10)
+
+        assert 10 == await machine.process().counter("c").get()
+
+    play(tmp_path, scene)
