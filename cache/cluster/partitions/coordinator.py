@@ -59,6 +59,8 @@ class Coordinator:
         self._struck: dict[tuple[int, MemberId], None] = {}
         self._released: dict[int, MemberId] = {}
         self._renewed: dict[int, None] = {}
+        self._stuck_owners: dict[int, MemberId] = {}
+        """Per partition: an owner that cannot reach its successor. If it leaves, a backup takes over first."""
         self._stand_ins: dict[int, MemberId] = {}
         """Per partition: a temporary backup, while the owner cannot reach the planned one."""
         self._unreachable: dict[int, Counter[MemberId]] = {}
@@ -144,8 +146,11 @@ class Coordinator:
             self._struck[partition, replica] = None
             self._reported[partition] = None
             self._caught_up.pop((partition, replica), None)
-            is_joining = replica in self.table.rows[partition].joining
-            if is_joining and self._stand_ins.get(partition, replica) == replica:
+            row = self.table.rows[partition]
+            if replica not in row.joining:
+                continue
+            self._stuck_owners[partition] = row.replicas[0]
+            if self._stand_ins.get(partition, replica) == replica:
                 self._choose_stand_in(partition, replica)
 
     def _choose_stand_in(self, partition: int, unreachable: MemberId) -> None:
@@ -272,6 +277,11 @@ class Coordinator:
             replicas = partial[:1] or list(target)
         if self._merged:  # After a fork, backups may have diverged and must catch up again.
             del replicas[1:]
+        is_stuck = len(replicas) > 1 and self._stuck_owners.get(partition) == replicas[0]
+        if is_stuck and live[replicas[0]].leaving:
+            target = (*replicas[1:], replicas[0])
+        else:
+            self._stuck_owners.pop(partition, None)
         missing = tuple(member for member in target if member not in replicas)
         missing += self._stand_in(partition, replicas, missing, live)
         if target and not missing:
@@ -279,6 +289,7 @@ class Coordinator:
             if owner in (target[0], self._released.get(partition)) or owner != serving:
                 spare = [member for member in replicas if member not in target]
                 replicas = [*target, *spare[: self._replica_count - len(target)]]
+                missing = tuple(one for one in self._targets[partition] if one not in replicas)
             else:
                 releasing = owner
         if not replicas:
@@ -297,7 +308,9 @@ class Coordinator:
     ) -> tuple[MemberId, ...]:
         """Return the temporary backup that is to join; discard one that is no longer needed."""
         member = self._stand_ins.get(partition)
-        is_short = bool(missing) and len(replicas) < self._replica_count
+        is_short = (
+            bool(missing) and sum(not live[one].leaving for one in replicas) < self._replica_count
+        )
         if is_short and member in live and member not in (*replicas, *missing):
             return (member,)
         self._stand_ins.pop(partition, None)

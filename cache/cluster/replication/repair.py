@@ -165,13 +165,11 @@ class Repair:
             self._bringing_up.pop(holder, None)
 
     async def _request_stand_ins(self, holder: MemberId, joining: Sequence[Ownership]) -> None:
-        """Report the partitions that lack a replica because this member has no link to `holder`."""
+        """Report the partitions that cannot be copied because this member has no link to `holder`."""
         address = self._replication.address_of(holder)
-        short = [
-            one.partition for one in joining if len(one.row.replicas) < self._config.replica_count
-        ]
-        if short and address is not None and not self._rpc.is_connected(address):
-            await self._replication.partitions.report_unreachable(holder, short)
+        if address is not None and not self._rpc.is_connected(address):
+            partitions = [one.partition for one in joining]
+            await self._replication.partitions.report_unreachable(holder, partitions)
 
     def _joining(self, holder: MemberId) -> list[Ownership]:
         """Return the owned partitions that `holder` is joining, those with the fewest replicas first."""

@@ -197,3 +197,22 @@ async def test_temporary_backups_go_to_a_third_host(cluster: TestCluster) -> Non
     hosts = {member.id: member.host for member in node.members()}
     assert {2} == {len({hosts[one] for one in row.replicas}) for row in node.partition_table().rows}
     cluster.heal()
+
+
+@pytest.mark.slow
+@pytest.mark.sim
+@pytest.mark.parametrize(("replica_count", "leavers"), [(2, (0, 1)), (1, (1,))])
+def test_a_leave_goes_round_a_broken_link(replica_count: int, leavers: tuple[int, ...]) -> None:
+    async def scene(cluster: TestCluster) -> None:
+        items = dict.fromkeys(range(100), "new")
+        cluster.set_cuts([(1, 2), (2, 1)])
+        await cluster.member(0).map("users").set_many(dict.fromkeys(items, "old"))
+        await cluster.sleep(30)
+        await cluster.member(0).map("users").set_many(items)
+
+        await asyncio.gather(*map(cluster.remove_member, leavers))
+
+        cluster.heal()
+        assert items == await cluster.member(2).map("users").get_many(list(items))
+
+    run_cluster(scene, size=3, partition_count=16, replica_count=replica_count)
