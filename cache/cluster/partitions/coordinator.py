@@ -60,7 +60,7 @@ class Coordinator:
         self._released: dict[int, MemberId] = {}
         self._renewed: dict[int, None] = {}
         self._stuck_owners: dict[int, MemberId] = {}
-        """Per partition: an owner that cannot reach its successor. If it leaves, a backup takes over first."""
+        """Per partition: an owner that cannot reach its successor. If it leaves, a backup takes over."""
         self._stand_ins: dict[int, MemberId] = {}
         """Per partition: a temporary backup, while the owner cannot reach the planned one."""
         self._unreachable: dict[int, Counter[MemberId]] = {}
@@ -155,10 +155,8 @@ class Coordinator:
 
     def _choose_stand_in(self, partition: int, unreachable: MemberId) -> None:
         """Choose a temporary backup: on a third host, else on an unreachable one, else beside the owner."""
-        row, failures = (
-            self.table.rows[partition],
-            self._unreachable.setdefault(partition, Counter()),
-        )
+        row = self.table.rows[partition]
+        failures = self._unreachable.setdefault(partition, Counter())
         failures[unreachable] += 1
         used = [one.host for one in self._candidates if one.host and one.id in row.replicas]
         cut = [one.host for one in self._candidates if one.host and failures[one.id]]
