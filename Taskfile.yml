@@ -63,7 +63,7 @@ tasks:
       - task: test-faults
       - task: test-servers
       - task: mutants
-        vars: {SHARE: 20}
+        vars: {SHARE: 3}
 
   test-unit:
     desc: Unit tests and the examples of the documentation; arguments after -- go to pytest
@@ -121,7 +121,7 @@ tasks:
     cmds: ["{{.PYTHON}} -m tests.simulations.reloads {{.CLI_ARGS}}"]
 
   mutants:
-    desc: Remove one safeguard at a time and check that a test fails (SHARE=20 - every 20th only, as in CI)
+    desc: Remove one safeguard at a time and check that a test fails (SHARE=3 - every third only, as in CI)
     cmds: ['{{.PYTHON}} -m tests.mutations.run --jobs {{.JOBS}} --share {{.SHARE | default "1"}} {{.CLI_ARGS}}']
 
   chaos:

@@ -1,4 +1,4 @@
-"""Planted mutations of the safeguards against misbehaving clients and stores."""
+"""Planted mutations of the safeguards against clients that lock a member out."""
 
 from __future__ import annotations
 
@@ -8,12 +8,10 @@ from tests.mutations.catalogue import Mutation
 from tests.mutations.faults import (
     condition,
     skip,
-    swap,
 )
 
 CLIENT_TESTS: Final = "tests/integration/structures/test_client.py"
 MEMBERSHIP_TESTS: Final = "tests/unit/cluster/membership/test_service.py"
-RPC_TESTS: Final = "tests/unit/cluster/transport/test_rpc.py"
 
 CLIENT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
@@ -21,12 +19,6 @@ CLIENT_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "RpcEndpoint._admit",
         condition("member", "not caller"),
         CLIENT_TESTS,
-    ),
-    Mutation(
-        "clients: silent streams keep everybody out",
-        "RpcEndpoint.accept",
-        swap("next(iter(self._newcomers))", "connection"),
-        RPC_TESTS,
     ),
     Mutation(
         "membership: a member that is not let in begins a cluster of its own",

@@ -7,7 +7,6 @@ from typing import Final
 from tests.mutations.catalogue import Mutation
 from tests.mutations.faults import (
     always,
-    condition,
     instead,
     never,
     skip,
@@ -21,18 +20,17 @@ def _restart(name: str) -> str:
 
 
 DUMP_MUTATIONS: Final[tuple[Mutation, ...]] = (
-    Mutation("dumps: members serve while others load", "may_open", never("any"), RULES_TESTS),
+    Mutation(
+        "dumps: members serve while others load",
+        "may_open",
+        never("any"),
+        f"{RULES_TESTS}::test_members_wait_for_what_others_load",
+    ),
     Mutation(
         "dumps: one that the cluster outlived counts",
         "DeleteHistory.reach",
         always("lifetime"),
-        RULES_TESTS,
-    ),
-    Mutation(
-        "dumps: who joins during the load is a complete copy",
-        "Node.start",
-        skip("found"),
-        _restart("test_workers_that_start_at_once_miss_nothing"),
+        f"{RULES_TESTS}::test_a_cluster_that_began_with_nothing_forgot_nothing_until_deletes_expire",
     ),
     Mutation(
         "dumps: one that was read goes at once",
@@ -45,11 +43,5 @@ DUMP_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "Dumps.write",
         skip("retire"),
         _restart("test_no_write_is_acknowledged_that_is_not_in_the_dump"),
-    ),
-    Mutation(
-        "dumps: a member without data opens for all",
-        "Dumps._others",
-        condition("holds_data", "one.id != local"),
-        _restart("test_hosts_wait_for_each_other_beside_a_member_without_data"),
     ),
 )

@@ -80,19 +80,8 @@ def instead(words: str, code: str, *, at: Position = ONLY) -> Fault:
     return Fault(_mentioning(words, _statements), lambda _: ast.parse(code).body, at)
 
 
-def swap(old: str, new: str, *, at: Position = ONLY) -> Fault:
-    """Replace the expression `old`. This is the last resort, because it quotes code."""
-
-    def find(tree: ast.AST) -> list[ast.AST]:
-        wanted = _expression(old)
-        alike = (node for node in _walk(tree) if type(node) is type(wanted))
-        return [node for node in alike if ast.unparse(node) == ast.unparse(wanted)]
-
-    return Fault(find, lambda _: _expression(new), at)
-
-
 def in_string(old: str, new: str, *, at: Position = ONLY) -> Fault:
-    """Replace a part of a string, such as a Lua script or an SQL statement."""
+    """Replace a part of a string, such as an SQL statement."""
 
     def find(tree: ast.AST) -> list[ast.AST]:
         constants = (node for node in _walk(tree) if isinstance(node, ast.Constant))

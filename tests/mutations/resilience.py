@@ -5,7 +5,13 @@ from __future__ import annotations
 from typing import Final
 
 from tests.mutations.catalogue import Mutation
-from tests.mutations.faults import assign, before, drop, never, returns
+from tests.mutations.faults import (
+    assign,
+    before,
+    drop,
+    never,
+    returns,
+)
 
 CLUSTER: Final = "tests/integration/cluster"
 

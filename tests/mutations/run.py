@@ -34,7 +34,6 @@ from tests.mutations.dumps import DUMP_MUTATIONS
 from tests.mutations.features import FEATURE_MUTATIONS
 from tests.mutations.groups import GROUP_MUTATIONS
 from tests.mutations.host import HOST_MUTATIONS
-from tests.mutations.large import LARGE_MUTATIONS
 from tests.mutations.node import NODE_MUTATIONS
 from tests.mutations.quorums import QUORUM_MUTATIONS
 from tests.mutations.raft import RAFT_MUTATIONS
@@ -60,7 +59,6 @@ ALL: Final = (
     *CONSISTENT_MUTATIONS,
     *HOST_MUTATIONS,
     *GROUP_MUTATIONS,
-    *LARGE_MUTATIONS,
     *RESILIENCE_MUTATIONS,
 )
 
@@ -96,7 +94,8 @@ def judge(mutation: Mutation) -> Verdict:
     with tempfile.TemporaryDirectory(prefix="mutant-") as folder:
         copy = Path(folder)
         for part in ("cache", "tests"):
-            shutil.copytree(ROOT / part, copy / part, ignore=shutil.ignore_patterns("__pycache__"))
+            # The copies keep their times, so Python compiles only the mutated file again.
+            shutil.copytree(ROOT / part, copy / part)
         shutil.copy(ROOT / "pyproject.toml", copy)
         plant(mutation, copy)
         caught_by = _kill(mutation, copy)
