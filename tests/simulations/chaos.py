@@ -19,9 +19,10 @@ from random import Random
 from typing import Final, Literal
 
 from cache.testing.cluster import TestCluster
-from cache.testing.history import GET, History, Operation, Outcome
+from cache.testing.history import Operation, Outcome
 from cache.testing.running import run_cluster
 from cache.testing.worlds.lan import why_unavailable
+from tests.simulations.campaign.history import GET, History
 from tests.simulations.campaign.load import Load
 from tests.simulations.campaign.nemesis import Nemesis
 from tests.simulations.campaign.run import EQUAL_BOUND, compare_copies

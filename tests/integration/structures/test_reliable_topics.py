@@ -15,9 +15,9 @@ from cache.cluster.topics.messages import AppendMessage
 from cache.cluster.topics.stored import map_of
 from cache.errors import CacheError, ClosedError, ConfigError
 from cache.testing import TestCluster, cluster_test, run_cluster
-from cache.testing.history import Span
 from tests.integration.inside import node_of, run_on
 from tests.integration.listening import Listener, listen
+from tests.simulations.campaign.history import Span
 
 TOPIC = "orders"
 SEGMENT_DIGITS = 24

@@ -9,7 +9,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from cache.testing.history import DELETE, History, Operation, Outcome, Span
+from cache.testing.history import Operation, Outcome
+from tests.simulations.campaign.history import DELETE, History, Span
 
 STAMP_RESOLUTION: Final = 0.002
 """Seconds within which timestamps do not order two writes on different sides of a split."""

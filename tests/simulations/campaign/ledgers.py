@@ -16,9 +16,10 @@ from typing import Any, Final
 from cache.cluster.node import Node
 from cache.cluster.owner.processors import MutableEntry
 from cache.testing.cluster import TestCluster
-from cache.testing.history import History, Outcome
+from cache.testing.history import Outcome
 from cache.testing.members import MemberHandle
 from tests.simulations.campaign.clients import place_of
+from tests.simulations.campaign.history import History
 from tests.simulations.campaign.load import MAP, outcome_of
 
 APPENDERS: Final = 3

@@ -10,11 +10,12 @@ from typing import Any, Final
 
 from cache.errors import CacheError, RejectedError
 from cache.testing.cluster import TestCluster
-from cache.testing.history import DELETE, GET, INCR, SET, History, Operation, Outcome
+from cache.testing.history import Operation, Outcome
 from cache.testing.members import ClientHandle, MapHandle, MemberHandle
 from cache.testing.sim.world import ProcessKilledError
 from tests.simulations.campaign.checkers import check_history
 from tests.simulations.campaign.clients import place_of
+from tests.simulations.campaign.history import DELETE, GET, INCR, SET, History
 
 MAP: Final = "load"
 WRITERS: Final = 3

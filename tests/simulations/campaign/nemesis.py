@@ -16,10 +16,10 @@ from typing import Any, Final
 from cache.cluster.agreed_time import TOLERANCE
 from cache.errors import CacheError
 from cache.testing.cluster import UNFINISHED, TestCluster
-from cache.testing.history import History, Span, Wipe
 from cache.testing.members import MemberHandle
 from cache.testing.sim.world import ProcessKilledError
 from tests.simulations.campaign.clients import Clients
+from tests.simulations.campaign.history import History, Span, Wipe
 from tests.simulations.campaign.schedule import DIVIDING, Fault, Schedule
 
 ROUND_TRIP_MAX: Final = 1.0

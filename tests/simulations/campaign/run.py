@@ -24,13 +24,13 @@ from typing import Any, Final
 
 from cache.errors import CacheError
 from cache.testing.cluster import TestCluster
-from cache.testing.history import History
 from cache.testing.running import run_cluster
 from tests.simulations.campaign.checkers import check_digests
 from tests.simulations.campaign.clients import Clients
 from tests.simulations.campaign.features import CROWDS, NAMES, PIPELINES, Features, draw_features
 from tests.simulations.campaign.groups.run import run_groups, settings_of
 from tests.simulations.campaign.groups.schedule import CONSISTENT, draw_groups
+from tests.simulations.campaign.history import History
 from tests.simulations.campaign.ledgers import SETUP, Ledgers
 from tests.simulations.campaign.load import Load
 from tests.simulations.campaign.nemesis import Nemesis

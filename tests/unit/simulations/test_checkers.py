@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from cache.testing.history import DELETE, GET, INCR, SET, History, Operation, Outcome, Span, Wipe
+from cache.testing.history import Operation, Outcome
 from tests.simulations.campaign.checkers import (
     check_counters,
     check_digests,
@@ -16,6 +16,7 @@ from tests.simulations.campaign.checkers import (
     check_ownership,
     check_reads,
 )
+from tests.simulations.campaign.history import DELETE, GET, INCR, SET, History, Span, Wipe
 
 OK, FAIL, UNKNOWN = Outcome.OK, Outcome.FAIL, Outcome.UNKNOWN
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from cache.testing.history import SET, History, Operation, Outcome, Span
+from cache.testing.history import Operation, Outcome
 from tests.simulations.campaign.features import NAMES, draw_features
 from tests.simulations.campaign.features.behind import check_brought, check_receipts, check_rows
 from tests.simulations.campaign.features.crowds import Call, check_added, check_counter
@@ -36,6 +36,7 @@ from tests.simulations.campaign.features.topics import (
     check_one_order,
     check_reader,
 )
+from tests.simulations.campaign.history import SET, History, Span
 
 OK, FAIL, UNKNOWN = Outcome.OK, Outcome.FAIL, Outcome.UNKNOWN
 

@@ -523,7 +523,8 @@ def test_the_command_line_has_an_exit_code_for_each_verdict(
 
 RECORDING: Final = """
 import sys
-from cache.testing.history import Outcome, Recorder
+from cache.testing.history import Outcome
+from cache.testing.history import Recorder
 
 client, path, value = sys.argv[1:]
 with open(path, "w") as file:

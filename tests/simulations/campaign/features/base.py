@@ -10,8 +10,8 @@ from random import Random
 from typing import Final
 
 from cache.testing.cluster import TestCluster
-from cache.testing.history import History
 from cache.testing.members import MemberHandle
+from tests.simulations.campaign.history import History
 
 Act = Callable[[Random], Awaitable[None]]
 """One complete action of a client."""

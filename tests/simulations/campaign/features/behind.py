@@ -23,12 +23,13 @@ from cache.cluster.config import StoreConfig
 from cache.errors import CacheError
 from cache.keys import Key
 from cache.testing.cluster import TestCluster
-from cache.testing.history import DELETE, GET, SET, History, Operation, Outcome
+from cache.testing.history import Operation, Outcome
 from cache.testing.sim.world import ProcessKilledError
 from cache.testing.store import RecordingStore
 from tests.simulations.campaign.checkers import check_reads
 from tests.simulations.campaign.clients import place_of
 from tests.simulations.campaign.features.base import Act, Feature, Violations, tally
+from tests.simulations.campaign.history import DELETE, GET, SET, History
 from tests.simulations.campaign.load import outcome_of
 
 MAP: Final = "behind"

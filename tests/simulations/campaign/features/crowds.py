@@ -18,11 +18,12 @@ from typing import Any, Final
 from cache.cluster.node import Node
 from cache.errors import CacheError
 from cache.testing.cluster import TestCluster
-from cache.testing.history import History, Outcome
+from cache.testing.history import Outcome
 from cache.testing.members import MemberHandle
 from cache.testing.sim.world import ProcessKilledError
 from tests.simulations.campaign.clients import place_of
 from tests.simulations.campaign.features.base import Act, Feature, Violations, tally
+from tests.simulations.campaign.history import History
 from tests.simulations.campaign.load import outcome_of
 from tests.simulations.campaign.schedule import Fault
 

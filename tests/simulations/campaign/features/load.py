@@ -13,7 +13,6 @@ from random import Random
 from typing import Any, Final
 
 from cache.testing.cluster import TestCluster
-from cache.testing.history import History
 from cache.testing.members import MemberHandle
 from tests.simulations.campaign.features.base import Feature
 from tests.simulations.campaign.features.behind import MAP as BEHIND_MAP
@@ -23,6 +22,7 @@ from tests.simulations.campaign.features.events import Events
 from tests.simulations.campaign.features.locks import Locks
 from tests.simulations.campaign.features.pipelines import Pipelines, draw_limits
 from tests.simulations.campaign.features.topics import Topics
+from tests.simulations.campaign.history import History
 from tests.simulations.campaign.schedule import Fault
 
 NAMES: Final = ("locks", "topics", "events", "behind")

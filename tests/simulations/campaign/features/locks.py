@@ -23,11 +23,12 @@ from cache.cluster.locks.caller import DistributedLock, LockToken
 from cache.cluster.node import Node
 from cache.errors import CacheError, RejectedError
 from cache.testing.cluster import TestCluster
-from cache.testing.history import History, Outcome
+from cache.testing.history import Outcome
 from cache.testing.members import MemberHandle
 from cache.testing.sim.world import ProcessKilledError
 from tests.simulations.campaign.clients import place_of
 from tests.simulations.campaign.features.base import Act, Feature, Violations, Wiped, tally
+from tests.simulations.campaign.history import History
 
 MAP: Final = "locks"
 KEYS: Final = tuple(f"lock-{number}" for number in range(4))

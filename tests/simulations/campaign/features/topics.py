@@ -26,10 +26,11 @@ from cache.cluster.topics.caller import ReliableTopic
 from cache.cluster.topics.stored import partition_for
 from cache.errors import CacheError
 from cache.testing.cluster import TestCluster
-from cache.testing.history import History, Outcome
+from cache.testing.history import Outcome
 from cache.testing.members import MemberHandle
 from cache.testing.sim.world import ProcessKilledError
 from tests.simulations.campaign.features.base import Act, Feature, Violations, Wiped, tally
+from tests.simulations.campaign.history import History
 from tests.simulations.campaign.load import outcome_of
 
 ROOMY: Final = "topic-roomy"

@@ -17,12 +17,13 @@ from typing import Any, Final
 from cache.cluster.node import Node
 from cache.errors import CacheError, RejectedError
 from cache.testing.cluster import TestCluster
-from cache.testing.history import History, Operation, Outcome, Recorder
+from cache.testing.history import Operation, Outcome, Recorder
 from cache.testing.linearizability import Verdict, check
 from cache.testing.members import MemberHandle
 from cache.testing.models import CasMap, Counter, Log, Model, Register
 from cache.testing.sim.world import ProcessKilledError
 from tests.simulations.campaign.groups.locks import LockCallers
+from tests.simulations.campaign.history import History
 
 CLIENTS: Final = 4
 OPERATION_TIMEOUT: Final = 2.0

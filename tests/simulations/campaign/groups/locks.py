@@ -19,9 +19,10 @@ from cache.cluster.locks.caller import LockToken
 from cache.cluster.node import Node
 from cache.errors import CacheError, RejectedError
 from cache.testing.cluster import TestCluster
-from cache.testing.history import History, Outcome
+from cache.testing.history import Outcome
 from cache.testing.members import MemberHandle
 from cache.testing.sim.world import ProcessKilledError
+from tests.simulations.campaign.history import History
 
 LOCKS: Final = ("lock", "election")
 SEMAPHORE: Final = "semaphore"
