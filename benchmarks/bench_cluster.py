@@ -62,15 +62,15 @@ class Load:
         """Alternate reads and writes, through each member in turn."""
         clock = SystemClock()
         for number in range(sys.maxsize):
-            client = self.nodes[number % len(self.nodes)].client
+            member = self.nodes[number % len(self.nodes)].member
             key = f"user:{number * 7919 % self.key_count}"
             started_at = clock.monotonic()
             try:
                 if number % 2:
-                    await client.call(MAP, "set", key=key, value=VALUE)
+                    await member.call(MAP, "set", key=key, value=VALUE)
                     self.writes += 1
                 else:
-                    value = await client.call(MAP, "get", key=key)
+                    value = await member.call(MAP, "get", key=key)
                     self.reads += 1
                     if value != VALUE:
                         self.failures.append(f"{key} reads {value!r}")
@@ -124,7 +124,7 @@ class Bench:
             numbers = range(start, min(start + BATCH, self.key_count))
             items = {f"user:{number}": VALUE for number in numbers}
             node = self.cluster.nodes[start // BATCH % 3]
-            await node.client.call(MAP, "set_many", items=items)
+            await node.member.call(MAP, "set_many", items=items)
         self.note("fill: all keys written on two copies", self.clock.monotonic() - started_at)
 
     async def join(self) -> None:
@@ -169,7 +169,7 @@ class Bench:
         leaver = next(node for node in self.cluster.nodes if node.id == coordinator)
         staying = [node for node in self.cluster.nodes if node is not leaver]
         async with self.load(staying, "drain"):
-            receipt = await leaver.client.drain()
+            receipt = await leaver.member.drain()
         self.note("drain: handed over", receipt["seconds"])
         await self.cluster.forget(leaver, "drained")
         if not receipt["complete"]:
@@ -177,10 +177,10 @@ class Bench:
 
     async def count_lost(self) -> int:
         """Read every key; return how many are missing or wrong."""
-        client, lost = self.cluster.nodes[0].client, 0
+        member, lost = self.cluster.nodes[0].member, 0
         for start in range(0, self.key_count, BATCH):
             keys = [f"user:{n}" for n in range(start, min(start + BATCH, self.key_count))]
-            found = await client.call(MAP, "get_many", keys=keys)
+            found = await member.call(MAP, "get_many", keys=keys)
             lost += sum(found.get(key) != VALUE for key in keys)
         return lost
 

@@ -13,7 +13,7 @@ import click
 from cache.cli.outcome import NO_CONNECTION, fail
 
 if TYPE_CHECKING:
-    from cache.member_client import MemberClient
+    from cache.cluster.client.member import RemoteMember
 
 DEFAULT_AT: Final = "127.0.0.1:7400"
 
@@ -32,22 +32,22 @@ class Target:
     """Paths by field of `TlsConfig`."""
 
     @asynccontextmanager
-    async def connect(self) -> AsyncIterator[MemberClient]:
+    async def connect(self) -> AsyncIterator[RemoteMember]:
         """Connect to the member, or exit with an error message."""
+        from cache.cluster.client.client import member_at
         from cache.cluster.config import TlsConfig
         from cache.errors import IndeterminateError, JoinRefusedError, UnavailableError
-        from cache.member_client import MemberClient
 
         options: dict[str, Any] = {"timeout": self.timeout}  # Any: arguments of the client
         if self.tls is not None:
             options["tls"] = TlsConfig(
                 certificate=self.tls["certificate"], key=self.tls["key"], ca=self.tls["ca"]
             )
-        async with MemberClient(
+        async with member_at(
             self.at, cluster_name=self.cluster_name, secret=self.secret, **options
         ) as client:
             try:
-                await client.connect()
+                await client.inspect("status")
             except (UnavailableError, IndeterminateError, JoinRefusedError) as error:
                 reason = str(error).removeprefix(f"{self.at}: ")
                 fail(f"cannot connect to {self.at}: {reason}", NO_CONNECTION)

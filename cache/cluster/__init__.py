@@ -1,6 +1,7 @@
 """The clustered part: an embedded node and the structures it shares with other members."""
 
 from cache.cluster.client.client import ClientStats, ClusterClient
+from cache.cluster.client.member import RemoteMember
 from cache.cluster.cluster_events import (
     ClusterEvent,
     ClusterEvents,
@@ -119,6 +120,7 @@ __all__ = [
     "ReliableMessage",
     "ReliableSubscription",
     "ReliableTopic",
+    "RemoteMember",
     "Row",
     "Siblings",
     "SplitMerged",

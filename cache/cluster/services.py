@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from cache.clock import Clock
 from cache.cluster.agreed_time import AgreedClock
+from cache.cluster.client.gateway import Gateway
 from cache.cluster.cluster_events import ClusterEventSource
 from cache.cluster.config import ClusterConfig
 from cache.cluster.consensus import ConsensusService
@@ -24,7 +25,6 @@ from cache.cluster.leaving import Leaving
 from cache.cluster.loads.owner import LoadService
 from cache.cluster.locks.owner import LockService
 from cache.cluster.loop_guard import LoopGuard
-from cache.cluster.maps.gateway import Gateway
 from cache.cluster.maps.map import DistributedMap
 from cache.cluster.maps.messages import ClearEntries, InvalidateTags
 from cache.cluster.maps.open_maps import OpenMaps

@@ -34,7 +34,7 @@ async def read_everything(
         wrong = 0
         with view.progress(f"read through {node.name}", len(records)) as advance:
             for batch in batches(list(records)):
-                values = await node.client.call(MAP, "get_many", keys=list(batch))
+                values = await node.member.call(MAP, "get_many", keys=list(batch))
                 lost = [key for key in batch if values.get(key) != records[key]]
                 summary.lost.update(dict.fromkeys(lost))
                 summary.reads += len(batch)
@@ -63,7 +63,7 @@ async def count_copies(
     holders = dict.fromkeys((encode_key(key) for key in records), 0)
     unknown = 0
     for node in cluster.nodes:
-        by_partition = await node.client.inspect(f"keys:{MAP}")
+        by_partition = await node.member.inspect(f"keys:{MAP}")
         for keys in by_partition.values():
             for key in keys:
                 if key in holders:
@@ -103,7 +103,7 @@ class Reader:
     async def _read(self, node: DemoNode, key: str, record: Record) -> None:
         started_at = self._clock.monotonic()
         try:
-            value = await node.client.call(MAP, "get", key=key)
+            value = await node.member.call(MAP, "get", key=key)
         except CacheError:
             self.failed += 1
         else:

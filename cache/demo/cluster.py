@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from cache.clock import Clock
+from cache.cluster.client.client import ClusterClient
 from cache.demo.processes import NodeProcess, ProcessGroup
 from cache.demo.view import NodeRow, View
 from cache.errors import CacheError
-from cache.member_client import MemberClient
 
 POLL_INTERVAL: Final = 0.02
 """Seconds between polls, which is the resolution of every measured time."""
@@ -60,9 +60,10 @@ class NodeReport:
 class DemoNode:
     """A node process and the client that talks to it."""
 
-    def __init__(self, process: NodeProcess, client: MemberClient) -> None:
+    def __init__(self, process: NodeProcess, client: ClusterClient) -> None:
         self.process = process
         self.client = client
+        self.member = client.member(process.address)
         self.name = process.name
         self.id = process.id
 
@@ -84,7 +85,9 @@ class DemoCluster:
     async def start_node(self, name: str) -> DemoNode:
         """Start a node that joins the running nodes."""
         process = await self._processes.start(name, [node.process.address for node in self.nodes])
-        client = MemberClient(process.address, cluster_name=self._cluster_name, secret=self._secret)
+        client = ClusterClient(
+            [process.address], cluster_name=self._cluster_name, secret=self._secret
+        )
         node = DemoNode(process, client)
         self.nodes.append(node)
         return node
@@ -103,9 +106,9 @@ class DemoCluster:
         return reports
 
     async def _look_at(self, node: DemoNode) -> NodeReport:
-        status = await node.client.inspect("status")
-        members = await node.client.inspect("members")
-        table = await node.client.inspect("table")
+        status = await node.member.inspect("status")
+        members = await node.member.inspect("members")
+        table = await node.member.inspect("table")
         return NodeReport(node.name, self.clock.monotonic(), status, members, table["rows"])
 
     async def until(self, what: str, check: Callable[[Sequence[NodeReport]], bool]) -> float:

@@ -70,7 +70,7 @@ async def write(demo: Demo) -> None:
         for number, batch in enumerate(batches(keys)):
             node = demo.cluster.nodes[number % len(demo.cluster.nodes)]
             items = {key: demo.records[key] for key in batch}
-            await node.client.call(MAP, "set_many", items=items)
+            await node.member.call(MAP, "set_many", items=items)
             advance(len(batch))
     seconds = demo.now() - started_at
     demo.view.say(
@@ -191,7 +191,7 @@ async def drain(demo: Demo) -> None:
     coordinator = reports[0].status["coordinator"]
     leaver = next(node for node in demo.cluster.nodes if node.id == coordinator)
     demo.view.step(f"5. {leaver.name}, the coordinator, leaves gracefully")
-    receipt = await leaver.client.drain()
+    receipt = await leaver.member.drain()
     receipt_at = demo.now()
     demo.view.say(
         f"drain result: complete={receipt['complete']}, {receipt['partitions']} partitions and "

@@ -51,7 +51,7 @@ GROUP: dict[str, Any] = {
 
 
 class FakeClient:
-    """Stands in for `MemberClient`; the results are set by the test."""
+    """Stands in for `RemoteMember`; the results are set by the test."""
 
     opened: list[dict[str, Any]]  # Any: constructor arguments
     calls: list[tuple[str, str, dict[str, Any]]]  # Any: arguments of map methods
@@ -65,9 +65,6 @@ class FakeClient:
 
     async def __aexit__(self, *_: object) -> None:
         pass
-
-    async def connect(self) -> Any:  # Any: as results
-        return self._answer("connect")
 
     async def call(self, map_name: str, method: str, **arguments: object) -> Any:  # Any: as results
         self.calls.append((map_name, method, arguments))
@@ -93,7 +90,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> type[FakeClient]:
         calls: list[tuple[str, str, dict[str, Any]]] = []  # noqa: RUF012
         results: dict[str, Any] = {}  # noqa: RUF012
 
-    monkeypatch.setattr("cache.member_client.MemberClient", Fake)
+    monkeypatch.setattr("cache.cluster.client.client.member_at", Fake)
     for name in ("CACHE_AT", "CACHE_SECRET"):
         monkeypatch.delenv(name, raising=False)
     return Fake
@@ -222,7 +219,7 @@ def test_a_member_that_cannot_be_reached_exits_with_3(
     fake: type[FakeClient], error: CacheError
 ) -> None:
     """Refused by the system or by the member: there is no connection."""
-    fake.results["connect"] = error
+    fake.results["status"] = error
 
     result = run("get", "k", "--at", "10.0.0.1:7400")
 

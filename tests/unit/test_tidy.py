@@ -31,7 +31,6 @@ USE_THE_CLUSTER: Final = tuple(
         "cli",
         "cluster",
         "demo",
-        "member_client",
         "opening",
         "sync",
         "testing",

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import cached_property
 from types import TracebackType
 from typing import Any, Final, NoReturn, Self
 
+from cache.cluster.client.member import CALL_TIMEOUT, RemoteMember
 from cache.cluster.client.site import ClientSite
 from cache.cluster.config import ClusterConfig
+from cache.cluster.config.checks import check_address
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.environment import Environment
@@ -131,17 +135,20 @@ class ClusterClient:
             raise
         self._state = "open"
 
-    async def _build(self) -> None:
-        clock, seed = self._environment.clock, self._environment.seed
-        self._rpc = RpcEndpoint(
+    @cached_property
+    def _rpc(self) -> RpcEndpoint:
+        return RpcEndpoint(
             transport=self._transport,
             config=self.config,
             member=None,
-            clock=clock,
-            rng=seed("rpc"),
+            clock=self._environment.clock,
+            rng=self._environment.seed("rpc"),
             metrics=self._metrics,
             scope=self._scope,
         )
+
+    async def _build(self) -> None:
+        clock, seed = self._environment.clock, self._environment.seed
         self._rpc.guard = self._guard
         self._site = ClientSite(
             finder=self._finder,
@@ -185,7 +192,7 @@ class ClusterClient:
             await self._maps.close()
         await self._finder.withdraw()
         await self._scope.close()
-        if hasattr(self, "_rpc"):
+        if "_rpc" in vars(self):
             await self._rpc.close()
         await self._transport.close()
         self._closed.set()
@@ -219,6 +226,17 @@ class ClusterClient:
         self._require_open()
         return self._maps.open(name, ttl=ttl, serializer=serializer, near_cache=near_cache)
 
+    def member(self, address: str, *, timeout: float = CALL_TIMEOUT) -> RemoteMember:
+        """Return the member at `host:port`, to inspect it, drain it or run map methods on it.
+
+        Each request may take `timeout` seconds. A client needs no `start` for this, unless it has a
+        `discovery`, which may provide the secret.
+        """
+        check_address("address", address, port_required=True)
+        if self._state != "new" or self.config.discovery is not None:
+            self._require_open()
+        return RemoteMember(self._rpc, Address(address), timeout)
+
     def stats(self) -> ClientStats:
         """Return a snapshot of the client's table version and metrics."""
         self._require_open()
@@ -234,6 +252,18 @@ class ClusterClient:
             self._guard.check()
         if self._state != "open":
             raise ClosedError(f"{self!r}: start it (or create a new one)")
+
+
+@asynccontextmanager
+async def member_at(
+    address: str, *, timeout: float = CALL_TIMEOUT, **settings: Any
+) -> AsyncIterator[RemoteMember]:  # Any: see `ClusterClient`
+    """Yield one member, through a client that contacts no other."""
+    client = ClusterClient([address], **settings)
+    try:
+        yield client.member(address, timeout=timeout)
+    finally:
+        await client.close()
 
 
 def client_config(seeds: Sequence[str], settings: Mapping[str, Any]) -> ClusterConfig:

@@ -13,14 +13,15 @@ import subprocess
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Final
 
+from cache.cluster.client.client import ClusterClient
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address, MemberId
+from cache.cluster.system import system_environment
 from cache.cluster.transport.base import Transport
-from cache.member_client import MemberClient
 from cache.testing.worlds.base import UnsupportedFaultError
 from cache.testing.worlds.machine import RealMachine
 
@@ -39,7 +40,7 @@ class ProcessBackend:
         self.log = log
         self.id = MemberId("")
         self.address = Address("")
-        self._client: MemberClient | None = None
+        self._client: ClusterClient | None = None
 
     async def connect(self, config: ClusterConfig, transport: Transport | None) -> None:
         """Wait for the ready line and open the client, over `transport` if there is one.
@@ -51,12 +52,16 @@ class ProcessBackend:
         assert line, f"the member's process ended early:\n{self.log_tail()}"
         ready = json.loads(line)
         self.id, self.address = MemberId(ready["id"]), Address(ready["address"])
-        self._client = MemberClient(
-            self.address,
+        environment = system_environment()
+        if transport is not None:
+            environment = replace(environment, transport=lambda _: transport)
+        self._client = ClusterClient(
+            [self.address],
             cluster_name=config.cluster_name,
             secret=config.secret,
-            transport=transport,
+            environment=environment,
         )
+        self._member = self._client.member(self.address)
 
     async def _read_line(self) -> bytes:
         assert self.process.stdout is not None, "started with a pipe"
@@ -66,23 +71,17 @@ class ProcessBackend:
         """Return the end of what the process logged."""
         return self.log.read_bytes()[-LOG_TAIL_BYTES:].decode(errors="replace")
 
-    @property
-    def client(self) -> MemberClient:
-        """The client of this member."""
-        assert self._client is not None, "connected at start"
-        return self._client
-
     async def call(self, map_name: str, method: str, arguments: Mapping[str, Any]) -> Any:
         """Call a map method on the member."""
-        return await self.client.call(map_name, method, **arguments)
+        return await self._member.call(map_name, method, **arguments)
 
     async def inspect(self, what: str) -> Any:
         """Query the member's state; see `Node.inspect`."""
-        return await self.client.inspect(what)
+        return await self._member.inspect(what)
 
     async def drain(self) -> Mapping[str, Any]:
         """Let the member leave gracefully, and return its drain result."""
-        return await self.client.drain()
+        return await self._member.drain()
 
     async def close(self) -> None:
         """Kill the process if it still runs, at once, and wait for its end."""

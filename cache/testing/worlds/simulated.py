@@ -9,8 +9,8 @@ from dataclasses import asdict, fields
 from typing import Any, TypeVar
 
 from cache.cluster.client.client import ClusterClient
+from cache.cluster.client.gateway import call_method
 from cache.cluster.config import ClusterConfig
-from cache.cluster.maps.gateway import call_method
 from cache.cluster.node import Node
 from cache.storage.records import describe
 from cache.testing.members import LoopClient

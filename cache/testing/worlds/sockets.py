@@ -6,8 +6,8 @@ from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import asdict
 from typing import Any, TypeVar
 
+from cache.cluster.client.gateway import call_method
 from cache.cluster.config import ClusterConfig
-from cache.cluster.maps.gateway import call_method
 from cache.cluster.node import Node
 from cache.testing.worlds.base import UnsupportedFaultError
 from cache.testing.worlds.machine import RealMachine

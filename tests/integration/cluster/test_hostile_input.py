@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 import pytest
 
+from cache.cluster.client.client import member_at
 from cache.cluster.client.messages import Call
 from cache.cluster.config import ClusterConfig, LimitsConfig
 from cache.cluster.ids import Address, parse_address
@@ -41,7 +42,6 @@ from cache.cluster.wire.packets import (
     Ping,
 )
 from cache.cluster.wire.registry import Request
-from cache.member_client import MemberClient
 from tests.fuzz.mutate import packet_key, packet_mac
 from tests.unit.cluster.transport.support import RawPeer, connect_raw, eventually
 
@@ -300,6 +300,8 @@ async def test_columns_of_different_lengths_are_a_broken_protocol(
         Call("m", "get", b"\x81\xa3key" + b"\x91" * 5000 + b"\x01"),  # deep nesting
         Call("m", "get", b"\x81\xa3key\xdd\xff\xff\xff\xff"),  # 2^32 - 1 elements
         Call("m", "get", b"\xc1"),
+        Call("m", "get", b"\x81\x90\x01"),  # a list as a name
+        Call("m", "get", b"\x81\x01\x01"),  # a number as a name
         Call("m", "__class__", b"\x80"),
         Call("m" * 1000, "get", b"\x81\xa3key\x01"),
         Get("m", -1, b"k", backup=False),
@@ -367,7 +369,7 @@ async def test_a_crowd_that_says_nothing_is_closed_while_a_client_is_served(node
     """Silence and slow bytes end with limits.handshake_timeout, and cost others nothing."""
     loop, crowd, size = asyncio.get_running_loop(), Crowd(), _crowd_size()
     served = 0
-    async with MemberClient(node.address, secret=SECRET, timeout=5.0) as client:
+    async with member_at(node.address, secret=SECRET, timeout=5.0) as client:
         await client.call("users", "set", key="before", value=1)
 
         await crowd.gather(node.address, size)

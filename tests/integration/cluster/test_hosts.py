@@ -20,8 +20,8 @@ import pytest
 
 import cache
 from cache.cluster import Node, Siblings, siblings_config
+from cache.cluster.client.client import member_at
 from cache.cluster.ids import PROCESS_TAG
-from cache.member_client import MemberClient
 from cache.testing import TestCluster, cluster_test
 from cache.testing.worlds.lan import Lan, why_unavailable
 from tests.integration.cluster.test_siblings import Worker, all_do, workers
@@ -197,7 +197,7 @@ async def test_a_host_whose_own_member_was_drained_gets_another_one(folder: Path
     async with lone_worker(folder, free_port("127.0.0.1")) as node:
         [before] = [one for one in node.members() if not one.holds_data]
 
-        async with MemberClient(before.address, secret=SECRET) as operator:
+        async with member_at(before.address, secret=SECRET) as operator:
             await operator.drain(timeout=20)
 
         async def is_back() -> bool:

@@ -17,12 +17,12 @@ from click.testing import CliRunner
 
 from cache.cli.commands import cli
 from cache.cluster import ClusterConfig, Node
+from cache.cluster.client.client import ClusterClient, member_at
 from cache.cluster.config import TlsConfig
 from cache.cluster.ids import MemberId, parse_address
 from cache.cluster.membership.messages import MemberRecord
 from cache.cluster.wire.packets import MemberUpdate, Packet, PacketCodec
 from cache.errors import CacheError, ConfigError, JoinRefusedError, UnavailableError
-from cache.member_client import MemberClient
 from cache.testing import TestCluster, cluster_test
 from cache.testing.worlds.sockets import SocketsWorld
 
@@ -85,7 +85,7 @@ async def test_members_with_certificates_form_a_cluster_and_serve(issue: Issue) 
         for member in cluster.members:
             assert await member.map("users").get_many(list(KEYS)) == KEYS
             assert (await member.inspect("stats")).get("tls.refused", 0) == 0
-        async with MemberClient(cluster.member(2).address, tls=issue()) as client:
+        async with member_at(cluster.member(2).address, tls=issue()) as client:
             assert await client.call("users", "get", key="key-7") == 7
 
 
@@ -93,9 +93,9 @@ async def test_strangers_to_the_authority_are_refused_and_counted(issue: Issue) 
     """Neither a client without TLS nor one with another certificate authority gets a response."""
     async with Node(ClusterConfig.local(tls=issue())) as node:
         for number, tls in enumerate((None, issue(trustme.CA())), start=1):
-            async with MemberClient(node.address, tls=tls) as client:
+            async with member_at(node.address, tls=tls) as client:
                 with pytest.raises(UnavailableError):
-                    await client.connect()
+                    await client.inspect("status")
 
             assert node.stats().readings["tls.refused"] == number
         assert node.stats().readings["rpc.inbound_connections"] == 0
@@ -131,7 +131,7 @@ async def test_bad_file_ends_the_start_naming_the_field(issue: Issue) -> None:
     with pytest.raises(ConfigError, match=r"^tls\.ca='/nowhere/ca\.pem': cannot be read"):
         await Node(ClusterConfig.local(tls=bad)).start()
     with pytest.raises(ConfigError, match=r"^tls\.ca="):
-        MemberClient("127.0.0.1:1", tls=bad)
+        ClusterClient(["127.0.0.1:1"], tls=bad)
 
 
 def test_command_line_speaks_tls(issue: Issue) -> None:
@@ -230,9 +230,9 @@ async def test_secrets_rotate_under_load_without_a_failed_operation(
             readings = await member.inspect("stats")
             assert readings.get("packets.dropped.bad_mac", 0) == 0
             assert readings["rpc.refused_handshakes"] == 0
-        async with MemberClient(cluster.member(0).address, secret=OLD, tls=config.tls) as outdated:
+        async with member_at(cluster.member(0).address, secret=OLD, tls=config.tls) as outdated:
             with pytest.raises(JoinRefusedError, match="secret differs"):
-                await outdated.connect()
+                await outdated.inspect("status")
 
 
 @cluster_test("simulated", "sockets", "processes", size=3, secret=(NEW, OLD), partition_count=64)

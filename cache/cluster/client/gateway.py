@@ -1,8 +1,4 @@
-"""Handles requests from outside the cluster.
-
-A `ClusterClient` fetches the partition table. A `MemberClient` inspects or drains this member, or runs map
-methods on it.
-"""
+"""The member's side of `ClusterClient`: sends the partition table, and serves `RemoteMember`."""
 
 from __future__ import annotations
 
@@ -10,8 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Final
 
-import msgpack
-
+from cache.cluster.client.member import pack, unpack
 from cache.cluster.client.messages import (
     Call,
     Called,
@@ -67,7 +62,7 @@ Drainer = Callable[[], Awaitable[Mapping[str, Any]]]  # Any: MessagePack values
 
 
 class Gateway:
-    """Handles the requests of `ClusterClient` and `MemberClient` that are addressed to this member."""
+    """Handles the requests of `ClusterClient` that are addressed to this member."""
 
     def __init__(
         self,
@@ -135,7 +130,9 @@ class Gateway:
     async def _on_call(self, message: Call, peer: Peer) -> Reply:
         if message.method not in METHODS:
             raise RemoteProtocolError(f"no map method {message.method!r}; there are {METHODS}")
-        arguments = _unpack(message.arguments)
+        arguments = unpack(message.arguments)
+        if not isinstance(arguments, dict):
+            raise RemoteProtocolError("arguments must be a map of names")
         try:
             if message.method == "set_many":
                 arguments["items"] = dict(arguments.get("items", ()))
@@ -146,15 +143,13 @@ class Gateway:
             raise  # Some are a TypeError or ValueError as well.
         except (TypeError, ValueError) as error:
             raise RemoteProtocolError(f"{message.method}: {error}") from error
-        if message.method == "get_many":
-            result = list(result.items())
-        return Called(result=_pack(result))
+        return Called(result=pack(result))
 
     def _on_inspect(self, message: Inspect, peer: Peer) -> Reply:
-        return Inspected(result=_pack(self._inspect(message.what)))
+        return Inspected(result=pack(self._inspect(message.what)))
 
     async def _on_drain(self, message: Drain, peer: Peer) -> Reply:
-        return Inspected(result=_pack(await self._drain()))
+        return Inspected(result=pack(await self._drain()))
 
 
 async def call_method(
@@ -167,18 +162,3 @@ async def call_method(
     named = {name: value for name, value in arguments.items() if name != "positional"}
     called = getattr(entries, method)(*arguments.get("positional", ()), **named)
     return [one async for one in called] if isinstance(called, AsyncIterator) else await called
-
-
-def _pack(value: object) -> bytes:
-    packed: bytes = msgpack.packb(value, use_bin_type=True)
-    return packed
-
-
-def _unpack(arguments: bytes) -> dict[str, Any]:  # Any: MessagePack values
-    try:
-        unpacked = msgpack.unpackb(arguments, raw=False, strict_map_key=False)
-    except (ValueError, msgpack.exceptions.UnpackException) as error:
-        raise RemoteProtocolError(f"arguments are not MessagePack: {error}") from error
-    if not isinstance(unpacked, dict) or not all(isinstance(name, str) for name in unpacked):
-        raise RemoteProtocolError("arguments must be a map of names")
-    return unpacked

@@ -1,4 +1,4 @@
-"""`cache.member_client`: a client of one member, against an endpoint that answers like one."""
+"""`RemoteMember`: requests to one member, against an endpoint that answers like one."""
 
 from __future__ import annotations
 
@@ -11,6 +11,9 @@ import msgpack
 import pytest
 
 from cache.clock import SystemClock
+from cache.cluster import Node
+from cache.cluster.client.client import ClusterClient, member_at
+from cache.cluster.client.member import RemoteMember
 from cache.cluster.client.messages import Call, Called, Drain, Inspect, Inspected
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address, MemberId
@@ -19,6 +22,7 @@ from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.transport.sockets import SocketTransport
 from cache.cluster.wire.registry import Reply
 from cache.errors import (
+    ClosedError,
     CodecError,
     ConfigError,
     JoinRefusedError,
@@ -26,7 +30,6 @@ from cache.errors import (
     RemoteProtocolError,
     UnavailableError,
 )
-from cache.member_client import MemberClient
 from cache.metrics import Metrics
 
 SECRET = "a shared secret"
@@ -88,13 +91,13 @@ async def member() -> AsyncIterator[FakeMember]:
 
 
 @pytest.fixture
-async def client(member: FakeMember) -> AsyncIterator[MemberClient]:
-    async with MemberClient(member.address, secret=SECRET) as client:
+async def client(member: FakeMember) -> AsyncIterator[RemoteMember]:
+    async with member_at(member.address, secret=SECRET) as client:
         yield client
 
 
 async def test_call_carries_map_method_and_arguments(
-    member: FakeMember, client: MemberClient
+    member: FakeMember, client: RemoteMember
 ) -> None:
     """A call runs at the member as if made there; an argument left out is not sent."""
     member.result = {"langs": 3}
@@ -105,20 +108,20 @@ async def test_call_carries_map_method_and_arguments(
     assert member.calls == [("users", "get", {"key": "ada"})]
 
 
-async def test_batches_travel_as_pairs_so_that_keys_keep_their_types(
-    member: FakeMember, client: MemberClient
+async def test_the_keys_of_batches_keep_their_types(
+    member: FakeMember, client: RemoteMember
 ) -> None:
-    """Keys are text, bytes or numbers; a MessagePack map would do, JSON-like readers would not."""
-    member.result = [["a", 1], [b"a", 2], [7, 3]]
+    """Keys are text, bytes or numbers."""
+    member.result = {"a": 1, b"a": 2, 7: 3}
 
     await client.call("m", "set_many", items={"a": 1, b"a": 2, 7: 3})
     found = await client.call("m", "get_many", keys=["a", b"a", 7])
 
-    assert member.calls[0][2] == {"items": [["a", 1], [b"a", 2], [7, 3]]}
+    assert member.calls[0][2] == {"items": {"a": 1, b"a": 2, 7: 3}}
     assert found == {"a": 1, b"a": 2, 7: 3}
 
 
-async def test_time_to_live_may_be_a_timedelta(member: FakeMember, client: MemberClient) -> None:
+async def test_time_to_live_may_be_a_timedelta(member: FakeMember, client: RemoteMember) -> None:
     """The client accepts the same types as the map."""
     await client.call("m", "touch", key="k", ttl=timedelta(minutes=1))
 
@@ -126,7 +129,7 @@ async def test_time_to_live_may_be_a_timedelta(member: FakeMember, client: Membe
 
 
 async def test_an_error_at_the_member_is_raised_here(
-    member: FakeMember, client: MemberClient
+    member: FakeMember, client: RemoteMember
 ) -> None:
     """The caller's question, was it applied, is answered by the same exception everywhere."""
     member.error = NoQuorumError("1 of 2 members in view")
@@ -136,7 +139,7 @@ async def test_an_error_at_the_member_is_raised_here(
 
 
 async def test_a_value_that_is_not_messagepack_is_refused_before_sending(
-    member: FakeMember, client: MemberClient
+    member: FakeMember, client: RemoteMember
 ) -> None:
     """`CodecError` names the type; nothing was sent."""
     with pytest.raises(CodecError, match="object"):
@@ -145,15 +148,15 @@ async def test_a_value_that_is_not_messagepack_is_refused_before_sending(
     assert member.calls == []
 
 
-async def test_inspection_and_receipt_are_unpacked(client: MemberClient) -> None:
+async def test_inspection_and_receipt_are_unpacked(client: RemoteMember) -> None:
     """Both come as MessagePack inside `Inspected`."""
     assert await client.inspect("table") == {"asked": "table"}
-    assert await client.connect() == {"asked": "status"}
+    assert await client.inspect("status") == {"asked": "status"}
     assert await client.drain() == {"complete": True}
 
 
 async def test_an_unexpected_kind_of_answer_is_the_peers_fault(
-    member: FakeMember, client: MemberClient
+    member: FakeMember, client: RemoteMember
 ) -> None:
     """`RemoteProtocolError`: the peer broke a rule."""
     member.error = RuntimeError("makes the fake answer with Called")
@@ -166,9 +169,9 @@ async def test_nobody_at_the_address_is_unavailable(member: FakeMember) -> None:
     """Not sent, so safe to retry elsewhere."""
     await member.close()
 
-    async with MemberClient(member.address, secret=SECRET) as client:
+    async with member_at(member.address, secret=SECRET) as client:
         with pytest.raises(UnavailableError, match=r"127\.0\.0\.1"):
-            await client.connect()
+            await client.inspect("status")
 
 
 @pytest.mark.parametrize(
@@ -183,12 +186,27 @@ async def test_a_stranger_is_refused_with_the_reason(
     member: FakeMember, cluster_name: str, secret: str | None, reason: str
 ) -> None:
     """Another cluster name or secret: refused on both sides, as for members."""
-    async with MemberClient(member.address, cluster_name=cluster_name, secret=secret) as client:
+    async with member_at(member.address, cluster_name=cluster_name, secret=secret) as client:
         with pytest.raises(JoinRefusedError, match=reason):
-            await client.connect()
+            await client.inspect("status")
 
 
 def test_a_bad_address_is_refused_at_construction() -> None:
     """`ConfigError`, before anything is opened."""
     with pytest.raises(ConfigError, match="nowhere"):
-        MemberClient("nowhere")
+        ClusterClient(["127.0.0.1:1"]).member("nowhere")
+
+
+async def test_one_client_calls_a_chosen_member_before_and_after_its_start() -> None:
+    """The member's handle shares the connections of the client, and ends with it."""
+    async with Node(ClusterConfig.local(partition_count=7)) as node:
+        client = ClusterClient([node.address])
+        chosen = client.member(node.address)
+        await chosen.call("m", "set_many", items={"a": 1, b"b": 2, 7: 3})
+
+        async with client:
+            assert 3 == await client.map("m").get(7)
+            assert {b"b": 2, 7: 3} == await chosen.call("m", "get_many", keys=[b"b", 7])
+
+        with pytest.raises(ClosedError):
+            await chosen.inspect("status")

@@ -1,0 +1,90 @@
+"""`RemoteMember`: a client's requests to one chosen member. `gateway.py` handles them there.
+
+The command line, the demo and the test cluster use it to see the cluster as that member does. They need to
+reach no other member.
+"""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any, Final
+
+import msgpack
+
+from cache.cluster.client.messages import Call, Called, Drain, Inspect, Inspected
+from cache.cluster.ids import Address
+from cache.cluster.transport.rpc import RpcEndpoint
+from cache.cluster.wire.registry import Request
+from cache.errors import CodecError, RemoteProtocolError
+
+CALL_TIMEOUT: Final = 10.0
+"""Seconds a call may take. This exceeds a member's default `operation_timeout`, so that its error arrives."""
+
+DRAIN_TIMEOUT: Final = 35.0
+"""Seconds to wait for a drain result. This exceeds a member's default `leave_timeout`."""
+
+
+class RemoteMember:
+    """One member, as a client calls it; get one from `ClusterClient.member`.
+
+    Methods raise the member's errors (`RejectedError`: not applied; `IndeterminateError`: may have been
+    applied). They raise `UnavailableError` if the member cannot be reached, and `JoinRefusedError` if the
+    cluster name, secret or protocol version differs.
+    """
+
+    def __init__(self, rpc: RpcEndpoint, address: Address, timeout: float) -> None:
+        self.address = address
+        self._rpc = rpc
+        self._timeout = timeout
+
+    def __repr__(self) -> str:
+        return f"<RemoteMember {self.address}>"
+
+    async def call(self, map_name: str, method: str, **arguments: object) -> Any:
+        """Run a method of `DistributedMap` on the member. Omitted arguments take the member's defaults."""
+        # Any: what the map's method returns.
+        return await self._ask(Call(map_name, method, pack(arguments)), Called, self._timeout)
+
+    async def inspect(self, what: str) -> Any:
+        """Return a report of the member about itself. `Node.inspect` lists the values of `what`."""
+        # Any: MessagePack values.
+        return await self._ask(Inspect(what), Inspected, self._timeout)
+
+    async def drain(self, *, timeout: float = DRAIN_TIMEOUT) -> dict[str, Any]:
+        """Make the member migrate its data and leave; return the drain result."""
+        # Any: the fields of `DrainReceipt`.
+        receipt: dict[str, Any] = await self._ask(Drain(), Inspected, timeout)
+        return receipt
+
+    async def _ask(
+        self, request: Request, expected: type[Called | Inspected], timeout: float
+    ) -> Any:
+        reply = await self._rpc.call(self.address, request, timeout=timeout)
+        if not isinstance(reply, expected):
+            raise RemoteProtocolError(
+                f"{self.address} answered {type(request).__name__} with {type(reply).__name__}"
+            )
+        return unpack(reply.result)
+
+
+def pack(value: object) -> bytes:
+    """Encode the arguments or the result of a request."""
+    try:
+        packed: bytes = msgpack.packb(value, use_bin_type=True, default=_convert)
+    except (TypeError, ValueError, OverflowError) as error:
+        raise CodecError(f"a value cannot be encoded as MessagePack: {error}") from error
+    return packed
+
+
+def _convert(value: object) -> object:
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    raise TypeError(f"{type(value).__name__} is not a MessagePack type")
+
+
+def unpack(packed: bytes) -> Any:  # Any: MessagePack values
+    """Decode the output of `pack`."""
+    try:
+        return msgpack.unpackb(packed, raw=False, strict_map_key=False)
+    except (TypeError, ValueError, msgpack.exceptions.UnpackException) as error:
+        raise RemoteProtocolError(f"the peer sent invalid MessagePack: {error}") from error
