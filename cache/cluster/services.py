@@ -35,18 +35,17 @@ from cache.cluster.near.caller import NearReader
 from cache.cluster.near.owner import NearOwner
 from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.processors import Processors
-from cache.cluster.owner.writes import Writes
 from cache.cluster.partitions.service import PartitionService
 from cache.cluster.queries.owner import QueryService
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.handover import Handover
 from cache.cluster.replication.holder import Holder
+from cache.cluster.replication.operations import OperationIds
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.sending import Sender
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.upkeep import Upkeep
 from cache.cluster.routing.router import Router
-from cache.cluster.routing.state import OperationIds
 from cache.cluster.scope import Scope
 from cache.cluster.stores.behind import WriteBehind
 from cache.cluster.stores.loading import Loading
@@ -238,20 +237,18 @@ def _structures(
     context: NodeContext, replication: ReplicationService, commits: Commits
 ) -> MapOwner:
     metrics, rng = context.metrics, context.environment.seed("journal")
-    writes = Writes(replication, commits)
-    loads = LoadService(replication, writes, metrics)
+    loads = LoadService(replication, commits, metrics)
     changes = ChangeFeed(replication)
     near = NearOwner(replication, changes, metrics, rng)
     events = EventOwner(replication, changes, metrics, rng)
-    stores = Stores(replication, writes, loads.leases, metrics)
-    through = WriteThrough(replication, stores, writes, loads.leases)
+    stores = Stores(replication, commits, loads.leases, metrics)
+    through = WriteThrough(replication, stores, commits, loads.leases)
     behind = WriteBehind(replication, commits, stores, rng, metrics)
-    removals = Removals(replication, writes, stores, loads.leases, events, through)
+    removals = Removals(replication, commits, stores, loads.leases, events, through)
     return MapOwner(
         replication=replication,
         commits=commits,
         processors=context.processors,
-        writes=writes,
         leases=loads.leases,
         changes=changes,
         near=near,
@@ -263,7 +260,7 @@ def _structures(
             InvalidateTags: removals.invalidate,
             **loads.handlers,
             **QueryService(replication, metrics).handlers,
-            **LockService(replication, writes, metrics).handlers,
+            **LockService(replication, commits, metrics).handlers,
             **near.handlers,
             **events.handlers,
         },

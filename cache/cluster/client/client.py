@@ -23,8 +23,8 @@ from cache.cluster.maps.map import DistributedMap
 from cache.cluster.maps.open_maps import OpenMaps
 from cache.cluster.near.caller import NearReader
 from cache.cluster.near.settings import NearCache
+from cache.cluster.replication.operations import OperationIds
 from cache.cluster.routing.router import Router
-from cache.cluster.routing.state import OperationIds
 from cache.cluster.scope import Scope
 from cache.cluster.system import system_environment
 from cache.cluster.transport.rpc import RpcEndpoint

@@ -23,7 +23,7 @@ from cache.cluster.loads.messages import (
 )
 from cache.cluster.owner.answers import Answer, Handler, after
 from cache.cluster.owner.long_poll import LongPoll
-from cache.cluster.owner.writes import Writes
+from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
@@ -39,10 +39,9 @@ WAIT_SECONDS: Final = 1.0
 class LoadService:
     """Grants leases on absent keys, and stores the loaded values."""
 
-    def __init__(self, replication: ReplicationService, writes: Writes, metrics: Metrics) -> None:
+    def __init__(self, replication: ReplicationService, commits: Commits, metrics: Metrics) -> None:
         self._replication = replication
-        self._commits = writes.commits
-        self._writes = writes
+        self._commits = commits
         self._clock = replication.clock
         self._given = metrics.counter("loads.leases")
         self._outdated = metrics.counter("loads.outdated")
@@ -119,7 +118,7 @@ class LoadService:
         return Done()
 
     def _store(self, message: EndLoad, key: LeaseKey, lease: Lease) -> Answer:
-        self._writes.check_size(message.key, message.value)
+        self._replication.check_size(message.key, message.value)
         ownership = self._replication.admit(message.partition)
         held = ownership.replica.entry(message.map, message.key)
         is_overtaken = held is not None and held.version != lease.version
@@ -127,7 +126,7 @@ class LoadService:
             self._outdated.add()
             self.leases.finish(key)
             return Done()
-        stamper = self._writes.stamper(message.map)
+        stamper = self._replication.stamper(message.map)
         has_store = message.map in self._replication.config.stores
         if has_store:  # A write that waits for the store on the other side of a split must win.
             entry = stamper.loaded(message.value, message.ttl, held)

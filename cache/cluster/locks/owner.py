@@ -38,8 +38,8 @@ from cache.cluster.locks.messages import (
 from cache.cluster.locks.queues import PLACE_SECONDS, LockKey, LockQueues, Waiter
 from cache.cluster.owner.answers import Answer, Handler
 from cache.cluster.owner.long_poll import LongPoll
-from cache.cluster.owner.writes import Writes
 from cache.cluster.partitions.table import Table
+from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Change, Ownership
@@ -73,10 +73,9 @@ _Verdict = Reply | asyncio.Future[Reply]
 class LockService:
     """Grants the locks of the keys that this member owns."""
 
-    def __init__(self, replication: ReplicationService, writes: Writes, metrics: Metrics) -> None:
+    def __init__(self, replication: ReplicationService, commits: Commits, metrics: Metrics) -> None:
         self._replication = replication
-        self._commits = writes.commits
-        self._writes = writes
+        self._commits = commits
         self._clock = replication.clock
         self._queues = LockQueues(replication.config.limits.lock_waiters_max)
         self._polls: dict[bytes, tuple[LongPoll, float]] = {}
@@ -108,7 +107,7 @@ class LockService:
     # -- requests ----------------------------------------------------------------------------
 
     def _on_acquire(self, message: AcquireLock, peer: Peer | None) -> Answer:
-        self._writes.check_size(message.key, b"")
+        self._replication.check_size(message.key, b"")
         ownership = self._replication.admit(message.partition)
         lock, now = _lock_of(message), self._clock.monotonic()
         if ownership.replica.operations.get(_number(message.attempt)) is not None:
@@ -144,7 +143,7 @@ class LockService:
         held = self._held(ownership, lock)
         if held is None or held.value != message.attempt:
             return LOST
-        entry = self._writes.stamper(lock[1]).live(message.attempt, now + _kept(message.lease))
+        entry = self._replication.stamper(lock[1]).live(message.attempt, now + _kept(message.lease))
 
         def verdict() -> _Verdict:
             after = self._held(ownership, lock)
@@ -163,7 +162,7 @@ class LockService:
             is_repeated = ownership.replica.operations.get(_number(message.attempt)) is not None
             return FREE if is_repeated else LOST
         done = OperationRecord(_number(message.attempt), lock[1], lock[2], b"")
-        tombstone = self._writes.stamper(lock[1]).tombstone()
+        tombstone = self._replication.stamper(lock[1]).tombstone()
         answer = self._commit(ownership, (lock[1], lock[2], tombstone), [done], lambda: FREE)
         self._advance(lock)
         return answer
@@ -180,7 +179,7 @@ class LockService:
     ) -> _Verdict:
         """Grant `attempt` a lock that is free, or that it holds already."""
         now = self._clock.monotonic()
-        given = self._writes.stamper(lock[1]).live(attempt, now + _kept(lease))
+        given = self._replication.stamper(lock[1]).live(attempt, now + _kept(lease))
 
         def verdict() -> _Verdict:
             held = ownership.replica.entry(lock[1], lock[2])

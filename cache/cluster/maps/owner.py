@@ -47,18 +47,11 @@ from cache.cluster.owner.answers import (
 )
 from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.committed import once_committed, read_committed
-from cache.cluster.owner.operations import (
-    Outcome,
-    Stamper,
-    modify,
-    pack_reply,
-    unpack_reply,
-)
+from cache.cluster.owner.operations import Outcome, modify, pack_reply, unpack_reply
 from cache.cluster.owner.processors import ExecutionError, MutableEntry, Processors
 from cache.cluster.owner.quorum import read_quorum
-from cache.cluster.owner.writes import Writes
 from cache.cluster.replication.commits import Commits
-from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.entries import Entry, Stamper, expiry_of
 from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.replica import PartitionReplica
@@ -101,7 +94,6 @@ class MapOwner:
         replication: ReplicationService,
         commits: Commits,
         processors: Processors,
-        writes: Writes,
         leases: Leases,
         changes: ChangeFeed,
         near: NearOwner,
@@ -114,7 +106,6 @@ class MapOwner:
         self._replication = replication
         self._commits = commits
         self._processors = processors
-        self._writes = writes
         self._leases = leases
         self._stores = stores
         self.changes, self.near = changes, near
@@ -249,7 +240,7 @@ class MapOwner:
     # -- writes ------------------------------------------------------------------------------
 
     def _on_set(self, message: Set, peer: Peer | None) -> Answer:
-        self._writes.check_size(message.key, message.value)
+        self._replication.check_size(message.key, message.value)
         name = message.map
         if name in self._stores.through:
             return self.through.write(message, self._decide_set, self._repeated)
@@ -262,7 +253,10 @@ class MapOwner:
             operation = 0  # The local caller gets the response at once and never retries.
         if name in self._stores.behind:
             return self._apply(message, ownership, self._decide_set(message, ownership))
-        replication, expires_at = self._replication, self._writes.expires_at(name, message.ttl)
+        replication, expires_at = (
+            self._replication,
+            expiry_of(message.ttl, self._replication.policies.of(name).ttl, self._now()),
+        )
         entry = Entry(message.value, replication.stamp(), replication.origin, expires_at)
         pending = self._commits.put(ownership, name, message.key, entry, operation)
         if self._leases:
@@ -270,7 +264,7 @@ class MapOwner:
         return Done() if pending is None else after(Done(), pending)
 
     def _decide_set(self, message: Set, _: Ownership) -> Decision:
-        stamper = self._writes.stamper(message.map)
+        stamper = self._replication.stamper(message.map)
         entry = stamper.live(message.value, stamper.expires_at(message.ttl))
         return entry, Done(), _records(message, None)
 
@@ -288,7 +282,7 @@ class MapOwner:
         return reply if pending is None else after(reply, pending)
 
     def _on_modify(self, message: Modify, peer: Peer | None) -> Answer:
-        self._writes.check_size(message.key, message.value)
+        self._replication.check_size(message.key, message.value)
         removes = message.name in (MODIFY_DELETE, MODIFY_POP)
         return self._once(message, partial(modify, message), outdates=removes)
 
@@ -342,7 +336,7 @@ class MapOwner:
         message: Modify | Execute,
         ownership: Ownership,
     ) -> Decision:
-        stamper = self._writes.stamper(message.map)
+        stamper = self._replication.stamper(message.map)
         entry, result = decide(ownership.replica, stamper)
         if self._leases and outdates:
             self._leases.outdate((message.partition, message.map, message.key))
@@ -357,10 +351,10 @@ class MapOwner:
             return self._set_many_through(message)
         if name in self._stores.behind:
             return settle_each([self._try(self._on_set, each) for each in _sets_of(message)])
-        self._writes.check_size(
+        self._replication.check_size(
             max(message.keys, key=len, default=b""), max(message.values, key=len, default=b"")
         )
-        expires_at = self._writes.expires_at(name, message.ttl)
+        expires_at = expiry_of(message.ttl, self._replication.policies.of(name).ttl, self._now())
         written = self._commits.put_each(
             name,
             message.partitions,
@@ -394,7 +388,7 @@ class MapOwner:
     async def _set_many_through(self, message: SetMany) -> Reply:
         requests = _sets_of(message)
         for request in requests:
-            self._writes.check_size(request.key, request.value)
+            self._replication.check_size(request.key, request.value)
         answers = await self.through.write_many(requests, self._decide_set, self._repeated)
         return await settle_each(answers)
 

@@ -17,7 +17,7 @@ from cache.cluster.hlc import is_before
 from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import ClearEntries, Counted, InvalidateTags
 from cache.cluster.owner.answers import outcomes
-from cache.cluster.owner.writes import Writes
+from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Change, Ownership
 from cache.cluster.replication.service import ReplicationService
@@ -56,15 +56,14 @@ class Removals:
     def __init__(
         self,
         replication: ReplicationService,
-        writes: Writes,
+        commits: Commits,
         stores: Stores,
         leases: Leases,
         events: EventOwner,
         through: WriteThrough,
     ) -> None:
         self._replication = replication
-        self._commits = writes.commits
-        self._writes = writes
+        self._commits = commits
         self._stores = stores
         self._leases = leases
         self._events = events
@@ -177,7 +176,7 @@ class Removals:
         confirmations: Confirmations,
     ) -> int:
         done, count, left, removed = removal
-        stamper = self._writes.stamper(message.map)
+        stamper = self._replication.stamper(message.map)
         gone: list[Change] = [(message.map, key, stamper.tombstone()) for key in left]
         if isinstance(message, ClearEntries):  # Invalidation does not delete from the store.
             gone = [change for one in gone for change in self._stores.changes(*one)]
@@ -217,7 +216,7 @@ class Removals:
                 and replica.version(name, key)[0] < stamp
             ]
             removal = self._begin(ownership, message, present, stamp)
-            stamper, done = self._writes.stamper(name), [removal.done]
+            stamper, done = self._replication.stamper(name), [removal.done]
             deletes = [
                 Decided(ownership, key, stamper.tombstone(), Done(), done) for key in removal.left
             ]

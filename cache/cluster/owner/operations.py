@@ -6,11 +6,8 @@ write-through. That makes them atomic.
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable
 from typing import Final
 
-from cache.cluster.hlc import loaded_above
 from cache.cluster.maps.messages import (
     MODIFY_ADD,
     MODIFY_DELETE,
@@ -23,10 +20,10 @@ from cache.cluster.maps.messages import (
     Modify,
     Value,
 )
-from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.entries import Entry, Stamper
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.wire.encoding import decode_reply, encode_message
-from cache.cluster.wire.messages import ENDLESS, NEVER, Done
+from cache.cluster.wire.messages import ENDLESS, Done
 from cache.cluster.wire.registry import Reply
 from cache.codec import decode_value, encode_value, with_tags_of
 from cache.durations import Default, parse_ttl
@@ -38,47 +35,6 @@ APPLIED: Final = b"\x01"
 
 Outcome = tuple[Entry | None, bytes | None]
 """(entry to store or None for no change, result)."""
-
-
-class Stamper:
-    """Creates the entries and tombstones of one operation, with their versions and expiry times."""
-
-    __slots__ = ("_origin", "_stamp", "_tombstone_lifetime", "default_ttl", "now")
-
-    def __init__(
-        self,
-        now: float,
-        stamp: Callable[[], int],
-        origin: int,
-        tombstone_lifetime: float,
-        default_ttl: float = math.inf,
-    ) -> None:
-        self.now = now
-        self.default_ttl = default_ttl
-        """Time to live, in seconds, of a write that specifies none."""
-        self._stamp = stamp
-        self._origin = origin
-        self._tombstone_lifetime = tombstone_lifetime
-
-    def live(self, value: bytes, expires_at: float) -> Entry:
-        """Return a new version of a key with this value."""
-        return Entry(value, self._stamp(), self._origin, expires_at)
-
-    def loaded(self, value: bytes, ttl: float, held: Entry | None) -> Entry:
-        """Return an entry for a value from the map's store. It replaces `held` but loses to other writes."""
-        version = None if held is None else held.version
-        hlc, origin = loaded_above(version, self._stamp(), self._origin)
-        return Entry(value, hlc, origin, self.expires_at(ttl))
-
-    def tombstone(self) -> Entry:
-        """Return a new version that marks a key as deleted."""
-        return Entry(None, self._stamp(), self._origin, self.now + self._tombstone_lifetime)
-
-    def expires_at(self, ttl: float) -> float:
-        """Return the instant at which an entry with `ttl` expires; `ttl` is in wire form."""
-        seconds = self.default_ttl if ttl == NEVER else ttl
-        # Entries that never expire share one float object, which saves memory.
-        return math.inf if seconds == math.inf else self.now + seconds
 
 
 def modify(message: Modify, replica: PartitionReplica, stamper: Stamper) -> Outcome:

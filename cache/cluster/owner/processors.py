@@ -13,9 +13,9 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from cache.cluster.owner.operations import Outcome, Stamper
+from cache.cluster.owner.operations import Outcome
 from cache.cluster.owner.remote_errors import pack_error
-from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.entries import Entry, Stamper
 from cache.codec import (
     check_value,
     decode_key,

@@ -13,6 +13,7 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
+from cache.cluster.hlc import loaded_above
 from cache.cluster.replication.messages import EntryRecord
 from cache.cluster.wire.messages import NEVER
 
@@ -64,6 +65,52 @@ ENTRY_BYTES: Final = 240
 """Memory of an entry besides key and value: struct, timestamp, object headers and dictionary slot.
 Measured by `benchmarks/bench_memory.py`.
 """
+
+
+class Stamper:
+    """Creates the entries and tombstones of one operation, with their versions and expiry times."""
+
+    __slots__ = ("_origin", "_stamp", "_tombstone_lifetime", "default_ttl", "now")
+
+    def __init__(
+        self,
+        now: float,
+        stamp: Callable[[], int],
+        origin: int,
+        tombstone_lifetime: float,
+        default_ttl: float = math.inf,
+    ) -> None:
+        self.now = now
+        self.default_ttl = default_ttl
+        """Time to live, in seconds, of a write that specifies none."""
+        self._stamp = stamp
+        self._origin = origin
+        self._tombstone_lifetime = tombstone_lifetime
+
+    def live(self, value: bytes, expires_at: float) -> Entry:
+        """Return a new version of a key with this value."""
+        return Entry(value, self._stamp(), self._origin, expires_at)
+
+    def loaded(self, value: bytes, ttl: float, held: Entry | None) -> Entry:
+        """Return an entry for a value from the map's store. It replaces `held` but loses to other writes."""
+        version = None if held is None else held.version
+        hlc, origin = loaded_above(version, self._stamp(), self._origin)
+        return Entry(value, hlc, origin, self.expires_at(ttl))
+
+    def tombstone(self) -> Entry:
+        """Return a new version that marks a key as deleted."""
+        return Entry(None, self._stamp(), self._origin, self.now + self._tombstone_lifetime)
+
+    def expires_at(self, ttl: float) -> float:
+        """Return the instant at which an entry with `ttl` expires; `ttl` is in wire form."""
+        return expiry_of(ttl, self.default_ttl, self.now)
+
+
+def expiry_of(ttl: float, default_ttl: float, now: float) -> float:
+    """Return the instant at which an entry written `now` expires; `ttl` is in wire form."""
+    seconds = default_ttl if ttl == NEVER else ttl
+    # Entries that never expire share one float object, which saves memory.
+    return math.inf if seconds == math.inf else now + seconds
 
 
 def remaining(expires_at: float, now: float) -> float:

@@ -3,9 +3,10 @@
 A caller that gets no response retries with the key's current owner. That owner finds the record and does not
 run the operation again. The effect keeps its original position in the order of writes.
 
-Callers number their operations. Each request says which ones are *over*, meaning that they will not be
-retried (`Callers`). Their records are discarded, so memory follows the number of operations in flight. The
-last records of an inactive caller stay for at most two generations. A generation is longer than any call.
+Callers number their operations (`OperationIds`). Each request says which ones are *over*, meaning that they
+will not be retried (`Callers`). Their records are discarded, so memory follows the number of operations in
+flight. The last records of an inactive caller stay for at most two generations. A generation is longer than
+any call.
 
 Source: Lee et al., "Implementing Linearizability at Large Scale and Low Latency" (RIFL), SOSP 2015.
 """
@@ -13,6 +14,7 @@ Source: Lee et al., "Implementing Linearizability at Large Scale and Low Latency
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from random import Random
 from typing import Final, Protocol
 
 import msgspec
@@ -40,6 +42,53 @@ DROPPED: Final = b"\x01"
 
 Completed = bytes | OperationRecord
 """The key of a plain write, or the result of another operation."""
+
+LOWEST_INTERVAL: Final = 64
+"""Only one in this many unbatched sets carries `OperationIds.lowest`, because sets leave no results."""
+
+
+class OperationIds:
+    """Issues the operation ids of one process, and tracks the operations in progress.
+
+    All attempts of an operation share its id, so that owners recognise a retry. Requests also carry `lowest`,
+    so that owners can discard the results of finished operations.
+    """
+
+    __slots__ = ("_lowest", "_token", "last", "under_way")
+
+    def __init__(self, rng: Random) -> None:
+        self.last = rng.getrandbits(62) + 1
+        """The most recently issued id."""
+        self._lowest = self.last
+        self._token = rng.getrandbits(62) + 1
+        self.under_way: dict[int, None] = {}
+        """The first id of each operation or batch in progress, in order."""
+
+    def begin(self, count: int = 1) -> int:
+        """Issue `count` consecutive ids and return the first. They are in progress until `end`."""
+        first = self.last + 1
+        self.last += count
+        self.under_way[first] = None
+        return first
+
+    def end(self, first: int) -> None:
+        """Mark the ids starting at `first` as finished. They must not be retried afterwards."""
+        del self.under_way[first]
+
+    def lowest(self) -> int:
+        """Return an id below which no operation will be retried.
+
+        The result may lag in proportion to the operations in progress, because updating it has a cost.
+        """
+        under_way = self.under_way
+        if self.last - self._lowest >= 2 * len(under_way):
+            self._lowest = next(iter(under_way), self.last)
+        return self._lowest
+
+    def token(self) -> bytes:
+        """Return a unique token for a lease or a held lock, which outlasts one operation."""
+        self._token += 1
+        return self._token.to_bytes(8, "big")
 
 
 class Callers:

@@ -19,7 +19,7 @@ from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.partitions.service import PartitionService
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.budget import MemoryBudget
-from cache.cluster.replication.entries import Entry, from_record
+from cache.cluster.replication.entries import Entry, Stamper, from_record
 from cache.cluster.replication.messages import EntryRecord, OperationRecord
 from cache.cluster.replication.operations import DROPPED, SPAN_BITS, Callers, Unsorted
 from cache.cluster.replication.owned import Validity
@@ -39,6 +39,7 @@ from cache.errors import (
     NoQuorumError,
     NotOwnerError,
     OverloadedError,
+    RemoteProtocolError,
     UnavailableError,
 )
 from cache.metrics import Metrics
@@ -140,6 +141,11 @@ class ReplicationService:
         """Return a version timestamp later than any that this member has seen."""
         return self.hlc.stamp(self.clock.wall())
 
+    def stamper(self, map_name: str) -> Stamper:
+        """Return the `Stamper` for one operation on a map."""
+        lifetime, ttl = self.config.tombstone_lifetime, self.policies.of(map_name).ttl
+        return Stamper(self.clock.monotonic(), self.stamp, self.origin, lifetime, ttl)
+
     @property
     def has_lower_quorum(self) -> bool:
         """Whether the write quorum allows acknowledging a write that a backup lacks."""
@@ -232,6 +238,14 @@ class ReplicationService:
             self.check_write_quorum(ownership)
         self.check_capacity()
         return ownership
+
+    def check_size(self, key: bytes, value: bytes) -> None:
+        """Raise `RemoteProtocolError` if the key or value is too large. Correct callers check this first."""
+        limits = self.config.limits
+        if len(key) > limits.key_bytes_max or len(value) > limits.value_bytes_max:
+            raise RemoteProtocolError(
+                f"key of {len(key)} bytes or value of {len(value)} bytes is over the limits"
+            )
 
     def check_capacity(self) -> None:
         """Raise `OverloadedError` when too much memory is held or too many writes are unconfirmed."""

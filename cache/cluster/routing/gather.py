@@ -17,9 +17,9 @@ from weakref import WeakKeyDictionary
 
 from cache.cluster.ids import Address
 from cache.cluster.maps.messages import Get, GetMany, Many, Outcomes, Set, SetMany, Value
+from cache.cluster.replication.operations import LOWEST_INTERVAL, OperationIds
 from cache.cluster.replication.usage import MAPS_MAX
 from cache.cluster.routing.routes import Route
-from cache.cluster.routing.state import LOWEST_INTERVAL, OperationIds
 from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.messages import Failure

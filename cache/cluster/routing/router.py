@@ -22,12 +22,12 @@ from cache.cluster.maps.messages import Get, Set, Value
 from cache.cluster.near.messages import GetNear
 from cache.cluster.owner.answers import Answer, confirmed, outcome
 from cache.cluster.partitions.table import Table
+from cache.cluster.replication.operations import LOWEST_INTERVAL, OperationIds
 from cache.cluster.routing.forwarding import Detours
 from cache.cluster.routing.gather import Reading, Reads, Sets
 from cache.cluster.routing.outcomes import gave_up
 from cache.cluster.routing.routes import Route, routes_of
 from cache.cluster.routing.site import Site, TableSource
-from cache.cluster.routing.state import LOWEST_INTERVAL, OperationIds
 from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply

@@ -25,7 +25,7 @@ from cache.cluster.loads.leases import Lease, LeaseKey, Leases
 from cache.cluster.loads.messages import LOAD_BUSY, LOAD_PRESENT
 from cache.cluster.maps.messages import Execute, Modify
 from cache.cluster.owner.operations import wire_ttl
-from cache.cluster.owner.writes import Writes
+from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.ownership import Change, Ownership
 from cache.cluster.replication.service import ReplicationService
@@ -171,11 +171,10 @@ class Stores:
     """The stores of a member. Orders the loads and writes of each key."""
 
     def __init__(
-        self, replication: ReplicationService, writes: Writes, leases: Leases, metrics: Metrics
+        self, replication: ReplicationService, commits: Commits, leases: Leases, metrics: Metrics
     ) -> None:
         self._replication = replication
-        self._commits = writes.commits
-        self._writes = writes
+        self._commits = commits
         self._leases = leases
         self._tokens = 0
         configs = replication.config.stores
@@ -321,7 +320,7 @@ class Stores:
         held: Entry | None,
     ) -> None:
         """Replace `held` with a loaded value on all replicas. A later version on any replica wins."""
-        entry = self._writes.stamper(map_name).loaded(*loaded, held)
+        entry = self._replication.stamper(map_name).loaded(*loaded, held)
         self._commits.commit(ownership, [(map_name, key, entry)], merging=True)
 
     def _begin(self, map_name: str, place: Place, ownership: Ownership) -> bytes | None:

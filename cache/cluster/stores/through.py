@@ -18,7 +18,7 @@ from cache.cluster.hlc import loaded_above
 from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import Execute, Modify
 from cache.cluster.owner.answers import Answer, after
-from cache.cluster.owner.writes import Writes
+from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Change, Ownership, PendingWrite
@@ -55,12 +55,11 @@ class WriteThrough:
     """Executes the writes of write-through maps in the partitions owned here."""
 
     def __init__(
-        self, replication: ReplicationService, stores: Stores, writes: Writes, leases: Leases
+        self, replication: ReplicationService, stores: Stores, commits: Commits, leases: Leases
     ) -> None:
         self._replication = replication
-        self._commits = writes.commits
+        self._commits = commits
         self._stores = stores
-        self._writes = writes
         self._leases = leases
         self._serves = replication.serves
         self._now = replication.clock.monotonic

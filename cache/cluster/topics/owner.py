@@ -15,7 +15,6 @@ from typing import Final
 from cache.cluster.owner.answers import Answer, Handler, after
 from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.long_poll import LongPoll
-from cache.cluster.owner.writes import Writes
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import KeyVersion, OperationRecord
@@ -80,7 +79,6 @@ class TopicOwner:
         self._replication = replication
         self._commits = commits
         self._changes = changes
-        self._writes = Writes(replication, commits)
         self._clock = replication.clock
         self._open: dict[int, dict[str, _Open]] = {}
         self._reader_count = 0
@@ -167,13 +165,13 @@ class TopicOwner:
     # -- appending ---------------------------------------------------------------------------------
 
     def _on_append(self, message: AppendMessage, peer: Peer | None) -> Answer:
-        self._writes.check_size(message.topic.encode(), message.value)
+        self._replication.check_size(message.topic.encode(), message.value)
         ownership = self._replication.admit(message.partition)
         opened = self._opened(message.topic, message.partition, ownership)
         done = self._replication.find(ownership, message.operation, message.over)
         if done is not None:
             return self._repeat(ownership, done)
-        stamper = self._writes.stamper(map_of(message.topic))
+        stamper = self._replication.stamper(map_of(message.topic))
         stamped = stamper.live(message.value, stamper.expires_at(-1))
         place = opened.ring.append(stamped.hlc, stamped.origin, len(message.value))
         map_name, key = map_of(message.topic), message_key(place)

@@ -19,8 +19,8 @@ from cache.cluster.maps.messages import (
     MODIFY_TOUCH,
     Modify,
 )
-from cache.cluster.owner.operations import APPLIED, Outcome, Stamper, modify
-from cache.cluster.replication.entries import Entry
+from cache.cluster.owner.operations import APPLIED, Outcome, modify
+from cache.cluster.replication.entries import Entry, Stamper
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.wire.messages import NEVER
 from cache.codec import decode_value, encode_value

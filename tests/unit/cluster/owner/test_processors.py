@@ -9,10 +9,9 @@ from typing import Any
 import pytest
 
 from cache.cluster.owner.builtin import BUILTIN, SET, is_same
-from cache.cluster.owner.operations import Stamper
 from cache.cluster.owner.processors import ExecutionError, MutableEntry, Processors
 from cache.cluster.owner.remote_errors import unpack_error
-from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.entries import Entry, Stamper
 from cache.codec import encode_key, encode_value, tags_of, with_tags
 from cache.durations import DEFAULT
 from cache.errors import CodecError, ProcessorError

@@ -15,11 +15,11 @@ from cache.cluster.replication.operations import (
     MESSAGES_MIN,
     SPAN_BITS,
     Callers,
+    OperationIds,
     Operations,
     Unsorted,
 )
 from cache.cluster.replication.usage import Usage
-from cache.cluster.routing.state import OperationIds
 from cache.cluster.wire.messages import NEVER
 
 

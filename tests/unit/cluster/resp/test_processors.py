@@ -7,9 +7,8 @@ from typing import Any
 
 import pytest
 
-from cache.cluster.owner.operations import Stamper
 from cache.cluster.owner.processors import MutableEntry
-from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.entries import Entry, Stamper
 from cache.cluster.resp.processors import NOT_WHOLE, PROCESSORS, WOULD_OVERFLOW
 from cache.cluster.resp.values import WRONG_TYPE
 from cache.codec import encode_value, tags_of, with_tags

@@ -9,10 +9,10 @@ from typing import Any, cast
 import pytest
 
 from cache.cluster.maps.messages import Outcomes, Value
+from cache.cluster.replication.operations import OperationIds
 from cache.cluster.routing.batches import Batches
 from cache.cluster.routing.columns import Columns
 from cache.cluster.routing.router import Router
-from cache.cluster.routing.state import OperationIds
 from cache.cluster.wire.messages import CODE_INDETERMINATE, CODE_NOT_OWNER
 from cache.cluster.wire.registry import Reply
 from cache.errors import (
