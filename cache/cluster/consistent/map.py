@@ -24,6 +24,7 @@ from cache.cluster.consistent.state.commands import (
 )
 from cache.cluster.consistent.watch import Watch
 from cache.codec import decode_key, encode_key
+from cache.errors import CodecError
 from cache.keys import Key
 
 V = TypeVar("V")
@@ -55,7 +56,7 @@ class _Cell(Generic[V]):
         return self._versioned(entry)
 
     async def set(self, value: V, if_version: int | None) -> int:
-        encoded = self._access.encode(value)
+        encoded = self._encode(value)
         command = (
             MapSet(self._name, self._key, encoded)
             if if_version is None
@@ -73,7 +74,7 @@ class _Cell(Generic[V]):
         return (await self._access.apply(command, CommandResult)).done
 
     async def add(self, value: V) -> bool:
-        command = MapPutIfAbsent(self._name, self._key, self._access.encode(value))
+        command = MapPutIfAbsent(self._name, self._key, self._encode(value))
         return (await self._access.apply(command, CommandResult)).done
 
     async def compare_and_set(self, expected: V | None, value: V | None) -> bool:
@@ -87,6 +88,12 @@ class _Cell(Generic[V]):
             return [self._versioned(entry)], MapGet(query.name, query.key, entry.version)
 
         return Watch(self._access, MapGet(self._name, self._key, known), MapEntry, advance)
+
+    def _encode(self, value: V) -> bytes:
+        # A stored None would read as absent, yet make `add` and `compare_and_set(None, …)` fail.
+        if value is None:
+            raise CodecError(f"{self._access.label}: None means absent; call delete() instead")
+        return self._access.encode(value)
 
     def _or_absent(self, value: V | None) -> bytes | None:
         return None if value is None else self._access.encode(value)
@@ -111,7 +118,8 @@ class ConsistentRegister(Generic[V]):
         Loss is reported by: errors only. After `IndeterminateError` the write may be applied once.
         Tested by: tests/unit/cluster/consistent (test_structures, test_map, test_linearizability).
 
-    It accepts the values of `DistributedMap`, up to 256 KiB. Do not store None, which stands for "absent".
+    It accepts the values of `DistributedMap`, up to 256 KiB. None means "absent", so storing it raises
+    `CodecError`.
     """
 
     def __init__(self, access: GroupAccess) -> None:
@@ -176,8 +184,8 @@ class ConsistentMap(Generic[V]):
         Under partition, under pause, clocks, loss: see `ConsistentRegister`.
         Tested by: tests/unit/cluster/consistent (test_structures, test_map, test_linearizability).
 
-    It accepts the keys of `DistributedMap` up to 1 KiB, and values up to 256 KiB. Do not store None, which
-    stands for "absent". Each replica keeps the whole state of its group in memory, at most 128 MiB.
+    It accepts the keys of `DistributedMap` up to 1 KiB, and values up to 256 KiB. None means "absent", so
+    storing it raises `CodecError`. Each replica keeps its group's whole state in memory, at most 128 MiB.
     """
 
     def __init__(self, access: GroupAccess) -> None:

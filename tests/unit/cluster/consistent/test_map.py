@@ -212,3 +212,16 @@ def test_bad_counts_are_refused_at_once(bad: int) -> None:
                 make()
 
     play(scene, names=("a",))
+
+
+def test_none_is_not_stored() -> None:
+    """A loop of `get` and `compare_and_set` would never succeed on a stored None."""
+
+    async def scene(replicas: Ground) -> None:
+        table = consistent(replicas, replicas.client()).map("x")
+        for store in (table.set, table.add):
+            with pytest.raises(CodecError, match="call delete"):
+                await store("k", None)
+        assert await table.compare_and_set("k", await table.get("k"), 1)
+
+    play(scene)
