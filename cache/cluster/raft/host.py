@@ -160,7 +160,9 @@ class RaftHost:
             try:
                 kept = await self._logs.load(group.name)
             except CorruptStorageError as error:
-                if target_size(self.config.expected_size, self.config.voters) == 1:
+                began_alone = target_size(self.config.expected_size, self.config.voters) == 1
+                sole_voter = await self._logs.sole_voter(group.name)
+                if began_alone or replica_member(sole_voter) == self.directory.my_name:
                     raise CorruptStorageError(
                         f"{error}. It may be the only log of group {group.name}, so it is kept. To start"
                         " without it, give this member an empty data_dir",

@@ -6,6 +6,7 @@
 | entry | an entry of the same index and term; `data` is the whole `LogEntry` in MessagePack |
 | snapshot | chunks, then the other fields in MessagePack, which make the snapshot valid |
 | identity | the group's value in `NAMESPACE`: format, id of the log, uuid of the group |
+| sole voter | the group's value in `SOLE_VOTERS`, while one replica commits alone |
 
 A `Persist` is atomic. The chunks of a snapshot go ahead in separate commits, but stay invisible until the
 final commit marks them as complete.
@@ -24,7 +25,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from cache.cluster.raft.messages import GroupId, LogEntry, Snapshot, encode
+from cache.cluster.raft.messages import GroupId, Kind, LogEntry, Snapshot, decode_members, encode
 from cache.cluster.raft.outputs import HardState, Persist, Persisted
 from cache.errors import CorruptStorageError, OverloadedError, StorageMismatchError
 from cache.storage import base as store
@@ -35,6 +36,8 @@ T = TypeVar("T")
 NAMESPACE: Final = "raft.logs"
 FORMER: Final = "raft.former"
 """Namespace of the uuids of groups whose logs were here."""
+SOLE_VOTERS: Final = "raft.sole"
+"""Namespace of the groups with one voter. It is apart from the logs, so that it outlasts their damage."""
 FORMAT: Final = 1
 """Version of the stored format. A later version is rejected."""
 
@@ -137,10 +140,19 @@ class StoredLogs:
             return await self._storage.get(FORMER, group.encode()) or b""
         return b""
 
+    async def sole_voter(self, group: GroupId) -> str:
+        """Return the only voter of `group`, even if the log is damaged; empty if there are several.
+
+        Raises:
+            CorruptStorageError: the group has one voter, and that record is damaged too.
+        """
+        return (await self._storage.get(SOLE_VOTERS, group.encode()) or b"").decode()
+
     async def forget(self, group: GroupId) -> None:
         """Remove the log of a group, damaged or not; returns when that is durable."""
         self._known.discard(group)
-        await self._commit(store.Forget(group), store.Delete(NAMESPACE, group.encode()))
+        values = (store.Delete(space, group.encode()) for space in (NAMESPACE, SOLE_VOTERS))
+        await self._commit(store.Forget(group), *values)
 
     async def write(self, group: GroupId, persist: Persist) -> None:
         """See `LogStorage.write`.
@@ -156,7 +168,7 @@ class StoredLogs:
     # -- writing ---------------------------------------------------------------------------------
 
     async def _persist(self, group: GroupId, persist: Persist, beside: list[Write]) -> None:
-        writes = list(beside)
+        writes = [*beside, *_track_sole_voter(group, persist)]
         if (hard := persist.hard_state) is not None:
             writes.append(store.SetHardState(group, store.HardState(hard.term, hard.vote)))
         if (snapshot := persist.snapshot) is not None:
@@ -238,6 +250,23 @@ class StoredLogs:
                 _check_place((entry.index, entry.term), (kept.index, kept.term), record)
                 entries.append(entry)
         return entries
+
+
+def _track_sole_voter(group: GroupId, persist: Persist) -> Iterator[Write]:
+    """Yield the write that updates `SOLE_VOTERS`, if `persist` has a new configuration."""
+    changes = [entry for entry in persist.entries if entry.kind is Kind.MEMBERS]
+    if changes:
+        members = decode_members(changes[-1].data)
+    elif persist.snapshot is not None and persist.delete_above == persist.snapshot.index:
+        members = persist.snapshot.members  # The snapshot replaces the whole log.
+    else:
+        return
+    # New voters are known to have the log only after the joint configuration.
+    voters = members.outgoing or members.voters
+    if len(voters) == 1:
+        yield store.Put(SOLE_VOTERS, group.encode(), voters[0].encode())
+    else:
+        yield store.Delete(SOLE_VOTERS, group.encode())
 
 
 def _restart_log(

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from cache.cluster.config.consistent import ConsistentConfig
-from cache.errors import NoQuorumError
+from cache.errors import CorruptStorageError, NoQuorumError
 from cache.testing import TestCluster, cluster_test
 from cache.testing.running import run_cluster
 from tests.integration.counting import (
@@ -478,3 +478,39 @@ async def test_members_that_lost_their_logs_create_no_second_group(cluster: Test
 
         with pytest.raises(NoQuorumError):
             await cluster.member(0).run(lambda node: node.consistent.counter("c").add(1))
+
+
+async def shrink(cluster: TestCluster) -> None:
+    """Write ten entries, and drain all members but the first."""
+    await add_many([Counter(cluster, 0)], 10)
+    for index in (1, 2):
+        await cluster.remove_member(index)
+    await voters_of(cluster, 1)
+
+
+@consensus_test("simulated", size=3, data_dir="kept")
+async def test_the_last_voter_keeps_its_damaged_log(cluster: TestCluster) -> None:
+    """No other member has the entries."""
+    await shrink(cluster)
+    await cluster.kill(0)
+    cluster.rot(0, "entry 7")
+
+    with pytest.raises(CorruptStorageError, match="the only log of group main"):
+        await cluster.restart(0)
+
+
+@pytest.mark.slow
+@consensus_test("simulated", size=3, data_dir="kept")
+async def test_a_former_last_voter_replaces_its_damaged_log(cluster: TestCluster) -> None:
+    """The group has grown again."""
+    await shrink(cluster)
+    for _ in range(2):
+        await cluster.add_member()
+    await voters_of(cluster, 3)
+    await add_many([Counter(cluster, 0)], 2)
+    await cluster.kill(0)
+    cluster.rot(0, "entry 7")
+
+    await cluster.restart(0)
+
+    assert 12 == await Counter(cluster, 0).get()
