@@ -97,6 +97,12 @@ RAFT_MUTATIONS: Final[tuple[Mutation, ...]] = (
         condition("answers", "entry.sequence in ()"),
     ),
     _of(
+        "clock-of-another-leader",
+        "continue the clock of any leader",
+        "Replica.time",
+        returns("max(self.log.last_time, time)"),
+    ),
+    _of(
         "compacted-on-the-way",
         "tell of a commit at a compacted position",
         "Leadership._pipeline",

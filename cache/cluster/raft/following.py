@@ -36,6 +36,7 @@ class Following:
             case Heartbeat():
                 # The leader knows that entries up to here are equal, so this needs no comparison.
                 self._replica.log.commit_to(min(message.commit, self._replica.log.last_index))
+                self._replica.heartbeat_time = message.term, message.time
                 reply = HeartbeatReply(*self._head(message.term), message.round)
                 self._replica.send(message.sender, reply)
             case Chunk():

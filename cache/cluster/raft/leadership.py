@@ -54,7 +54,7 @@ class Leadership:
         self._log = replica.log
         self._now = now
         self._began_at = now
-        self._clock_base = replica.log.last_time
+        self._clock_base = replica.time
         self._durable = 0
         self._transfer_ends_at = 0.0
         self._farewell_ends_at: float | None = None
@@ -283,10 +283,10 @@ class Leadership:
         self._begin_round()
 
     def _begin_round(self) -> None:
-        round_ = self.reads.begin_round(self._now)
+        round_, time = self.reads.begin_round(self._now), self._time_at(self._now)
         for replica, progress in self._followers:
             commit = min(progress.match, self._log.commit)
-            self._replica.send(replica, Heartbeat(*self._head, commit, round_))
+            self._replica.send(replica, Heartbeat(*self._head, commit, round_, time))
 
     # -- sending ---------------------------------------------------------------------------------
 

@@ -154,6 +154,8 @@ class Heartbeat(Message, frozen=True, tag=166):
     commit: int
     """The commit index, capped at the last entry that this follower is known to hold."""
     round: int
+    time: float = 0.0
+    """The group's clock, from which the next leader continues."""
 
 
 class HeartbeatReply(Message, frozen=True, tag=167):

@@ -26,11 +26,23 @@ class Replica:
     snapshot_unsaved: bool = False
     restore_due: bool = False
     """Whether the shell has yet to replace the applied state with `snapshot`."""
+    heartbeat_time: tuple[int, float] = (0, 0.0)
+    """The term and the group's time of the latest heartbeat received."""
 
     @property
     def members(self) -> Members:
         """The current configuration."""
         return self.changes.current
+
+    @property
+    def time(self) -> float:
+        """The latest known time of the group. Heartbeats advance it while the log is idle.
+
+        Only the leader of the last entry counts. Another leader's clock may be ahead of this log, and would
+        expire a session before its holder expects that.
+        """
+        term, time = self.heartbeat_time
+        return max(self.log.last_time, time if term == self.log.last_term else 0.0)
 
     def resume(self, entries: tuple[LogEntry, ...]) -> None:
         """Read the configurations in the stored `entries`, and have the stored snapshot restored."""

@@ -434,6 +434,7 @@ class Stage:
             "term": str(status.term),
             "vote": actor.disk.hard_state.vote,
             "leader": status.leader or "",
+            "time": str(int(log.last_time)),
             "commit": str(status.commit),
             "applied": str(actor.state.index),
             "first": str(status.first_index),
