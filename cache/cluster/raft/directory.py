@@ -8,8 +8,8 @@ member's store, so a vote belongs to one log on one machine. *Clones* have the s
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Iterable
+from typing import Final, TypeVar
 
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.ids import STORE_DIGITS, Address, MemberId, member_name
@@ -22,6 +22,8 @@ from cache.errors import CacheError
 
 ASK_TIMEOUT_MIN: Final = 1.0
 """Minimum timeout of a request to a member, in seconds. Long election timeouts raise it."""
+
+R = TypeVar("R")
 
 
 class MemberDirectory:
@@ -105,12 +107,13 @@ class MemberDirectory:
             return None
 
     async def ask_all(
-        self, requests: Mapping[MemberId, tuple[Member, Request]]
-    ) -> dict[MemberId, Reply]:
-        """Send `requests` concurrently; return the successful responses by member id."""
-        answers = await asyncio.gather(*(self.ask(*request) for request in requests.values()))
-        pairs = zip(requests, answers, strict=True)
-        return {member: answer for member, answer in pairs if answer is not None}
+        self, members: Iterable[Member], request: Request, kind: type[R]
+    ) -> dict[MemberId, R]:
+        """Send `request` to all `members` but this one; return the responses of type `kind` by member id."""
+        others = {member.id: member for member in members if member.id != self.me}
+        answers = await asyncio.gather(*(self.ask(member, request) for member in others.values()))
+        pairs = zip(others, answers, strict=True)
+        return {member: answer for member, answer in pairs if isinstance(answer, kind)}
 
 
 def replica_id(member_name: str, log_id: str) -> ReplicaId:

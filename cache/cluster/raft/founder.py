@@ -33,7 +33,6 @@ from cache.cluster.raft.messages import (
     ReserveMember,
 )
 from cache.cluster.raft.voters import VoterCandidate, choose
-from cache.cluster.wire.registry import Request
 from cache.metrics import Counter
 
 logger = logging.getLogger(__name__)
@@ -96,12 +95,7 @@ class Founder:
         self, group: GroupReplica, present: dict[MemberId, Member]
     ) -> dict[MemberId, GroupView]:
         """Return each member's view of `group`, and learn of the group if it exists."""
-        request = FindGroup(group.name)
-        others = {
-            one: (member, request) for one, member in present.items() if one != self._directory.me
-        }
-        answers = await self._directory.ask_all(others)
-        views = {one: view for one, view in answers.items() if isinstance(view, GroupView)}
+        views = await self._directory.ask_all(present.values(), FindGroup(group.name), GroupView)
         for view in views.values():
             group.learn(view)
         return {**views, self._directory.me: group.view()}
@@ -113,10 +107,9 @@ class Founder:
         if not group.witness.reserve(uuid, now, self._reserved_for):
             return
         replicas = {self._directory.me: group.me}
-        others = [member for member in chosen if member.id != self._directory.me]
         request = ReserveMember(group.name, uuid, self._reserved_for)
-        for one, answer in (await self._ask_each(others, request)).items():
-            if isinstance(answer, Enlisted) and answer.replica:
+        for one, answer in (await self._directory.ask_all(chosen, request, Enlisted)).items():
+            if answer.replica:
                 replicas[one] = ReplicaId(answer.replica)
         # If this member stalled during the requests, the reservations may have expired. Two founders could
         # then both count on the same members.
@@ -124,7 +117,7 @@ class Founder:
         if is_late or len(replicas) < len(chosen):
             group.note_delay("a member is reserved for another founder, or does not answer in time")
             group.witness.release(uuid)
-            await self._ask_each(others, ReserveMember(group.name, uuid, 0.0))
+            await self._directory.ask_all(chosen, ReserveMember(group.name, uuid, 0.0), Enlisted)
             return
         await self._offer_first(group, uuid, chosen, replicas)
 
@@ -172,7 +165,3 @@ class Founder:
         if isinstance(answer, OfferAnswer) and answer.reply in tuple(Reply):
             return Reply(answer.reply)
         return Reply.LATER  # The member may have accepted.
-
-    async def _ask_each(self, members: list[Member], request: Request) -> dict[MemberId, object]:
-        answers = await self._directory.ask_all({one.id: (one, request) for one in members})
-        return dict(answers)

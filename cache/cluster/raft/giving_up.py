@@ -16,6 +16,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 
+from cache.cluster.ids import MemberId
 from cache.cluster.raft.founding import NO_GROUP
 from cache.cluster.raft.group_replica import GroupReplica
 from cache.cluster.raft.host import RaftHost
@@ -32,6 +33,7 @@ class GivingUp:
 
     def __init__(self, host: RaftHost, rpc: RpcEndpoint) -> None:
         self._host = host
+        self._directory = host.directory
         self._rpc = rpc
 
     def listen(self) -> None:
@@ -52,7 +54,7 @@ class GivingUp:
             raise RejectedError(f"group {name} has a leader: {leading[0]}; nothing was given up")
         logger.warning("raft.give_up group=%s uuid=%s gone=%s", name, uuid, gone)
         views = await self._ask(ForgetGroup(name, known, gone))
-        silent = sorted(set(self._others()) - set(views))
+        silent = sorted(self._directory.live().keys() - {self._directory.me, *views})
         refusing = sorted(one for one, view in views.items() if view.uuid == known)
         if silent or refusing:
             raise RejectedError(
@@ -78,16 +80,9 @@ class GivingUp:
                 "Start the members of its voters, and ask one whose info() names them as gone"
             )
 
-    def _others(self) -> dict[str, object]:
-        directory = self._host.directory
-        return {one.id: one for one in directory.live().values() if one.id != directory.me}
-
-    async def _ask(self, request: Request) -> dict[str, GroupView]:
+    async def _ask(self, request: Request) -> dict[MemberId, GroupView]:
         """Send `request` to all other live members; return their views by member id."""
-        directory = self._host.directory
-        live = {one.id: one for one in directory.live().values() if one.id != directory.me}
-        answers = await directory.ask_all({one: (member, request) for one, member in live.items()})
-        return {one: view for one, view in answers.items() if isinstance(view, GroupView)}
+        return await self._directory.ask_all(self._directory.live().values(), request, GroupView)
 
     async def _on_forget(self, message: ForgetGroup, peer: Peer) -> GroupView:
         if peer.member is None:

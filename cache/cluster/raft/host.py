@@ -565,12 +565,10 @@ class RaftHost:
         request = FindGroup(group.name)
         replicas = (*everyone(asked.members), group.leader or group.me)
         members = [one for one in map(self.directory.member_of, replicas) if one is not None]
-        answers = await self.directory.ask_all(
-            {one.id: (one, request) for one in members if one.id != self.directory.me}
-        )
+        answers = await self.directory.ask_all(members, request, GroupView)
         status = group.status()
         for view in answers.values():
-            if not isinstance(view, GroupView) or not group.learn(view) or status is None:
+            if not group.learn(view) or status is None:
                 continue
             later = view.term >= status.term and view.commit >= status.commit
             if later and view.leader and group.me not in (*view.voters, *view.learners):

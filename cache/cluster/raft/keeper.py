@@ -13,7 +13,6 @@ from typing import Final
 from cache.clock import Clock
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.ids import MemberId
-from cache.cluster.membership.members import Member
 from cache.cluster.raft.directory import MemberDirectory, replica_member
 from cache.cluster.raft.group_replica import GroupReplica
 from cache.cluster.raft.messages import (
@@ -25,7 +24,6 @@ from cache.cluster.raft.messages import (
     ReplicaId,
 )
 from cache.cluster.raft.voters import Fate, Voter, VoterCandidate, VoterPlan, choose
-from cache.cluster.wire.registry import Request
 from cache.errors import CacheError, RejectedError
 
 logger = logging.getLogger(__name__)
@@ -98,14 +96,10 @@ class Keeper:
         request = KnowGroup(group.name, group.witness.known)
         untold = {one: member for one, member in live.items() if one not in self._told}
         untold.pop(self._directory.me, None)
-        requests: dict[MemberId, tuple[Member, Request]] = {}
-        for one, member in untold.items():
-            requests[one] = (member, request)
-        answers = await self._directory.ask_all(requests)
+        answers = await self._directory.ask_all(untold.values(), request, GroupView)
         for one, view in answers.items():
-            if isinstance(view, GroupView):
-                group.learn(view)  # This records a second group of the same name, if any.
-                self._told[one] = None
+            group.learn(view)  # This records a second group of the same name, if any.
+            self._told[one] = None
         return len(answers) == len(untold)
 
     # -- liveness --------------------------------------------------------------------------------

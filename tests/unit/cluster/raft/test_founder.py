@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable
 from random import Random
 from typing import Any, cast
 
@@ -61,9 +61,9 @@ class Willing:
                 return GroupView(NO_GROUP, False, 3, 0, "", 0, [], [])
 
     async def ask_all(
-        self, questions: Mapping[MemberId, tuple[Member, Any]]
-    ) -> dict[MemberId, Any]:  # Any: as above
-        answers = {one: await self.ask(*question) for one, question in questions.items()}
+        self, members: Iterable[Member], request: object, kind: type
+    ) -> dict[MemberId, object]:
+        answers = {one.id: await self.ask(one, request) for one in members if one.id != self.me}
         if any(isinstance(answer, Enlisted) for answer in answers.values()):
             self._clock.advance(self._seconds)
         return answers
