@@ -130,12 +130,12 @@ class ConsensusService:
 
     # -- for operators ---------------------------------------------------------------------------
 
-    async def give_up(self, group: str, uuid: str) -> None:
+    async def give_up(self, group: str, uuid: str, assume_dead: bool) -> None:
         """Give up a group that lost a majority of its logs; see `Consistent.give_up`."""
         if group in self._shared:
             await self._shared[group].give_up(uuid)
         else:
-            await self._giving_up.give_up(group, uuid)
+            await self._giving_up.give_up(group, uuid, assume_dead=assume_dead)
 
     def info(self) -> dict[str, GroupInfo]:
         """Return this node's view of each group, by name."""

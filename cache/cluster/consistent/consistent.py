@@ -41,7 +41,7 @@ class Consistent:
         scope: Scope,
         *,
         info: Callable[[], dict[str, GroupInfo]],
-        give_up: Callable[[str, str], Awaitable[None]] | None = None,
+        give_up: Callable[[str, str, bool], Awaitable[None]] | None = None,
     ) -> None:
         self._info = info
         self._give_up = give_up
@@ -54,7 +54,7 @@ class Consistent:
         """Return this node's view of each group, by name: role, leader, term, indexes, voters."""
         return self._info()
 
-    async def give_up(self, group: str, uuid: str) -> None:
+    async def give_up(self, group: str, uuid: str, *, assume_dead: bool = False) -> None:
         """Recover from quorum loss: discard an in-memory group and all its data on every member.
 
         An operator calls this on a member that has a replica, after a majority of the logs was lost. The next
@@ -64,6 +64,8 @@ class Consistent:
         Args:
             group: the group's name, from `info`.
             uuid: the group's uuid, from `info`. It prevents discarding another group by mistake.
+            assume_dead: asserts that the process of every voter that is not a live member has ended. Check
+                that first: a majority that is only cut off keeps granting the same locks as the new group.
 
         Raises:
             RejectedError: a majority may still exist, or a live member does not respond or agree. The message
@@ -71,7 +73,7 @@ class Consistent:
         """
         if self._give_up is None:
             raise RejectedError("groups cannot be given up from here; ask a member")
-        await self._give_up(group, uuid)
+        await self._give_up(group, uuid, assume_dead)
 
     def register(
         self, name: str, *, serializer: Serializer | None = None

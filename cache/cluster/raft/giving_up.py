@@ -1,6 +1,7 @@
 """Recovery from quorum loss: discards an in-memory group on every member at an operator's request.
 
-A log counts as lost only if a live member of its name reported that. An unreachable log may still return.
+A log counts as lost only if a live member of its name reported that. An unreachable log may still return,
+because a crash looks like a split. Only the operator can rule that out, with `assume_dead`.
 
 1. The operator calls a member that has a replica and knows that the quorum is lost.
 2. That member queries all live members, and aborts if one of them follows a leader.
@@ -16,7 +17,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 
-from cache.cluster.ids import MemberId
+from cache.cluster.ids import MemberId, member_name
+from cache.cluster.raft.directory import replica_member
 from cache.cluster.raft.founding import NO_GROUP
 from cache.cluster.raft.group_replica import GroupReplica
 from cache.cluster.raft.host import RaftHost
@@ -40,21 +42,29 @@ class GivingUp:
         """Start handling the requests of other members."""
         self._rpc.register(ForgetGroup, self._on_forget)
 
-    async def give_up(self, name: str, uuid: str) -> None:
+    async def give_up(self, name: str, uuid: str, *, assume_dead: bool) -> None:
         """See `Consistent.give_up`."""
         group = self._host.group(name)
-        self._require_lost(group, uuid)
+        self._require_lost(group, uuid, assume_dead=assume_dead)
         known, gone = group.witness.known, [str(one) for one in group.gone]
         views = await self._ask(FindGroup(name))
         # A view that names this replica or a lost log as the leader is outdated.
         over = ("", group.me, *gone)
+        if assume_dead:
+            gone += self._absent_voters(group, views)
+            # Only voters notice that their leader is silent.
+            views = {
+                one: view
+                for one, view in views.items()
+                if member_name(one) in map(replica_member, view.voters)
+            }
         leading = [v.leader for v in views.values() if v.uuid == known and v.leader not in over]
         if leading or group.leads:
             leading = leading or [group.me]
             raise RejectedError(f"group {name} has a leader: {leading[0]}; nothing was given up")
         logger.warning("raft.give_up group=%s uuid=%s gone=%s", name, uuid, gone)
         views = await self._ask(ForgetGroup(name, known, gone))
-        silent = sorted(self._directory.live().keys() - {self._directory.me, *views})
+        silent = self._silent(views)
         refusing = sorted(one for one, view in views.items() if view.uuid == known)
         if silent or refusing:
             raise RejectedError(
@@ -64,7 +74,7 @@ class GivingUp:
         async with group.changing:
             await self._host.forget(group)
 
-    def _require_lost(self, group: GroupReplica, uuid: str) -> None:
+    def _require_lost(self, group: GroupReplica, uuid: str, *, assume_dead: bool) -> None:
         known = group.witness.known
         if known == NO_GROUP or known.hex() != uuid:
             raise RejectedError(
@@ -74,11 +84,32 @@ class GivingUp:
             raise RejectedError(
                 f"group {group.name} is kept on disks: start its members with their data_dir"
             )
-        if not group.is_lost:
+        if not group.is_lost and not assume_dead:
             raise RejectedError(
                 f"group {group.name}: this member does not know that a majority of its logs is lost. "
-                "Start the members of its voters, and ask one whose info() names them as gone"
+                "If the processes of its unreachable voters have ended, pass assume_dead=True"
             )
+
+    def _absent_voters(self, group: GroupReplica, views: dict[MemberId, GroupView]) -> list[str]:
+        """Return the voters without a live member. Reject the call if the others may be a majority."""
+        if silent := self._silent(views):
+            raise RejectedError(f"group {group.name}: {silent} do not answer; nothing was given up")
+        own = group.view()
+        replicas = {
+            one: view for one, view in views.items() if view.uuid == own.uuid and view.voters
+        }
+        if replicas and not own.voters:
+            raise RejectedError(f"group {group.name}: ask {min(replicas)}, which has a replica")
+        voters = sorted({voter for view in (own, *replicas.values()) for voter in view.voters})
+        absent = [voter for voter in voters if self._directory.member_of(voter) is None]
+        if not _is_lost(group, absent):
+            raise RejectedError(
+                f"group {group.name} may have a live majority; nothing was given up"
+            )
+        return absent
+
+    def _silent(self, views: dict[MemberId, GroupView]) -> list[str]:
+        return sorted(self._directory.live().keys() - {self._directory.me, *views})
 
     async def _ask(self, request: Request) -> dict[MemberId, GroupView]:
         """Send `request` to all other live members; return their views by member id."""

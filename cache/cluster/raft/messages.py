@@ -273,7 +273,7 @@ class ForgetGroup(WireMessage, frozen=True, tag=188):
     group: str
     uuid: bytes
     gone: list[str]
-    """Logs that no longer exist, according to the members that held them."""
+    """Logs that no longer exist, according to the members that held them or to the operator."""
 
 
 class GroupView(WireMessage, frozen=True, tag=178):

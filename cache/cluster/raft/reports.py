@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from cache.cluster.raft.founding import NO_GROUP
 from cache.cluster.raft.group_replica import GroupReplica
 from cache.cluster.raft.host import RaftHost
 from cache.cluster.raft.status import GroupInfo
+
+IF_DEAD: Final = (
+    "; if the processes of most voters have ended, their data is lost: "
+    "call node.consistent.give_up with assume_dead=True to create an empty group"
+)
 
 
 def why_not(host: RaftHost, name: str) -> str:
@@ -19,9 +24,12 @@ def why_not(host: RaftHost, name: str) -> str:
             return "it is created when it is first used"
         host.founder.is_idle(group)
         return f"it is not created yet: {group.waits_for or 'the members are being queried'}"
+    remedy = "" if host.has_disk else IF_DEAD
     if status is None:
         voting = [one.name for one in host.directory.stayers()]
-        return f"no leader was found among {voting}; more than half of the voters have to run"
+        return (
+            f"no leader was found among {voting}; more than half of the voters have to run{remedy}"
+        )
     voters = status.members.voters
     gone = [voter for voter in voters if voter in group.gone]
     dead = [one for one in voters if one not in gone and host.directory.member_of(one) is None]
@@ -37,6 +45,8 @@ def why_not(host: RaftHost, name: str) -> str:
             "; a majority of its logs is lost, and with it their data: "
             "call node.consistent.give_up to create an empty group"
         )
+    elif dead and 2 * (len(dead) + len(gone)) >= len(voters):
+        text += remedy
     return text
 
 

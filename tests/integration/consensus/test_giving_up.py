@@ -11,11 +11,13 @@ from cache.testing import TestCluster
 from tests.integration.counting import Counter, consensus_test, leader_of, uuids, voters_of
 
 
-async def give_up(cluster: TestCluster, index: int, uuid: str) -> None:
+async def give_up(
+    cluster: TestCluster, index: int, uuid: str, *, assume_dead: bool = False
+) -> None:
     """Give the group up, as the operator of a member does."""
 
     async def call(node: Node) -> None:
-        await node.consistent.give_up("main", uuid)
+        await node.consistent.give_up("main", uuid, assume_dead=assume_dead)
 
     await cluster.member(index).run(call)
 
@@ -103,3 +105,52 @@ async def test_who_held_a_lock_of_a_group_that_was_given_up_is_told(cluster: Tes
     await cluster.member(left).run(acquire)
 
     assert [True, False] == [token.lost.is_set() for token in tokens]
+
+
+async def replace_voters(cluster: TestCluster, killed: int) -> None:
+    """Replace voters with members of other names, which report no log as lost, and recover the group."""
+    assert ["m0", "m1", "m2"] == await voters_of(cluster, 3)
+    await Counter(cluster, 3).add()
+    [uuid] = await uuids(cluster)
+    for index in range(killed):
+        await cluster.kill(index)
+    for _ in range(killed - 1):
+        await cluster.add_member()
+    await cluster.wait_for_convergence()
+    with pytest.raises(NoQuorumError, match="assume_dead"):
+        await Counter(cluster, killed).get(timeout=3.0)
+    with pytest.raises(RejectedError, match="assume_dead"):
+        await give_up(cluster, killed, uuid)
+
+    await give_up(cluster, killed, uuid, assume_dead=True)
+
+    assert 1 == await Counter(cluster, 3).add()
+
+
+@pytest.mark.slow
+@consensus_test("simulated", size=4)
+async def test_voters_that_never_return_are_given_up_on_request(cluster: TestCluster) -> None:
+    await replace_voters(cluster, 2)
+
+
+@pytest.mark.slow
+@consensus_test("simulated", size=4)
+async def test_a_group_without_any_replica_is_given_up_on_request(cluster: TestCluster) -> None:
+    await replace_voters(cluster, 3)
+
+
+@consensus_test("simulated", size=4)
+async def test_a_live_majority_is_not_assumed_dead(cluster: TestCluster) -> None:
+    """No member discards the group, even during an election."""
+    leader = await leader_of(cluster)
+    await Counter(cluster, 3).add()
+    [uuid] = await uuids(cluster)
+    await cluster.kill(leader)
+
+    for _ in range(10):
+        for index in sorted({0, 1, 2, 3} - {leader}):
+            with pytest.raises(RejectedError, match=r"nothing was given up|has a replica"):
+                await give_up(cluster, index, uuid, assume_dead=True)
+        await cluster.sleep(0.1)
+
+    assert 2 == await Counter(cluster, 3).add()

@@ -47,7 +47,7 @@ class Machine:
         self.groups.append(group)
         self.scopes.append(scope)
         return Consistent(
-            lambda _: group, self, scope, info=dict, give_up=lambda _, uuid: group.give_up(uuid)
+            lambda _: group, self, scope, info=dict, give_up=lambda _, uuid, __: group.give_up(uuid)
         )
 
     async def stop_all(self) -> None:
