@@ -98,6 +98,7 @@ class GroupCaller(SessionKeeper):
             scope=scope,
         )
         self._group: GroupReplica = host.group(name)
+        self._group.on_given_up = self._living
         self._host = host
         self._rpc = rpc
         self._config = config

@@ -97,6 +97,8 @@ class GroupReplica:
         self.changing = asyncio.Lock()
         """Guards the stored log while a replica is created or removed."""
         self.leaderless_since: float | None = None
+        self.on_given_up: Callable[[], object] = lambda: None
+        """Ends this node's session, before a new group can grant its locks again."""
         self._machine: QueryMachine | None = None
         self._awaiting_leader: dict[asyncio.Future[bool], None] = {}
         self._asked: dict[asyncio.Future[registry.Reply], ReplicaId] = {}
@@ -161,6 +163,7 @@ class GroupReplica:
         self.leader, self.leader_term = None, 0
         self.gone.clear()
         self.foreign.clear()
+        self.on_given_up()
 
     def close(self) -> None:
         """Stop the local replica and wake all long polls."""

@@ -101,6 +101,7 @@ async def test_who_held_a_lock_of_a_group_that_was_given_up_is_told(cluster: Tes
     await cluster.member(left).run(acquire)
     _, uuid = await lose(cluster)
     await give_up(cluster, left, uuid)
+    assert tokens[0].lost.is_set()
     await voters_of(cluster, 3)
     await cluster.member(left).run(acquire)
 
