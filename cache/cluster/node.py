@@ -349,6 +349,7 @@ class Node:
             map_of=self.map,
             stats=self.stats,
             topics=self._services.topics,
+            backlog=self._rpc.backlog,
         )
         self._resp = RespServer(shared)
         bind, patience = self.config.resp_bind, self.config.join_timeout

@@ -28,12 +28,12 @@ class LimitsConfig:
     """Requests outstanding to one peer; one more raises `OverloadedError`."""
 
     send_buffer_bytes_max: int = 256 * MIB
-    """Bytes waiting to be written to one peer; a request above it raises `OverloadedError`. All clients
-    together count as one peer; above it, the client that is longest behind with reading is disconnected."""
+    """Bytes waiting to be written to one peer; a request above it raises `OverloadedError`. The unfinished
+    requests and unsent replies of all clients share one such limit; above it, large ones wait."""
 
     client_read_timeout: float = 30.0
-    """Seconds for which a client that is behind may fail to catch up before it is disconnected. Its calls
-    have usually timed out by then, and it reconnects by itself."""
+    """Seconds in which a client that holds over 256 KiB here must send or read 64 KiB, or it is disconnected.
+    Its calls have usually timed out by then, and it reconnects by itself."""
 
     connections_max: int = 1024
     """Clients connected to this member at once; one more gets an `OverloadedError`. Members do not count.

@@ -46,6 +46,7 @@ class Shared:
         map_of: returns the cluster's map of a name.
         stats: returns a snapshot of the node.
         topics: carries the messages of channels.
+        backlog: limits the bytes that the member holds for its clients.
     """
 
     def __init__(
@@ -57,13 +58,14 @@ class Shared:
         map_of: Callable[[str], DistributedMap[Any]],  # Any: values of all types
         stats: Callable[[], NodeStats],
         topics: Topics,
+        backlog: Backlog,
     ) -> None:
         self.config = config
         self.clock = clock
         self.stats = stats
         self.counts = RespCounters(metrics)
         self.channels = Channels(topics)
-        self.backlog = Backlog(config.limits)
+        self.backlog = backlog
         self.clients: dict[int, Client] = {}
         self.address = ""
         self.is_closed = False

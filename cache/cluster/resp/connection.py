@@ -2,8 +2,9 @@
 
 Local commands run inside `data_received`. A command that has to wait gets a task, which also runs the
 commands behind it. An idle connection has no task. While a client does not read its replies, its commands are
-received but not executed, because redis-py sends a whole pipeline before it reads. `Backlog` bounds those
-bytes. A subscriber that falls too far behind is disconnected.
+received but not executed, because redis-py sends a whole pipeline before it reads. `Backlog` bounds all
+bytes held here. A read whose reply finds no room is executed again when there is room.
+A subscriber that falls too far behind is disconnected.
 """
 
 from __future__ import annotations
@@ -15,11 +16,16 @@ from types import CoroutineType
 from typing import Any, Final, cast
 
 from cache.cluster.resp.client import Client, Shared
-from cache.cluster.resp.dispatch import execute, failure
-from cache.cluster.resp.parser import ProtocolError, RequestParser
+from cache.cluster.resp.dispatch import execute, failure, is_read
+from cache.cluster.resp.parser import ARGUMENT_OVERHEAD, ProtocolError, RequestParser
 from cache.cluster.resp.replies import ErrorReply, Reply, encode, size_bytes
 from cache.cluster.scope import Scope
-from cache.cluster.transport.backlog import within_descriptors
+from cache.cluster.transport.backlog import (
+    CLIENT_HIGH_WATER,
+    PROGRESS_BYTES,
+    SMALL_BYTES,
+    within_descriptors,
+)
 from cache.cluster.transport.sockets import tune
 
 logger = logging.getLogger(__name__)
@@ -30,14 +36,15 @@ BROWSER_WORDS: Final = (b"post", b"host:")
 UNREAD_BYTES_MAX: Final = 64 * 1024
 """Bytes received behind a running command, above which reading pauses."""
 
-UNSENT_BYTES_MAX: Final = 256 * 1024
-"""Bytes of unsent replies above which execution pauses."""
-
 BATCH_BYTES: Final = 64 * 1024
 """Bytes of replies gathered for one write."""
 
 BATCH_DELAY: Final = 0.01
 """Seconds after which finished replies are sent although a later command still waits."""
+
+NO_ROOM: Final = ErrorReply(
+    "TIMEOUT may have been applied: no room for the reply (limits.send_buffer_bytes_max)"
+)
 
 Waiting = Coroutine[Any, Any, Reply]  # Any: a coroutine's yield and send types
 
@@ -58,6 +65,7 @@ class RespConnection(asyncio.Protocol):
         self._shared = shared
         self._limits = shared.config.limits
         self._counts = shared.counts
+        self._backlog = shared.backlog
         self._scope = scope
         self._number = number
         self._connections = connections
@@ -65,6 +73,15 @@ class RespConnection(asyncio.Protocol):
         self._late: asyncio.TimerHandle | None = None
         self._unparsed = bytearray()
         """Commands that came while the client did not read. The parser would copy them at each read."""
+        self._parser = RequestParser(shared.login_limits)
+        self._words: list[bytes] = []
+        """The command that is being executed."""
+        self._words_bytes = 0
+        """Size of that command, while it waits."""
+        self._deferred: tuple[int, asyncio.Event] | None = None
+        """The size of a reply that found no room, and the event that repeats its command."""
+        self._reserved_bytes = 0
+        """Room that is kept for the reply of the repeated command."""
         self._replies: list[bytes] = []
         self._replies_bytes = 0
         self._flush_is_due = False
@@ -89,11 +106,10 @@ class RespConnection(asyncio.Protocol):
             return
         if (connected := self.stream.get_extra_info("socket")) is not None:
             tune(connected)  # Without keepalive, clients of a dead host would never be dropped.
-        self.stream.set_write_buffer_limits(high=UNSENT_BYTES_MAX)
+        self.stream.set_write_buffer_limits(high=CLIENT_HIGH_WATER)
         host, port = self.stream.get_extra_info("peername")[:2]
         self.client = Client(self._shared, self._number, f"{host}:{port}", self.push)
-        self.client.waiting_bytes = self._waiting_bytes
-        self._parser = RequestParser(self.client.limits)
+        self.client.waiting_bytes = self.held_bytes
         self._shared.clients[self._number] = self.client
 
     def data_received(self, data: bytes) -> None:
@@ -105,9 +121,6 @@ class RespConnection(asyncio.Protocol):
             self._unparsed += data
         else:
             self._parser.feed(data)
-        if not self._writable:
-            self._shared.backlog.renew(self)
-        self._count_unread()
         self._advance()
 
     def eof_received(self) -> bool:
@@ -119,21 +132,30 @@ class RespConnection(asyncio.Protocol):
         """Pause execution, because the client does not read its replies."""
         self._writable = False
         self._regulate()
-        asyncio.get_running_loop().call_soon(self._count_unread)
 
-    def _count_unread(self) -> None:
-        if not self._writable and self in self._connections:
-            self._shared.backlog.add(self)
+    def held_bytes(self) -> tuple[int, int]:
+        """Return the bytes of unfinished commands, and the bytes of unsent replies."""
+        received = self._parser.waiting_bytes + len(self._unparsed) + self._words_bytes
+        return received, self._unsent_bytes() + self._reserved_bytes
 
-    def buffered_bytes(self) -> int:
-        """Return the bytes of unsent replies, and of the commands that wait behind them."""
-        return sum(self._waiting_bytes())
+    def is_awaited(self) -> bool:
+        """Return whether this member waits for the client to send or to read."""
+        is_receiving = self._reading and self._task is None
+        return is_receiving or self._ended or self._unsent_bytes() >= PROGRESS_BYTES
+
+    def proceed(self) -> None:
+        """Repeat the deferred command and resume reading, if there is room."""
+        if self._deferred is not None and self._backlog.admit(self, self._deferred[0]):
+            self._reserved_bytes, has_room = self._deferred
+            self._deferred = None
+            has_room.set()
+        self._regulate()
 
     def _unsent_bytes(self) -> int:
         return self.stream.get_write_buffer_size() + self._replies_bytes
 
     def drop(self, reason: str) -> None:
-        """Disconnect a client that does not read."""
+        """Disconnect a client that makes no progress."""
         self._counts.slow_clients.add()
         logger.warning("resp.client_dropped client=%s: %s", self.client.address, reason)
         self.abort()
@@ -141,7 +163,7 @@ class RespConnection(asyncio.Protocol):
     def resume_writing(self) -> None:
         """Resume execution, because the client reads again."""
         self._writable = True
-        self._shared.backlog.discard(self)
+        self._regulate()
         self._advance()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -152,15 +174,15 @@ class RespConnection(asyncio.Protocol):
         if self._shared.clients.pop(self._number, None) is not None:
             self._shared.channels.forget(self.client)
         self._connections.pop(self, None)
-        self._shared.backlog.discard(self)
+        self._backlog.discard(self)
+        # The connection and its client refer to each other, so their buffers would wait for the collector.
+        self._parser = RequestParser(self._shared.login_limits)
+        self._unparsed, self._words, self._replies = bytearray(), [], []
 
     def abort(self) -> None:
         """Close the connection, and discard unsent replies."""
         self._ended = True
         self.stream.abort()
-
-    def _waiting_bytes(self) -> tuple[int, int]:
-        return self._parser.waiting_bytes + len(self._unparsed), self._unsent_bytes()
 
     # -- commands ----------------------------------------------------------------------------
 
@@ -180,15 +202,23 @@ class RespConnection(asyncio.Protocol):
     async def _go_on(self, waiting: Waiting | None) -> None:
         """Await a command's reply, and then execute the commands behind it."""
         while waiting is not None:
+            self._words_bytes = sum(map(len, self._words)) + ARGUMENT_OVERHEAD * len(self._words)
+            if self._words_bytes > SMALL_BYTES:
+                self._regulate()
             try:
-                reply = await waiting
+                waiting = self._add(await waiting)
             except Exception as error:  # noqa: BLE001  (the root of a command: the error is its reply)
-                reply = failure(error)
-            self._add(reply)
-            waiting = self._run()
+                waiting = self._add(failure(error))
+            waiting = waiting or self._run()
         self._task = None
         self._finish_batch()
         self._regulate()
+
+    async def _repeat(self, has_room: asyncio.Event) -> Reply:
+        """Execute the current command again, once there is room for its reply."""
+        await has_room.wait()
+        reply = execute(self.client, self._words)
+        return cast(Reply, await reply if isinstance(reply, CoroutineType) else reply)
 
     def _run(self) -> Waiting | None:
         """Execute commands; return the coroutine of the first that has to wait, if any."""
@@ -200,8 +230,7 @@ class RespConnection(asyncio.Protocol):
             except ProtocolError as error:
                 self._counts.protocol_errors.add()
                 client.closing = True
-                self._add(ErrorReply(f"ERR {error}"))
-                return None
+                return self._add(ErrorReply(f"ERR {error}"))
             if words is None and self._unparsed:
                 self._parser.feed(bytes(self._unparsed[:UNREAD_BYTES_MAX]))
                 del self._unparsed[:UNREAD_BYTES_MAX]
@@ -212,13 +241,15 @@ class RespConnection(asyncio.Protocol):
                 self._reject_browser()
                 return None
             self._counts.commands.value += 1
+            self._words = words
             try:
                 reply = execute(client, words)
             except Exception as error:  # noqa: BLE001  (the root of a command: the error is its reply)
                 reply = failure(error)
             if isinstance(reply, CoroutineType):
                 return reply
-            self._add(cast(Reply, reply))
+            if (repeating := self._add(cast(Reply, reply))) is not None:
+                return repeating
         return None
 
     def _reject_browser(self) -> None:
@@ -248,9 +279,12 @@ class RespConnection(asyncio.Protocol):
             self.stream.close()
 
     def _regulate(self) -> None:
-        """Pause reading while too many bytes wait for execution; resume it otherwise."""
+        """Count the client's bytes, and read only while there is room for more commands."""
+        if self not in self._connections:
+            return
+        unread = self._backlog.count(self) - self._words_bytes
         busy = self._task is not None if self._writable else not self.client.authenticated
-        wanted = not (busy and self._waiting_bytes()[0] > UNREAD_BYTES_MAX)
+        wanted = unread <= UNREAD_BYTES_MAX or (not busy and self._backlog.admit(self))
         if wanted != self._reading and not self._ended and not self.stream.is_closing():
             self._reading = wanted
             (self.stream.resume_reading if wanted else self.stream.pause_reading)()
@@ -265,21 +299,34 @@ class RespConnection(asyncio.Protocol):
         if self._unsent_bytes() + len(data) > self._limits.resp_output_bytes_max:
             self.drop("it left too many messages unread (limits.resp_output_bytes_max)")
             return
+        if not self._backlog.has_reserve(self, len(data)):
+            self.drop("there is no room for its messages (limits.send_buffer_bytes_max)")
+            return
         self._gather(data)
-        self._count_unread()
         if not self._flush_is_due:
             self._flush_is_due = True
             asyncio.get_running_loop().call_soon(self._flush)
 
-    def _add(self, reply: Reply) -> None:
-        """Add a command's reply to the batch."""
+    def _add(self, reply: Reply) -> Waiting | None:
+        """Add a command's reply to the batch, or return the coroutine that repeats the command."""
         limit = self._limits.resp_output_bytes_max
         if type(reply) is list and (size := size_bytes(reply)) > limit:
             text = f"ERR reply of {size} bytes is over limits.resp_output_bytes_max={limit}"
             reply = ErrorReply(f"{text}; ask for less")
+        data = encode(reply, self.client.protocol)
+        reserved, self._reserved_bytes = self._reserved_bytes, 0
+        if len(data) > reserved + SMALL_BYTES:
+            if not is_read(self._words):
+                if not self._backlog.has_reserve(self, len(data)):
+                    return self._add(NO_ROOM)
+            elif not self._backlog.admit(self, len(data)):
+                self._deferred = len(data), asyncio.Event()
+                return self._repeat(self._deferred[1])
         if isinstance(reply, ErrorReply):
             self._counts.errors.add()
-        self._gather(encode(reply, self.client.protocol))
+        self._words, self._words_bytes = [], 0
+        self._gather(data)
+        return None
 
     def _gather(self, data: bytes) -> None:
         self._replies.append(data)
@@ -293,7 +340,12 @@ class RespConnection(asyncio.Protocol):
             data = self._replies[0] if len(self._replies) == 1 else b"".join(self._replies)
             self._replies.clear()
             self._replies_bytes = 0
-            self.stream.write(data)
+            if self._writable:
+                self.stream.write(data)
+            else:
+                self._regulate()  # The write would hide what the client has read.
+                self.stream.write(data)
+                self._regulate()
 
     def _flush_late(self) -> None:
         """Send the batched replies while a later command still waits."""

@@ -59,6 +59,12 @@ def execute(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, R
     return command.handler(client, words)
 
 
+def is_read(words: list[bytes]) -> bool:
+    """Return whether a command only reads entries, so that it may be executed again."""
+    command = TABLE.get(words[0].lower())
+    return command is not None and "readonly" in command.flags
+
+
 def _skip(client: Client, name: bytes) -> Reply:
     """Answer a command of a transaction whose `MULTI` was rejected, without executing it.
 

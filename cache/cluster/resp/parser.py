@@ -77,7 +77,8 @@ class RequestParser:
     def waiting_bytes(self) -> int:
         """Number of received bytes that `next` has not returned yet."""
         gathered = 0 if self._large is None else len(self._large)
-        return len(self._data) - self._at + self._size + gathered
+        announced = max(0, self._length)  # `_size` includes the current string in advance.
+        return len(self._data) - self._at + self._size - announced + gathered
 
     def feed(self, data: bytes) -> None:
         """Append received bytes."""

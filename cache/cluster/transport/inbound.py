@@ -17,7 +17,13 @@ from typing import Any
 import msgspec
 
 from cache.cluster.ids import Address, MemberId
-from cache.cluster.transport.backlog import CLIENT_HIGH_WATER, Backlog
+from cache.cluster.transport.backlog import (
+    CHECK_INTERVAL,
+    CLIENT_HIGH_WATER,
+    PROGRESS_BYTES,
+    SMALL_BYTES,
+    Backlog,
+)
 from cache.cluster.transport.connection import Connection, ConnectionContext, Ending
 from cache.cluster.transport.failures import exception_to_failure
 from cache.cluster.transport.handshake import Handshake
@@ -28,6 +34,7 @@ from cache.cluster.wire.encoding import decode_notice, decode_request, encode_me
 from cache.cluster.wire.messages import (
     CODE_BAD_REQUEST,
     CODE_CLOSED,
+    CODE_INDETERMINATE,
     CODE_INTERNAL,
     CODE_OVERLOADED,
     Failure,
@@ -71,7 +78,7 @@ class InboundConnection(Connection):
         handlers: handlers by request type. Other requests get a failure.
         notice_handlers: handlers by type of one-way message. Other messages are counted and ignored.
         on_ended: called with this connection when it has ended.
-        backlog: limits the unread replies of this member's clients.
+        backlog: limits the bytes that this member holds for its clients.
     """
 
     def __init__(
@@ -92,7 +99,11 @@ class InboundConnection(Connection):
         self._on_ended = on_ended
         self._peer = Peer(None, None)
         self._waiting_count = 0
-        self._is_count_due = False
+        self._is_client = False
+        self._is_reading = True
+        self._deferred: tuple[int, Reply] | None = None
+        """A large reply that waits for room. It is not encoded, so it shares its values with the replicas."""
+        self._pong_timer: asyncio.TimerHandle | None = None
         self._held: list[frames.Frame] = []
         self._handshake_timer: asyncio.TimerHandle | None = None
 
@@ -110,6 +121,7 @@ class InboundConnection(Connection):
         self._stop_timer()
         self._peer = Peer(MemberId(peer.member) or None, Address(peer.address) or None, peer.nonce)
         if not peer.member and self.stream is not None:
+            self._is_client = True
             self._reply_bytes_max = min(self._reply_bytes_max, CLIENT_HIGH_WATER)
             self.stream.set_write_buffer_limits(high=self._reply_bytes_max)
 
@@ -138,13 +150,14 @@ class InboundConnection(Connection):
             self._fail(request_id, self._describe(request, error))
             return
         if isinstance(result, msgspec.Struct):
-            self._reply(request_id, result)
+            self._reply(request_id, result, may_wait=True)
         else:
             self._await(request_id, request, result)
 
     def on_end(self, ending: Ending) -> None:
         """Deregister this connection. Running handlers finish, and their replies are dropped."""
         self._held.clear()
+        self._deferred = None
         self._backlog.discard(self)
         self._on_ended(self)
 
@@ -170,7 +183,7 @@ class InboundConnection(Connection):
 
     def handle(self, received: list[frames.Frame]) -> None:
         """Handle frames in order until the replies fill the buffer; the rest waits for it to drain."""
-        if self._held:
+        if self._held or self._deferred:
             self._held += received
             return
         for index, (kind, request_id, body) in enumerate(received):
@@ -179,45 +192,74 @@ class InboundConnection(Connection):
             self._dispatch(kind, request_id, body)
             if self.batch_bytes > self._reply_bytes_max:
                 self.flush()
-            if self.congested:
+            if self.congested or self._deferred:
                 self._held = received[index + 1 :]
-                return
+                break
+        if self._is_client:
+            self._regulate()
+
+    def _note_progress(self) -> None:
+        if self._is_client:
+            self._regulate()
 
     def pause_writing(self) -> None:
         """Stop reading requests, because the peer does not read its replies."""
         super().pause_writing()
-        if self.stream is not None and not self.stream.is_closing():
-            self.stream.pause_reading()
-            self._count_soon()
-
-    def _count_soon(self) -> None:
-        """Report a client's unread bytes once per loop iteration, outside the transport's callback."""
-        if self._peer.member is None and not self._is_count_due:
-            self._is_count_due = True
-            self.loop.call_soon(self._count)
-
-    def _count(self) -> None:
-        self._is_count_due = False
-        if self.congested and not self.ended:
-            self._backlog.add(self)
-
-    def drop(self, reason: str) -> None:
-        """Disconnect a client that does not read."""
-        self.context.clients_dropped.add()
-        self.context.warn("rpc.client_dropped peer=%s: %s", self.peer_name(), reason)
-        self.end(Ending(reason))
+        self._regulate()
 
     def resume_writing(self) -> None:
         """Handle the deferred frames and resume reading."""
         super().resume_writing()
-        self._backlog.discard(self)
+        self.proceed()
+
+    def proceed(self) -> None:
+        """Send the deferred reply, handle the frames behind it, and resume reading."""
+        if self.congested or self.ended:
+            return
+        deferred, self._deferred = self._deferred, None
+        if deferred is not None:
+            self._reply(*deferred, may_wait=True)
         held, self._held = self._held, []
         try:
             self.handle(held)
         except RemoteProtocolError as error:
             self._break_off(error)
-        if self.stream is not None and not self.congested and not self.stream.is_closing():
-            self.stream.resume_reading()
+        self._regulate()
+
+    def _regulate(self) -> None:
+        """Count a client's bytes, and read only while there is room for requests and replies."""
+        if self.stream is None or self.stream.is_closing():
+            return
+        wanted = not (self.congested or self._deferred or self._held)
+        if self._is_client and self._backlog.count(self) > CLIENT_HIGH_WATER:
+            wanted = wanted and self._backlog.admit(self)
+        if wanted != self._is_reading:
+            self._is_reading = wanted
+            (self.stream.resume_reading if wanted else self.stream.pause_reading)()
+        if not wanted and self._is_client and self._pong_timer is None:
+            self._pong_timer = self.loop.call_later(CHECK_INTERVAL, self._pong)
+
+    def _pong(self) -> None:
+        """Show a client that waits for room that this member lives, because its pings are not read."""
+        self._pong_timer = None
+        if not self.ended and not self.is_awaited():
+            self.send(frames.PONG, 0, b"")
+            self._regulate()
+
+    def held_bytes(self) -> tuple[int, int]:
+        """Return the bytes of an unfinished large request, and the bytes of unsent replies."""
+        body = self._parser.body
+        return self._detached_bytes + (0 if body is None else body.received), self.buffered_bytes()
+
+    def is_awaited(self) -> bool:
+        """Return whether this member waits for the peer to send or to read."""
+        return self.congested or self._is_reading or self.buffered_bytes() >= PROGRESS_BYTES
+
+    def drop(self, reason: str) -> None:
+        """Disconnect a client that makes no progress."""
+        self.context.clients_dropped.add()
+        self.context.warn("rpc.client_dropped peer=%s: %s", self.peer_name(), reason)
+        self.end(Ending(reason))
 
     # -- serving -----------------------------------------------------------------------------------
 
@@ -292,7 +334,7 @@ class InboundConnection(Connection):
             logger.error("rpc.handler_failed request=%s", type(request).__name__, exc_info=error)
         return exception_to_failure(error)
 
-    def _reply(self, request_id: int, reply: Reply) -> None:
+    def _reply(self, request_id: int, reply: Reply, *, may_wait: bool = False) -> None:
         if self.ended:
             return
         try:
@@ -308,12 +350,31 @@ class InboundConnection(Connection):
             logger.exception("rpc.reply_failed reply=%s", type(reply).__name__)
             self._fail(request_id, Failure(CODE_INTERNAL, str(error)[:200]))
             return
+        is_counted = self._is_client and size > SMALL_BYTES
+        if is_counted and not self._find_room(request_id, reply, size, may_wait=may_wait):
+            return
         if detached:
             self.send_apart(frames.REPLY, request_id, body, detached)
         else:
             self.send(frames.REPLY, request_id, body)
-        if self.congested:
-            self._count_soon()
+        if is_counted:
+            self._backlog.count(self)
+
+    def _find_room(self, request_id: int, reply: Reply, size: int, *, may_wait: bool) -> bool:
+        """Return whether a client's reply may be sent now. Otherwise defer it, or report it as lost.
+
+        An awaited reply cannot wait, because thousands may follow it, each with a value of its own.
+        """
+        self._backlog.count(self)
+        if (self._backlog.admit if may_wait else self._backlog.has_reserve)(self, size):
+            return True
+        if may_wait:
+            self._deferred = request_id, reply
+        else:
+            self.context.overloads.add()
+            text = "no room for the reply (limits.send_buffer_bytes_max)"
+            self._fail(request_id, Failure(CODE_INDETERMINATE, text))
+        return False
 
     def _fail(self, request_id: int, failure: Failure) -> None:
         self.context.failures.add()

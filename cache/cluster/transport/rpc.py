@@ -82,7 +82,7 @@ class RpcEndpoint:
         self._clock = clock
         self._rng = rng
         self._context = ConnectionContext(config.limits, clock, scope, metrics)
-        self._backlog = Backlog(config.limits)
+        self.backlog = Backlog(config.limits)
         self._handlers: dict[type, Handler] = {}
         self._notice_handlers: dict[type, NoticeHandler] = {}
         self._links: dict[Address, Link] = {}
@@ -96,6 +96,7 @@ class RpcEndpoint:
         self._sweep_timer: asyncio.TimerHandle | None = None
         self._sweep_at = math.inf
         self._sweep_was_late = False
+        metrics.gauge("rpc.client_bytes", lambda: self.backlog.size_bytes)
         metrics.gauge("rpc.links", lambda: len(self._links))
         metrics.gauge("rpc.inbound_connections", lambda: len(self._inbound))
 
@@ -126,7 +127,7 @@ class RpcEndpoint:
             self._handlers,
             self._notice_handlers,
             self._forget_inbound,
-            self._backlog,
+            self.backlog,
         )
         handshake.admit = partial(self._admit, connection)
         if self._closed:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from cache.cluster.config import LimitsConfig
 from cache.cluster.ids import parse_address
 from cache.cluster.node import Node
@@ -244,3 +246,45 @@ async def test_a_client_that_stops_reading_is_disconnected(cluster: TestCluster)
 
     await cluster.eventually(is_dropped)
     close([client])
+
+
+@cluster_test(
+    "sockets", size=1, resp_bind="127.0.0.1:0", limits=LimitsConfig(client_read_timeout=0.1)
+)
+async def test_a_client_that_sends_half_a_command_is_disconnected(cluster: TestCluster) -> None:
+    """Only received bytes count, so a client that has merely announced a large value stays."""
+    node = cluster.member(0).node
+    early, client = await open_clients(node, 2)
+    command = encode(b"SET", b"k", bytes(2 * MIB))
+
+    await early.send(command[:100])
+    await client.send(command[:MIB])
+
+    assert b"" == await client.end()
+    await early.send(command[100:])
+    assert b"+OK\r\n" == await early.reply()
+    assert (1, 0) == (reading(node, "resp.slow_clients"), reading(node, "rpc.client_bytes"))
+    close([early, client])
+
+
+SMALL = LimitsConfig(
+    value_bytes_max=8 * MIB, frame_bytes_max=9 * MIB, send_buffer_bytes_max=9 * MIB
+)
+
+
+@pytest.mark.slow
+@cluster_test("sockets", size=2, replica_count=1, resp_bind="127.0.0.1:0", limits=SMALL)
+async def test_bursts_over_the_budget_disconnect_nobody(cluster: TestCluster) -> None:
+    """One member owns the key, and the other awaits each reply."""
+    value = bytes(7 * MIB)
+    reply = b"$%d\r\n%b\r\n" % (len(value), value)
+    await cluster.member(0).node.map("resp:0").set("k", value)
+    for node in (cluster.member(0).node, cluster.member(1).node):
+        clients = await open_clients(node, 10)
+
+        for words in ((b"GET", b"k"), (b"ECHO", value)):
+            replies = await asyncio.gather(*(client.ask(*words) for client in clients))
+            assert all(reply == one for one in replies)
+
+        assert 0 == reading(node, "rpc.client_bytes")
+        close(clients)

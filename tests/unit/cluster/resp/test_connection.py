@@ -14,6 +14,7 @@ from cache.cluster.resp.connection import RespConnection
 from cache.cluster.scope import Scope
 from cache.cluster.topics.service import TopicCounts
 from cache.cluster.topics.subscription import Subscription
+from cache.cluster.transport.backlog import Backlog
 from cache.metrics import Metrics
 
 OUTPUT_MAX = 1000
@@ -106,6 +107,7 @@ class Setting:
             map_of=lambda name: self.map,  # type: ignore[arg-type, return-value]  # what it uses of it
             stats=lambda: None,  # type: ignore[arg-type, return-value]
             topics=Hub(),
+            backlog=Backlog(LimitsConfig()),
         )
         self.shared = shared
         self.connection = RespConnection(shared, self.scope, 1, {})

@@ -510,18 +510,6 @@ async def _stopped_client(endpoints: Endpoints, server: Endpoint) -> Endpoint:
     return client
 
 
-async def test_clients_that_read_nothing_share_one_bound(endpoints: Endpoints) -> None:
-    """Each leaves one large reply unread; the first is disconnected when there is no room for the third."""
-    server, value = await endpoints.member({"send_buffer_bytes_max": 80 << 20}), bytes(38 << 20)
-    server.rpc.register(Get, lambda request, peer: Value(value))
-
-    for _ in range(3):
-        await _stopped_client(endpoints, server)
-    await eventually(lambda: server.count("clients_dropped") > 0)
-
-    assert sum(one.buffered_bytes() for one in server.rpc._inbound) <= 80 << 20
-
-
 async def test_a_client_that_reads_nothing_is_disconnected_in_time(endpoints: Endpoints) -> None:
     """Until then its requests wait instead of their replies."""
     server = await endpoints.member({"client_read_timeout": 0.2})
