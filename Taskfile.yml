@@ -39,12 +39,20 @@ tasks:
 
   test:
     desc: The quick suite - checks, all short tests, a few over real processes, a slice of the campaigns
+    # The two run in parallel, so that no core is idle while mypy runs or a test waits for a socket.
+    deps: [short-tests, checks-and-campaigns]
+
+  short-tests:
+    internal: true
+    cmds: ["{{.PYTHON}} -m pytest -q -m 'not slow' -n {{.JOBS}} --dist worksteal"]
+
+  checks-and-campaigns:
+    internal: true
     cmds:
       - task: check
-      - "{{.PYTHON}} -m pytest -q -m 'not slow' -n {{.JOBS}} --dist worksteal"
-      - "{{.PYTHON}} -m tests.simulations.campaign --seeds 24 --first 1000 --jobs {{.JOBS}}"
+      - "{{.PYTHON}} -m tests.simulations.campaign --seeds 24 --first 1000"
       - task: small-worlds
-        vars: {SHARE: 1500}
+        vars: {SHARE: 1500, JOBS: 1}
 
   test-all:
     desc: The full suite - checks, documentation, unit tests, campaigns, clusters (25 minutes)

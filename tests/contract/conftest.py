@@ -19,7 +19,8 @@ import pytest
 
 from cache import open as open_cache
 from cache.clock import SystemClock
-from cache.cluster import ClusterClient, ClusterConfig, NearCache, Node
+from cache.cluster import ClusterClient, ClusterConfig, NearCache, Node, leaving
+from cache.cluster.membership import service as membership
 from cache.cluster.opened import ClusterCache
 from cache.cluster.system import system_environment
 from cache.interface import Cache
@@ -81,6 +82,13 @@ async def local_namespace() -> AsyncIterator[Subject]:
 async def null() -> AsyncIterator[Subject]:
     async with NullCache[Any]() as cache:
         yield Subject(cache, ManualClock().advance)
+
+
+@pytest.fixture(autouse=True)
+def _members_leave_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the pauses of a graceful shutdown, which would take most of this suite's time."""
+    monkeypatch.setattr(membership, "LEAVE_INTERVAL", membership.LEAVE_INTERVAL / 20)
+    monkeypatch.setattr(leaving, "DRAIN_POLL_INTERVAL", leaving.DRAIN_POLL_INTERVAL / 20)
 
 
 class ShiftedClock(SystemClock):
