@@ -108,13 +108,14 @@ tasks:
       - "{{.PYTHON}} -m tests.simulations.campaign --load ledgers --seeds {{div (int .SEEDS) 3}} --jobs {{.JOBS}}"
       - "{{.PYTHON}} -m tests.simulations.campaign --load features --seeds {{div (int .SEEDS) 3}} --jobs {{.JOBS}}"
       - "{{.PYTHON}} -m tests.simulations.campaign --load outside --seeds {{div (int .SEEDS) 10}} --jobs {{.JOBS}}"
+      - "{{.PYTHON}} -m tests.simulations.campaign --load near --seeds {{div (int .SEEDS) 10}} --jobs {{.JOBS}}"
       - "{{.PYTHON}} -m tests.simulations.campaign --load crowds --seeds {{div (int .SEEDS) 30}} --jobs {{.JOBS}}"
       - "{{.PYTHON}} -m tests.simulations.campaign --load pipelines --seeds {{div (int .SEEDS) 30}} --jobs {{.JOBS}}"
       - "{{.PYTHON}} -m tests.simulations.campaign --load consistent --seeds {{div (int .SEEDS) 10}} --jobs {{.JOBS}}"
 
   sim-raft:
     desc: Random Raft groups under faults in virtual time (SEEDS=300; 10000 before a release)
-    cmds: ["{{.PYTHON}} -m tests.simulations.raft --seeds {{.SEEDS}} --jobs {{.JOBS}}"]
+    cmds: ["{{.PYTHON}} -m tests.simulations.campaign --load raft --seeds {{.SEEDS}} --jobs {{.JOBS}}"]
 
   small-worlds:
     desc: Every small schedule of two operations and a fault, some hours (SHARE=250 - every 250th only, as in CI); arguments after --

@@ -24,7 +24,6 @@ from tests.mutations.calls import CALL_MUTATIONS
 from tests.mutations.catalogue import (
     CAMPAIGN,
     MUTATIONS,
-    RAFT_CAMPAIGN,
     Mutation,
 )
 from tests.mutations.clients import CLIENT_MUTATIONS
@@ -41,8 +40,8 @@ from tests.mutations.resilience import RESILIENCE_MUTATIONS
 from tests.mutations.strangers import STRANGER_MUTATIONS
 from tests.mutations.targets import ROOT, locate
 from tests.mutations.writes import WRITE_MUTATIONS
-from tests.simulations.campaign.features import NAMES as FEATURE_LOADS
-from tests.simulations.campaign.groups.schedule import CONSISTENT
+from tests.simulations.campaign.run import LOADS
+from tests.simulations.campaign.schedule import ENTRIES
 
 ALL: Final = (
     *MUTATIONS,
@@ -62,18 +61,11 @@ ALL: Final = (
     *RESILIENCE_MUTATIONS,
 )
 
-FEATURES: Final = "features"
 SEEDS: Final = 400
 """Seeds that the campaign may take to notice."""
 
-CAMPAIGNS: Final = {
-    CAMPAIGN: ["tests.simulations.campaign"],
-    RAFT_CAMPAIGN: ["tests.simulations.raft"],
-    **{
-        f"{load} campaign": ["tests.simulations.campaign", "--load", load]
-        for load in (FEATURES, CONSISTENT, *FEATURE_LOADS)
-    },
-}
+CAMPAIGNS: Final = {CAMPAIGN: ENTRIES, **{f"{load} campaign": load for load in LOADS}}
+"""The load of each killer that is a campaign."""
 
 TIMEOUT: Final = 300.0
 
@@ -110,8 +102,8 @@ def plant(mutation: Mutation, root: Path) -> None:
 
 def _kill(mutation: Mutation, root: Path) -> str:
     if mutation.killer in CAMPAIGNS:
-        command = ["-m", *CAMPAIGNS[mutation.killer], "--stop", "--seeds", str(SEEDS)]
-        command += ["--first", str(mutation.first)]
+        command = ["-m", "tests.simulations.campaign", "--load", CAMPAIGNS[mutation.killer]]
+        command += ["--stop", "--seeds", str(SEEDS), "--first", str(mutation.first)]
     else:
         command = ["-m", "pytest", "-q", "-x", "--tb=no", "-p", "no:cacheprovider", mutation.killer]
     environment = {**os.environ, "PYTHONPATH": str(root), "PYTHONDONTWRITEBYTECODE": "1"}

@@ -28,7 +28,7 @@ from cache.errors import (
 from cache.testing import TestCluster, cluster_test
 from cache.testing.worlds.sockets import NodeBackend
 from tests.integration.inside import node_of, run_on
-from tests.simulations.near import run_seed
+from tests.simulations.campaign.run import run_seed
 
 KEY = "ada"
 KEYS = [f"key {number}" for number in range(100)]
@@ -427,16 +427,16 @@ async def test_reads_that_need_a_quorum_are_not_near(cluster: TestCluster) -> No
 
 @pytest.mark.parametrize("first", range(0, 32, 8))
 def test_no_fault_makes_a_near_read_older_than_its_bound(first: int) -> None:
-    """A part of `python -m tests.simulations.near --seeds 2000`, which also checks reads of own writes."""
-    outcomes = [run_seed(seed) for seed in range(first, first + 8)]
+    """A part of the campaign's load `near`, which also checks reads of own writes."""
+    outcomes = [run_seed("near", seed) for seed in range(first, first + 8)]
 
-    assert [] == [(o.seed, o.violations[:2]) for o in outcomes if o.violations]
+    assert [] == [(o.schedule.seed, o.violations[:2]) for o in outcomes if o.violations]
     assert all(outcome.counts["near hits"] > 10 for outcome in outcomes)
     assert all(sum(outcome.faults.values()) >= 2 for outcome in outcomes)
 
 
 def test_a_seed_runs_the_same_way_twice() -> None:
     """Else it would not replay."""
-    one, two = run_seed(3), run_seed(3)
+    one, two = run_seed("near", 3), run_seed("near", 3)
 
     assert (one.counts, one.faults) == (two.counts, two.faults)

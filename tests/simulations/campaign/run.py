@@ -10,13 +10,16 @@ A failing seed is shrunk to the fewest faults that still fail, and written to a 
 
 from __future__ import annotations
 
+import argparse
 import asyncio
+import gc
 import logging
 import sys
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
@@ -33,11 +36,12 @@ from tests.simulations.campaign.groups.schedule import CONSISTENT, draw_groups
 from tests.simulations.campaign.history import History
 from tests.simulations.campaign.ledgers import SETUP, Ledgers
 from tests.simulations.campaign.load import Load
+from tests.simulations.campaign.near import NEAR, draw_near, run_near
 from tests.simulations.campaign.nemesis import Nemesis
 from tests.simulations.campaign.outside import Outside
+from tests.simulations.campaign.raft import RAFT, draw_raft, run_raft
 from tests.simulations.campaign.result import Result
 from tests.simulations.campaign.schedule import Schedule, draw, parse
-from tests.simulations.seeds import figures, run_each, seeds_of, seeds_parser
 
 LIVENESS_BOUND: Final = 60.0
 """Virtual seconds after the last fault within which all members agree and all replicas are complete."""
@@ -57,17 +61,30 @@ LOAD_PACE: Final = 0.06
 Bind = Callable[[TestCluster, History], Clients]
 
 
-@dataclass(frozen=True, slots=True)
-class Work:
-    """The body of one run, and the setup that its members need."""
+Work = Callable[[Result], None]
+"""Runs a schedule and fills in its result. An exception is a violation."""
 
-    run: Callable[[TestCluster, Result], Awaitable[None]]
-    settings: Mapping[str, Any]  # Any: fields of ClusterConfig
+
+def _on_cluster(
+    run: Callable[[TestCluster, Result], Awaitable[None]], settings: Mapping[str, Any]
+) -> Work:
+    # Any: fields of ClusterConfig
+    def work(result: Result) -> None:
+        trace = run_cluster(
+            lambda cluster: run(cluster, result),
+            size=result.schedule.size,
+            seed=result.schedule.seed,
+            limit=RUN_LIMIT,
+            **settings,
+        )
+        result.trace = trace or ""
+
+    return work
 
 
 def _clients(schedule: Schedule, bind: Bind, settings: Mapping[str, Any]) -> Work:
     # Any: fields of ClusterConfig
-    return Work(partial(_run, bind), {**settings, **schedule.config})
+    return _on_cluster(partial(_run, bind), {**settings, **schedule.config})
 
 
 def _entries(schedule: Schedule) -> Work:
@@ -105,7 +122,7 @@ def _only(names: Sequence[str], schedule: Schedule) -> Work:
 
 
 def _consistent(schedule: Schedule) -> Work:
-    return Work(run_groups, settings_of(schedule))
+    return _on_cluster(run_groups, settings_of(schedule))
 
 
 LOADS: Final[Mapping[str, Callable[[Schedule], Work]]] = MappingProxyType(
@@ -115,6 +132,8 @@ LOADS: Final[Mapping[str, Callable[[Schedule], Work]]] = MappingProxyType(
         "ledgers": _ledgers,
         "features": _features,
         CONSISTENT: _consistent,
+        NEAR: lambda schedule: _on_cluster(run_near, schedule.config),
+        RAFT: lambda _: run_raft,
         **{name: partial(_only, (name,)) for name in (*NAMES, CROWDS, PIPELINES)},
     }
 )
@@ -123,8 +142,8 @@ LOADS: Final[Mapping[str, Callable[[Schedule], Work]]] = MappingProxyType(
 
 def draw_for(load: str, seed: int) -> Schedule:
     """Draw a schedule for a load."""
-    if load == CONSISTENT:
-        return draw_groups(seed)
+    if draw_own := {CONSISTENT: draw_groups, NEAR: draw_near, RAFT: draw_raft}.get(load):
+        return draw_own(seed)
     drawn = replace(draw(seed), load=load)
     return drawn.undivided() if load in (CROWDS, PIPELINES) else drawn
 
@@ -139,24 +158,16 @@ def run_schedule(schedule: Schedule) -> Result:
     """Run one schedule in the simulator and check its history."""
     result = Result(schedule)
     work = LOADS[schedule.load](schedule)
-
-    async def scenario(cluster: TestCluster) -> None:
-        await work.run(cluster, result)
-
     try:
-        trace = run_cluster(
-            scenario,
-            world="simulated",
-            size=schedule.size,
-            seed=schedule.seed,
-            limit=RUN_LIMIT,
-            **work.settings,
-        )
+        work(result)
     except Exception as error:  # noqa: BLE001  (whatever stops a run is a violation)
         result.violations.append(_describe(error))
-    else:
-        result.trace = trace or ""
     return result
+
+
+def run_seed(load: str, seed: int) -> Result:
+    """Draw a schedule for a load, and run it."""
+    return run_schedule(draw_for(load, seed))
 
 
 def _describe(error: BaseException) -> str:
@@ -253,7 +264,13 @@ def shrink(schedule: Schedule) -> Schedule:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the campaign; return the exit code."""
-    parser = seeds_parser(__doc__, seeds=20, stop="end at the first failure, unshrunk")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument("--seeds", type=int, default=20, help="how many")
+    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    parser.add_argument("--jobs", type=int, default=1, help="processes")
+    parser.add_argument("--stop", action="store_true", help="end at the first failure, unshrunk")
     parser.add_argument("--load", choices=sorted(LOADS), default="entries", help="what clients do")
     parser.add_argument("--replay", type=Path, help="run this schedule instead")
     parser.add_argument("--trace", action="store_true", help="print the hash of each trace")
@@ -263,11 +280,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.replay is not None:
         schedules = [parse(options.replay.read_text())]
     else:
-        schedules = [draw_for(options.load, seed) for seed in seeds_of(options)]
+        schedules = [draw_for(options.load, options.first + n) for n in range(options.seeds)]
     started = time.monotonic()
     if options.stop:
         return _run_until_failure(schedules)
-    results = list(run_each(run_twice, schedules, options.jobs))
+    results = _run_all(schedules, options.jobs)
     failed = [result for result in results if result.violations]
     for result in failed:
         _report_failure(result, options.out, replayed=options.replay)
@@ -277,6 +294,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
     _summarize(results, time.monotonic() - started)
     print(f"{len(failed)} failed")
     return 1 if failed else 0
+
+
+def _run_all(schedules: Sequence[Schedule], jobs: int) -> list[Result]:
+    if jobs == 1:
+        return list(map(run_twice, schedules))
+    with ProcessPoolExecutor(jobs, initializer=_collect_rarely) as pool:
+        return list(pool.map(run_twice, schedules, chunksize=4))
+
+
+def _collect_rarely() -> None:
+    """Save a fifth of a worker's time, which the garbage collector would take."""
+    gc.freeze()
+    gc.set_threshold(50_000)
 
 
 def _run_until_failure(schedules: Sequence[Schedule]) -> int:
@@ -321,4 +351,5 @@ def _summarize(results: Sequence[Result], seconds: float) -> None:
         ("faults", "faults"),
         ("skipped", "not possible"),
     ):
-        print(f"{title}: {figures(totals[name])}")
+        figures = ", ".join(f"{key} {count:,}" for key, count in sorted(totals[name].items()))
+        print(f"{title}: {figures}")

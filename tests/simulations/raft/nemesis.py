@@ -5,6 +5,7 @@ Source: Groce et al., Swarm Testing, ISSTA 2012.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from random import Random
 from typing import Final
@@ -34,6 +35,7 @@ class Nemesis:
         self._rng = Random(f"nemesis {seed}")
         self.faults = [fault for fault in FAULTS if self._rng.random() < 0.5]
         self.noises = [noise for noise in NOISES if self._rng.random() < 0.5]
+        self.done: Counter[str] = Counter()
         self._interval = self._rng.choice((0.05, 0.15, 0.5))
         self._stopped = False
         self._strike: dict[str, Callable[[], None]] = {
@@ -84,10 +86,10 @@ class Nemesis:
         links = self._world.links
         if links.cut and self._rng.random() < 0.6:
             links.cut.clear()
-            self._world.counts["fault: heal"] += 1
+            self.done["heal"] += 1
         elif self.faults:
             fault = self._rng.choice(self.faults)
-            self._world.counts[f"fault: {fault}"] += 1
+            self.done[fault] += 1
             self._strike[fault]()
 
     def _up(self) -> list[Host]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -9,7 +11,7 @@ import pytest
 from cache.cluster.config.raft import RaftConfig
 from cache.cluster.raft.messages import LogEntry
 from cache.cluster.raft.status import bootstrap
-from tests.simulations.raft.campaign import main, run_seed
+from tests.simulations.campaign.run import main, run_seed
 from tests.simulations.raft.checks import Checks, Violation
 from tests.simulations.raft.nemesis import FAULTS, NOISES, Nemesis
 from tests.simulations.raft.world import Links, World
@@ -18,22 +20,38 @@ from tests.simulations.raft.world import Links, World
 @pytest.mark.slow
 def test_random_faults_break_nothing(capsys: pytest.CaptureFixture[str]) -> None:
     """The whole campaign is `task sim-raft`."""
-    assert 0 == main(["--seeds", "12"]), capsys.readouterr().out
+    assert 0 == main(["--load", "raft", "--seeds", "12", "--stop"]), capsys.readouterr().out
 
 
 def test_the_same_seed_gives_the_same_run() -> None:
     """A failing seed is replayed by its number."""
-    assert run_seed(4).counts == run_seed(4).counts
+    assert run_seed("raft", 4).counts == run_seed("raft", 4).counts
 
 
 @pytest.mark.slow
 def test_every_fault_happens_and_is_counted() -> None:
     """A fault that nothing suffers from tests nothing."""
-    counts = sum((run_seed(seed).counts for seed in range(8)), run_seed(8).counts)
+    results = [run_seed("raft", seed) for seed in range(9)]
+    counts = sum((Counter(result.counts) for result in results), Counter[str]())
 
-    assert {f"fault: {fault}" for fault in FAULTS} <= set(counts)
+    assert set(FAULTS) <= {fault for result in results for fault in result.faults}
     assert all(counts[seen] for seen in ("lost", "repeated", "late", "restored", "leaders"))
     assert all(counts[seen] for seen in ("reads", "writes applied", "writes repeated"))
+
+
+@pytest.mark.slow
+def test_a_failing_seed_is_replayed_from_its_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The replay fails at the same instant, after the same number of steps."""
+    monkeypatch.setattr("tests.simulations.campaign.raft.STEPS_MAX", 0)
+    assert 1 == main(["--load", "raft", "--first", "4", "--seeds", "1", "--out", str(tmp_path)])
+    failure, _, command = capsys.readouterr().err.partition("replay: ")
+
+    assert 1 == main(command.split()[-2:])
+
+    assert "steps" in failure
+    assert failure == capsys.readouterr().err
 
 
 def test_each_seed_draws_its_own_faults() -> None:

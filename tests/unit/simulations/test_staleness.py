@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulations.staleness import Read, Record, Write, check
+from tests.simulations.campaign.staleness import Read, Record, Write, check
 
 
 def record(value: int | None, started_at: float, *, node: int = 2, bound: float = 0.5) -> Record:

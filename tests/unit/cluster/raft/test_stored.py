@@ -30,7 +30,7 @@ from cache.storage.memory import SortedRecords
 from cache.storage.records import Cut
 from cache.testing.sim.disk import SimDisk, SimStorage
 from cache.testing.sim.world import World, run_simulation
-from tests.simulations.raft.campaign import run_seed
+from tests.simulations.campaign.run import run_seed
 from tests.simulations.raft.parts import Disk
 from tests.unit.cluster.raft.histories import STEPS, History
 
@@ -96,7 +96,7 @@ def test_what_real_replicas_write_comes_back(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr("tests.simulations.raft.world.Disk", Recorder)
     monkeypatch.setattr(Recorder, "made", [])
     for seed in range(4):
-        run_seed(seed)
+        run_seed("raft", seed)
 
     async def replay(disk: Recorder) -> None:
         storage = await opened(SortedRecords())

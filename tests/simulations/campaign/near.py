@@ -1,4 +1,4 @@
-"""Near caches under faults: `python -m tests.simulations.near --seeds 2000 --jobs 2`.
+"""The load `near`: near caches under faults, which are drawn during the run.
 
 Each seed is one short simulated run in which entries constantly move, expire and change. A reader that owns
 nothing and a member that also writes both use near caches. `staleness.py` checks every result.
@@ -14,27 +14,24 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import math
-import sys
-import time
-from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from random import Random
 from typing import Any, Final
 
-from cache.cluster.config import ClusterConfig
 from cache.cluster.maps.map import DistributedMap
 from cache.cluster.near.settings import MapStats, NearCache
 from cache.errors import CacheError, RejectedError
 from cache.testing.cluster import TestCluster
-from cache.testing.sim.world import ProcessKilledError, World
+from cache.testing.sim.world import ProcessKilledError
 from cache.testing.worlds.simulated import SimulatedBackend, SimulatedWorld
 from tests.simulations.campaign.checkers import TTL_BOUND
 from tests.simulations.campaign.nemesis import is_settled
-from tests.simulations.seeds import figures, run_each, seeds_of, seeds_parser
-from tests.simulations.staleness import Read, Record, Write, check
+from tests.simulations.campaign.result import Result
+from tests.simulations.campaign.schedule import Schedule
+from tests.simulations.campaign.staleness import Read, Record, Write, check
+
+NEAR: Final = "near"
 
 MAP: Final = "near"
 SIZE: Final = 3
@@ -51,7 +48,6 @@ PATIENCE: Final = 0.1
 """Seconds a read may take. A client that waits for an unresponsive owner does not exercise the near cache."""
 
 SETTLE_TIMEOUT: Final = 40.0
-RUN_LIMIT: Final = 600.0
 WARM_UP: Final = 0.5
 CALM: Final = 0.7
 
@@ -79,25 +75,33 @@ KINDS: Final = (
 )
 
 
-@dataclass(slots=True)
-class Outcome:
-    """The result of one seed."""
+def draw_near(seed: int) -> Schedule:
+    """Draw the cluster of a run."""
+    partitions = PARTITIONS[seed % len(PARTITIONS)]
+    config = {
+        "partition_count": partitions,
+        "replica_count": 2,
+        "member_quorum": 2,
+        "operation_timeout": 3,
+    }
+    return Schedule(seed, SIZE, config, (), NEAR)
 
-    seed: int
-    violations: list[str] = field(default_factory=list)
-    faults: dict[str, int] = field(default_factory=dict)
-    counts: dict[str, int] = field(default_factory=dict)
+
+async def run_near(cluster: TestCluster, result: Result) -> None:
+    """Run clients and faults, and add the stale reads to the violations of `result`."""
+    await _Run(cluster, result).run()
 
 
 class _Run:
     """One cluster under load and faults."""
 
-    def __init__(self, cluster: TestCluster, world: World, seed: int, outcome: Outcome) -> None:
-        self.rng = Random(f"near/{seed}")
+    def __init__(self, cluster: TestCluster, result: Result) -> None:
+        assert isinstance(cluster._world, SimulatedWorld)
+        self.rng = Random(f"near/{result.schedule.seed}")
         self.cluster = cluster
-        self.world = world
+        self.world = cluster._world.world
         self.record = Record()
-        self.outcome = outcome
+        self.result = result
         self.stopped = False
         self.keys: dict[str, str] = {}
         """Current name of each key. A write with an unknown outcome changes the name."""
@@ -137,7 +141,7 @@ class _Run:
     async def _write(self, index: int) -> None:
         rng = Random(f"writer/{index}/{self.rng.random()}")
         versions = dict.fromkeys(
-            (f"{self.outcome.seed}.{index}.{n}" for n in range(KEYS_PER_WRITER)), 0
+            (f"{self.result.schedule.seed}.{index}.{n}" for n in range(KEYS_PER_WRITER)), 0
         )
         names = dict.fromkeys(versions, 0)
         self.keys.update({slot: slot for slot in versions})
@@ -279,7 +283,7 @@ class _Run:
         if not await self.settled():
             raise AssertionError(f"the cluster did not settle before {kind}")
         if await method(kind):
-            self.outcome.faults[kind] = self.outcome.faults.get(kind, 0) + 1
+            self.result.faults[kind] = self.result.faults.get(kind, 0) + 1
 
     async def _cut(self, kind: str) -> bool:
         pair = (self.reader, self.an_owner())
@@ -386,7 +390,7 @@ class _Run:
                     self.cluster.link(
                         source, target, jitter=0.005, loss=0.02, duplicate=0.05, reorder=0.1
                     )
-        self.outcome.faults["noise"] = 1
+        self.result.faults["noise"] = 1
 
     def _judge(self) -> None:
         stats = [self.last[index] for index in sorted(self.last)]
@@ -401,63 +405,8 @@ class _Run:
             "overtaken": sum(s.near_overtaken for s in stats),
             "gaps": sum(s.near_gaps for s in stats),
         }
-        self.outcome.counts = counts
+        self.result.counts = counts
         assert counts["near hits"] > 0, "no read was near: the run shows nothing"
-        happened = sum(n for kind, n in self.outcome.faults.items() if kind != "noise")
-        assert happened >= FAULTS - 1, f"faults did not happen: {self.outcome.faults}"
-        self.outcome.violations += check(self.record, expiry_slack=TTL_BOUND)
-
-
-def run_seed(seed: int) -> Outcome:
-    """Run one seed; whatever stops it is a violation."""
-    logging.disable(logging.CRITICAL)  # Warnings about dead peers are expected.
-    outcome = Outcome(seed)
-    world = World(seed)
-    config = ClusterConfig.local(
-        partition_count=PARTITIONS[seed % len(PARTITIONS)],
-        replica_count=2,
-        member_quorum=2,
-        operation_timeout=3.0,
-    )
-
-    async def scenario() -> None:
-        async with TestCluster(SIZE, world=SimulatedWorld(world), config=config) as cluster:
-            await _Run(cluster, world, seed, outcome).run()
-
-    try:
-        world.run(scenario(), limit=RUN_LIMIT)
-    except Exception as error:  # noqa: BLE001  (whatever stops a run is a violation)
-        while isinstance(error, ExceptionGroup):
-            error = error.exceptions[0]
-        outcome.violations.append(f"{type(error).__name__}: {error}")
-    return outcome
-
-
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run seeds; return the exit code."""
-    options = seeds_parser(__doc__, seeds=50).parse_args(arguments)
-    started = time.monotonic()
-    outcomes: list[Outcome] = []
-    for outcome in run_each(run_seed, seeds_of(options), options.jobs):
-        outcomes.append(outcome)
-        if outcome.violations:
-            print(f"FAILED seed {outcome.seed}: {outcome.violations[0]}", flush=True)
-            if options.stop:
-                break
-    _summarize(outcomes, time.monotonic() - started)
-    return 1 if any(outcome.violations for outcome in outcomes) else 0
-
-
-def _summarize(outcomes: Sequence[Outcome], seconds: float) -> None:
-    totals: dict[str, Counter[str]] = {name: Counter() for name in ("counts", "faults")}
-    for outcome in outcomes:
-        for name, counter in totals.items():
-            counter.update(getattr(outcome, name))
-    for name, counter in totals.items():
-        print(f"{name}: {figures(counter)}")
-    failed = sum(bool(outcome.violations) for outcome in outcomes)
-    print(f"{len(outcomes)} seeds in {seconds:.1f} s, {failed} failed")
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+        happened = sum(n for kind, n in self.result.faults.items() if kind != "noise")
+        assert happened >= FAULTS - 1, f"faults did not happen: {self.result.faults}"
+        self.result.violations += check(self.record, expiry_slack=TTL_BOUND)

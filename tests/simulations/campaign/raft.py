@@ -1,17 +1,13 @@
-"""Random Raft groups under faults in virtual time: `python -m tests.simulations.raft --seeds 300`.
+"""The load `raft`: Raft state machines without nodes, in the world of `tests.simulations.raft`.
 
 Each seed draws a group, its settings and its faults (*safety phase*, checked at every step by `checks.py`);
 then all faults stop, and within `LIVENESS_BOUND` every member of the group has to have applied a new write
-(*liveness phase*). The same seed gives the same run, so a failing one is replayed by its number.
+(*liveness phase*). The faults are drawn during the run, so a schedule lists none.
 """
 
 from __future__ import annotations
 
-import sys
-import time
-from collections import Counter
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from hashlib import sha256
 from random import Random
 from typing import Final
 
@@ -20,10 +16,14 @@ from cache.cluster.raft.changes import everyone
 from cache.cluster.raft.outputs import Persisted, Propose, Reason
 from cache.cluster.raft.sessions import Applied
 from cache.cluster.raft.status import bootstrap
+from tests.simulations.campaign.result import Result
+from tests.simulations.campaign.schedule import Schedule
+from tests.simulations.raft.checks import Violation
 from tests.simulations.raft.clients import Client
 from tests.simulations.raft.nemesis import Nemesis
 from tests.simulations.raft.world import Links, World
-from tests.simulations.seeds import figures, run_each, seeds_of, seeds_parser
+
+RAFT: Final = "raft"
 
 SAFETY_SECONDS: Final = 5.0
 LIVENESS_BOUND: Final = 6.0
@@ -33,34 +33,26 @@ STEPS_MAX: Final = 400_000
 """Most steps of one run. More indicate a message storm, which is a violation."""
 
 
-@dataclass(slots=True)
-class Result:
-    """The result of one seed."""
-
-    seed: int
-    violation: str = ""
-    counts: Counter[str] = field(default_factory=Counter)
-
-
-def draw_config(rng: Random) -> RaftConfig:
-    """Return small limits, so that each of them is reached within seconds."""
-    return RaftConfig(
-        append_bytes_max=rng.choice((1, 200, 1_000, 100_000)),
-        inflight_max=rng.choice((1, 2, 8)),
-        uncommitted_bytes_max=rng.choice((500, 100_000)),
-        snapshot_interval=rng.choice((10, 40, 100_000)),
-        snapshot_trailing=rng.choice((1, 10)),
-        snapshot_chunk_bytes=rng.choice((50, 100_000)),
-        promotion_lag_max=rng.choice((1, 100)),
-    )
-
-
-def run_seed(seed: int) -> Result:
-    """Run one seed."""
+def draw_raft(seed: int) -> Schedule:
+    """Draw a group with small limits, so that each of them is reached within seconds."""
     rng = Random(f"raft {seed}")
-    world = World(f"world {seed}", draw_config(rng), Links())
+    config = {
+        "append_bytes_max": rng.choice((1, 200, 1_000, 100_000)),
+        "inflight_max": rng.choice((1, 2, 8)),
+        "uncommitted_bytes_max": rng.choice((500, 100_000)),
+        "snapshot_interval": rng.choice((10, 40, 100_000)),
+        "snapshot_trailing": rng.choice((1, 10)),
+        "snapshot_chunk_bytes": rng.choice((50, 100_000)),
+        "promotion_lag_max": rng.choice((1, 100)),
+    }
+    return Schedule(seed, rng.choice((1, 3, 3, 3, 5, 5)), config, (), RAFT)
+
+
+def run_raft(result: Result) -> None:
+    """Run the schedule of `result`, and raise at the first violation."""
+    seed, size = result.schedule.seed, result.schedule.size
+    world = World(f"world {seed}", RaftConfig(**result.schedule.config), Links())
     nemesis = Nemesis(world, str(seed))
-    size = rng.choice((1, 3, 3, 3, 5, 5))
     names = [f"r{number}" for number in range(1, size + 1)]
     for name in names:
         world.add(name, bootstrap(tuple(names)), nemesis.rate())
@@ -69,12 +61,13 @@ def run_seed(seed: int) -> Result:
             world.add(f"r{number}", Persisted(), nemesis.rate())
     for host in world.hosts.values():
         host.start()
-    result = Result(seed, counts=world.counts)
     try:
-        _run(world, nemesis, rng)
-    except Exception as error:  # noqa: BLE001  (whatever stops a run is a violation)
-        result.violation = f"at {world.time:.3f}: {type(error).__name__}: {error}"
-    return result
+        _run(world, nemesis, Random(f"clients {seed}"))
+    except Exception as error:
+        raise Violation(f"at {world.time:.3f}: {error!r}") from error
+    result.counts, result.faults = world.counts, nemesis.done
+    # This world records no trace. A run that takes another path shows in its counts.
+    result.trace = sha256(repr(sorted(world.counts.items())).encode()).hexdigest()
 
 
 def _run(world: World, nemesis: Nemesis, rng: Random) -> None:
@@ -123,37 +116,3 @@ def _is_whole(world: World, done: list[int]) -> bool:
     members = leader.machine.status().members
     applied = [world.hosts[name].state.index for name in everyone(members)]
     return not members.outgoing and min(applied) >= done[0]
-
-
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the campaign; return the exit code."""
-    parser = seeds_parser(__doc__, seeds=100, prog="python -m tests.simulations.raft")
-    options = parser.parse_args(arguments)
-    started = time.monotonic()
-    results: list[Result] = []
-    for result in run_each(run_seed, seeds_of(options), 1 if options.stop else options.jobs):
-        results.append(result)
-        if options.stop and result.violation:
-            break
-    failed = [result for result in results if result.violation]
-    for result in failed:
-        print(f"FAILED seed {result.seed}: {result.violation}")
-        print(f"replay: python -m tests.simulations.raft --first {result.seed} --seeds 1")
-    _summarize(results, time.monotonic() - started)
-    print(f"{len(failed)} failed")
-    return 1 if failed else 0
-
-
-def _summarize(results: Sequence[Result], seconds: float) -> None:
-    totals: Counter[str] = Counter()
-    for result in results:
-        totals.update(result.counts)
-    faults = {key[7:]: count for key, count in totals.items() if key.startswith("fault: ")}
-    others = {key: count for key, count in totals.items() if not key.startswith("fault: ")}
-    print(f"{len(results)} seeds in {seconds:.1f} s")
-    for title, counts in (("faults", faults), ("seen", others)):
-        print(f"{title}: {figures(counts)}")
-
-
-if __name__ == "__main__":
-    sys.exit(main())
