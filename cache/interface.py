@@ -20,7 +20,7 @@ from cache.keys import K, Key, Ttl, check_keys, check_plain_key, has_prefix
 if TYPE_CHECKING:
     from cache.decorator import AsyncDecorator, CachedOptions
 
-__all__ = ["Cache", "CacheEntry", "CacheStats", "ForwardingCache", "NamespacedCache", "V"]
+__all__ = ["Cache", "CacheEntry", "CacheStats", "NamespacedCache", "V"]
 
 D = TypeVar("D")
 
@@ -213,120 +213,7 @@ class Cache(ABC, Generic[V]):
         return cached(self, **options)
 
 
-class ForwardingCache(Cache[V]):
-    """Base of caches that pass single-key operations and tag invalidations on to another cache."""
-
-    _cache: Cache[V] | None = None
-    """The other cache, if it never changes. Setting it saves each operation a call of `_open_cache`."""
-
-    @abstractmethod
-    async def _open_cache(self) -> Cache[V]:
-        """Return the other cache, ready for use."""
-
-    def _outer(self, key: Key) -> Key:
-        """Return the key that the other cache uses for `key`."""
-        return key
-
-    def _or_own(self, ttl: Ttl) -> Ttl:
-        """Return the time to live to pass on for `ttl`."""
-        return ttl
-
-    @overload
-    async def get(self, key: Key) -> V | None: ...
-    @overload
-    async def get(self, key: Key, default: D) -> V | D: ...
-    async def get(self, key: Key, default: object = None) -> object:
-        """Return the value of `key`, or `default`."""
-        cache = self._cache or await self._open_cache()
-        return await cache.get(self._outer(key), default)
-
-    async def get_entry(self, key: Key) -> CacheEntry[V] | None:
-        """Return the value of `key` with the seconds it has left."""
-        cache = self._cache or await self._open_cache()
-        return await cache.get_entry(self._outer(key))
-
-    async def exists(self, key: Key) -> bool:
-        """Return whether `key` is present."""
-        cache = self._cache or await self._open_cache()
-        return await cache.exists(self._outer(key))
-
-    async def ttl(self, key: Key) -> float | None:
-        """Return the seconds `key` has left."""
-        cache = self._cache or await self._open_cache()
-        return await cache.ttl(self._outer(key))
-
-    async def set(
-        self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
-    ) -> bool:
-        """Store `value`."""
-        cache = self._cache or await self._open_cache()
-        return await cache.set(self._outer(key), value, ttl=self._or_own(ttl), tags=tags)
-
-    async def add(
-        self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
-    ) -> bool:
-        """Store `value` only if `key` is absent."""
-        cache = self._cache or await self._open_cache()
-        return await cache.add(self._outer(key), value, ttl=self._or_own(ttl), tags=tags)
-
-    async def replace(
-        self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
-    ) -> bool:
-        """Store `value` only if `key` is present."""
-        cache = self._cache or await self._open_cache()
-        return await cache.replace(self._outer(key), value, ttl=self._or_own(ttl), tags=tags)
-
-    async def delete(self, key: Key) -> bool:
-        """Remove `key`."""
-        cache = self._cache or await self._open_cache()
-        return await cache.delete(self._outer(key))
-
-    @overload
-    async def pop(self, key: Key) -> V | None: ...
-    @overload
-    async def pop(self, key: Key, default: D) -> V | D: ...
-    async def pop(self, key: Key, default: object = None) -> object:
-        """Remove `key` and return its value, or `default`."""
-        cache = self._cache or await self._open_cache()
-        return await cache.pop(self._outer(key), default)
-
-    async def touch(self, key: Key, ttl: Ttl = DEFAULT) -> bool:
-        """Give `key` a new time to live."""
-        cache = self._cache or await self._open_cache()
-        return await cache.touch(self._outer(key), self._or_own(ttl))
-
-    async def persist(self, key: Key) -> bool:
-        """Let `key` never expire."""
-        cache = self._cache or await self._open_cache()
-        return await cache.persist(self._outer(key))
-
-    async def incr(self, key: Key, delta: int = 1, *, initial: int = 0, ttl: Ttl = DEFAULT) -> int:
-        """Add `delta` to an integer and return the sum."""
-        own = self._or_own(ttl)
-        cache = self._cache or await self._open_cache()
-        return await cache.incr(self._outer(key), delta, initial=initial, ttl=own)
-
-    async def get_or_set(
-        self,
-        key: Key,
-        factory: Factory[V],
-        *,
-        ttl: Ttl = DEFAULT,
-        tags: Iterable[str] = (),
-        min_ttl: float = 0.0,
-    ) -> V:
-        """Return the value of `key`. If it is absent, call `factory` and store the result."""
-        outer, own = self._outer(key), self._or_own(ttl)
-        cache = self._cache or await self._open_cache()
-        return await cache.get_or_set(outer, factory, ttl=own, tags=tags, min_ttl=min_ttl)
-
-    async def invalidate_tags(self, *tags: str) -> int:
-        """Remove every key of the whole cache that has one of `tags`."""
-        cache = self._cache or await self._open_cache()
-        return await cache.invalidate_tags(*tags)
-
-
-class NamespacedCache(ForwardingCache[V]):
+class NamespacedCache(Cache[V]):
     """A view of another cache that prepends `prefix:` to every key.
 
     `scan`, `size` and `clear` cover only keys with the prefix; `stats` covers the whole cache. Closing a view
@@ -341,7 +228,7 @@ class NamespacedCache(ForwardingCache[V]):
             raise ConfigError("prefix: a namespace needs a name; use the cache itself")
         if not isinstance(ttl, Default):
             ttl = parse_ttl(ttl)
-        self._cache: Cache[V] = cache
+        self._cache = cache
         self._prefix = prefix + ":"
         self._prefix_bytes = self._prefix.encode()
         self._ttl: float | Default | None = ttl
@@ -356,9 +243,6 @@ class NamespacedCache(ForwardingCache[V]):
         if isinstance(key, bytes):
             return self._prefix_bytes + key
         return f"{self._prefix}\x00{key}"
-
-    async def _open_cache(self) -> Cache[V]:
-        return self._cache
 
     def locate(self, key: Key) -> tuple[Cache[V], Key]:
         """Return the cache behind this view, and the key that it uses for `key`."""
@@ -375,6 +259,86 @@ class NamespacedCache(ForwardingCache[V]):
 
     def _or_own(self, ttl: Ttl) -> Ttl:
         return self._ttl if isinstance(ttl, Default) else ttl
+
+    @overload
+    async def get(self, key: Key) -> V | None: ...
+    @overload
+    async def get(self, key: Key, default: D) -> V | D: ...
+    async def get(self, key: Key, default: object = None) -> object:
+        """Return the value of `key`, or `default`."""
+        return await self._cache.get(self._outer(key), default)
+
+    async def get_entry(self, key: Key) -> CacheEntry[V] | None:
+        """Return the value of `key` with the seconds it has left."""
+        return await self._cache.get_entry(self._outer(key))
+
+    async def exists(self, key: Key) -> bool:
+        """Return whether `key` is present."""
+        return await self._cache.exists(self._outer(key))
+
+    async def ttl(self, key: Key) -> float | None:
+        """Return the seconds `key` has left."""
+        return await self._cache.ttl(self._outer(key))
+
+    async def set(
+        self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
+    ) -> bool:
+        """Store `value`."""
+        return await self._cache.set(self._outer(key), value, ttl=self._or_own(ttl), tags=tags)
+
+    async def add(
+        self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
+    ) -> bool:
+        """Store `value` only if `key` is absent."""
+        return await self._cache.add(self._outer(key), value, ttl=self._or_own(ttl), tags=tags)
+
+    async def replace(
+        self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
+    ) -> bool:
+        """Store `value` only if `key` is present."""
+        return await self._cache.replace(self._outer(key), value, ttl=self._or_own(ttl), tags=tags)
+
+    async def delete(self, key: Key) -> bool:
+        """Remove `key`."""
+        return await self._cache.delete(self._outer(key))
+
+    @overload
+    async def pop(self, key: Key) -> V | None: ...
+    @overload
+    async def pop(self, key: Key, default: D) -> V | D: ...
+    async def pop(self, key: Key, default: object = None) -> object:
+        """Remove `key` and return its value, or `default`."""
+        return await self._cache.pop(self._outer(key), default)
+
+    async def touch(self, key: Key, ttl: Ttl = DEFAULT) -> bool:
+        """Give `key` a new time to live."""
+        return await self._cache.touch(self._outer(key), self._or_own(ttl))
+
+    async def persist(self, key: Key) -> bool:
+        """Let `key` never expire."""
+        return await self._cache.persist(self._outer(key))
+
+    async def incr(self, key: Key, delta: int = 1, *, initial: int = 0, ttl: Ttl = DEFAULT) -> int:
+        """Add `delta` to an integer and return the sum."""
+        own = self._or_own(ttl)
+        return await self._cache.incr(self._outer(key), delta, initial=initial, ttl=own)
+
+    async def get_or_set(
+        self,
+        key: Key,
+        factory: Factory[V],
+        *,
+        ttl: Ttl = DEFAULT,
+        tags: Iterable[str] = (),
+        min_ttl: float = 0.0,
+    ) -> V:
+        """Return the value of `key`. If it is absent, call `factory` and store the result."""
+        outer, own = self._outer(key), self._or_own(ttl)
+        return await self._cache.get_or_set(outer, factory, ttl=own, tags=tags, min_ttl=min_ttl)
+
+    async def invalidate_tags(self, *tags: str) -> int:
+        """Remove every key of the whole cache that has one of `tags`."""
+        return await self._cache.invalidate_tags(*tags)
 
     async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
         """Return the values of those `keys` that are present."""

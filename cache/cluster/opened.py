@@ -9,15 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import logging
 import math
 import os
 import socket
 import zlib
 from abc import abstractmethod
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
-from typing import Any, Final, Generic, Protocol, Self, TypeVar
+from functools import wraps
+from typing import Any, Final, Generic, Protocol, Self, TypeVar, cast
 
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.hosts import settings_of_door
@@ -32,37 +32,14 @@ from cache.cluster.scope import Scope
 from cache.durations import DEFAULT
 from cache.errors import ClosedError, UnavailableError
 from cache.forks import watch
-from cache.interface import Cache, CacheStats, ForwardingCache
-from cache.keys import K, Key, Ttl
+from cache.interface import Cache, CacheStats
+from cache.keys import Key, Ttl
 from cache.serializers import Serializer
 
-logger = logging.getLogger(__name__)
-
 V = TypeVar("V")
+F = TypeVar("F", bound=Callable[..., object])
 
-BOUND: Final = (
-    "add",
-    "clear",
-    "decr",
-    "delete",
-    "delete_many",
-    "exists",
-    "get",
-    "get_entry",
-    "get_many",
-    "get_or_set",
-    "incr",
-    "invalidate_tags",
-    "persist",
-    "pop",
-    "replace",
-    "scan",
-    "set",
-    "set_many",
-    "size",
-    "touch",
-    "ttl",
-)
+BOUND: Final = (*sorted(Cache.__abstractmethods__ - {"close", "stats"}), "decr")
 """Methods that the map's bound methods replace while the cache is open."""
 
 MEET_INTERVAL: Final = 0.05
@@ -120,7 +97,17 @@ def _retrieve_error(ready: asyncio.Future[Any]) -> None:  # Any: the result is n
         ready.exception()
 
 
-class OpenedCache(ForwardingCache[V], Generic[V, L]):
+def _after_opening(method: F) -> F:
+    """Return a method that opens the cache, and passes all arguments to the map's method of that name."""
+
+    @wraps(method, updated=())  # The result must not be marked as abstract.
+    async def call(self: OpenedCache[Any, Any], /, *args: object, **kwargs: object) -> object:
+        return await getattr(await self.open(), method.__name__)(*args, **kwargs)
+
+    return cast(F, call)  # The map is a `Cache`, so its method has this signature.
+
+
+class OpenedCache(Cache[V], Generic[V, L]):
     """A cluster map with its own node or client, opened by the first awaited call or by `async with`.
 
     The cache is bound to the event loop of that call. Calls from another thread's loop raise
@@ -295,35 +282,31 @@ class OpenedCache(ForwardingCache[V], Generic[V, L]):
 
     # -- operations before the map is open -----------------------------------------------------------
 
-    async def _open_cache(self) -> Cache[V]:
-        return await self.open()
-
-    async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
-        """Return the values of those `keys` that are present."""
-        return await (await self.open()).get_many(keys)
-
-    async def set_many(
-        self, items: Mapping[K, V], *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
-    ) -> None:
-        """Store all `items`."""
-        await (await self.open()).set_many(items, ttl=ttl, tags=tags)
-
-    async def delete_many(self, keys: Iterable[K]) -> int:
-        """Remove `keys`; return how many were present."""
-        return await (await self.open()).delete_many(keys)
+    add = _after_opening(Cache.add)
+    clear = _after_opening(Cache.clear)
+    decr = _after_opening(Cache.decr)
+    delete = _after_opening(Cache.delete)
+    delete_many = _after_opening(Cache.delete_many)
+    exists = _after_opening(Cache.exists)
+    get = _after_opening(Cache.get)
+    get_entry = _after_opening(Cache.get_entry)
+    get_many = _after_opening(Cache.get_many)
+    get_or_set = _after_opening(Cache.get_or_set)
+    incr = _after_opening(Cache.incr)
+    invalidate_tags = _after_opening(Cache.invalidate_tags)
+    persist = _after_opening(Cache.persist)
+    pop = _after_opening(Cache.pop)
+    replace = _after_opening(Cache.replace)
+    set = _after_opening(Cache.set)
+    set_many = _after_opening(Cache.set_many)
+    size = _after_opening(Cache.size)
+    touch = _after_opening(Cache.touch)
+    ttl = _after_opening(Cache.ttl)
 
     async def scan(self, prefix: str = "") -> AsyncIterator[Key]:
         """Yield the keys that begin with `prefix`."""
         async for key in (await self.open()).scan(prefix):
             yield key
-
-    async def size(self) -> int:
-        """Return the number of keys."""
-        return await (await self.open()).size()
-
-    async def clear(self) -> int:
-        """Remove every key that is present now."""
-        return await (await self.open()).clear()
 
     def _outdate_loads(self, prefix: str) -> None:
         if self._open_map is not None:

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Coroutine
-from typing import Any
+from typing import Any, assert_type
 
 import pytest
 
@@ -189,3 +189,16 @@ print(asyncio.run(local.get_or_set("k", lambda: 2)))
     )
 
     assert "2" == done.stdout.strip()
+
+
+async def test_the_first_call_takes_the_same_arguments_as_later_ones() -> None:
+    """The map's `set` has conditions that `Cache.set` lacks."""
+    cache: ClusterCache[int] = make()
+    condition: dict[str, Any] = {"if_absent": True}  # Any: keywords
+    try:
+        assert await cache.set("k", 1, **condition)
+        assert not await cache.set("k", 2, **condition)
+        assert 1 == assert_type(await cache.get("k"), int | None)
+        assert {"k": 1} == assert_type(await cache.get_many(["k"]), dict[str, int])
+    finally:
+        await cache.close()
