@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import inspect
 import ipaddress
 import math
+from collections.abc import Collection, Mapping
+from dataclasses import fields
+from typing import Any, TypeVar
 
 from cache.cluster.ids import format_address, parse_address
 from cache.errors import ConfigError
+
+T = TypeVar("T")
 
 
 def require(condition: bool, field_name: str, value: object, rule: str) -> None:
@@ -15,20 +21,37 @@ def require(condition: bool, field_name: str, value: object, rule: str) -> None:
         raise ConfigError(f"{field_name}={value!r}: {rule}")
 
 
-def require_seconds(config: object, *field_names: str) -> None:
-    """Check that each field is a duration in seconds, above 0 and finite."""
-    for name in field_names:
-        value = getattr(config, name)
-        number = isinstance(value, (int, float)) and not isinstance(value, bool)
-        require(number and 0 < value < math.inf, name, value, "must be seconds above 0")
+def require_numbers(config: Any, *, apart: Collection[str] = ()) -> None:  # Any: a dataclass
+    """Check that each `float` field is seconds above 0, and that each `int` field is at least 1.
+
+    An optional field may be None. The caller checks the fields that it names in `apart`.
+    """
+    for field in fields(config):
+        name, value = field.name, getattr(config, field.name)
+        kind, is_optional, _ = str(field.type).partition(" | None")
+        if name in apart or (is_optional and value is None):
+            continue
+        is_whole = isinstance(value, int) and not isinstance(value, bool)
+        if kind == "int":
+            require(is_whole and value >= 1, name, value, "must be a whole number of at least 1")
+        elif kind == "float":
+            is_number = is_whole or isinstance(value, float)
+            require(is_number and 0 < value < math.inf, name, value, "must be seconds above 0")
 
 
-def require_count(config: object, *field_names: str) -> None:
-    """Check that each field is a whole number of at least 1."""
-    for name in field_names:
+def require_at_most(config: object, **limits: float) -> None:
+    """Check the upper limit of each named field."""
+    for name, limit in limits.items():
         value = getattr(config, name)
-        number = isinstance(value, int) and not isinstance(value, bool)
-        require(number and value >= 1, name, value, "must be a whole number of at least 1")
+        require(value <= limit, name, value, f"must not be above {limit}")
+
+
+def preset(kind: type[T], overrides: Mapping[str, object], **defaults: object) -> T:
+    """Create settings from a preset's defaults and the caller's overrides, whose names must exist."""
+    known = inspect.signature(kind).parameters
+    if unknown := overrides.keys() - known.keys():
+        raise ConfigError(f"{min(unknown)}: no such setting; there are {', '.join(sorted(known))}")
+    return kind(**{**defaults, **overrides})
 
 
 def is_loopback(host: str) -> bool:

@@ -12,9 +12,10 @@ from cache.cluster.config.checks import (
     is_function_path,
     is_loopback,
     port_choices,
+    preset,
     require,
-    require_count,
-    require_seconds,
+    require_at_most,
+    require_numbers,
 )
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.config.gossip import GossipConfig
@@ -23,7 +24,6 @@ from cache.cluster.config.maps import MapPolicy, check_maps
 from cache.cluster.config.stores import StoreConfig
 from cache.cluster.config.tls import TlsConfig
 from cache.cluster.ids import GENERATION_SEPARATOR, Address, parse_address
-from cache.errors import ConfigError
 
 NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 REPLICA_COUNT_MAX: Final = 16
@@ -219,6 +219,7 @@ class ClusterConfig:
     """
 
     def __post_init__(self) -> None:
+        require_numbers(self, apart=["chunk_bytes", "weight"])
         self._check_secret()
         self._check_addresses()
         self._check_discovery()
@@ -236,23 +237,11 @@ class ClusterConfig:
         object.__setattr__(self, "maps", dict(self.maps))
         check_maps("stores", self.stores, StoreConfig)
         object.__setattr__(self, "stores", dict(self.stores))
-        require_seconds(
-            self,
-            "operation_timeout",
-            "join_timeout",
-            "leave_timeout",
-            "tombstone_lifetime",
-            "anti_entropy_interval",
-        )
         rule = (
             f"must not be above {OPERATION_TIMEOUT_MAX:.0f} s; repeat a longer operation yourself"
         )
         longest = self.operation_timeout <= OPERATION_TIMEOUT_MAX
         require(longest, "operation_timeout", self.operation_timeout, rule)
-        if self.dump_lifetime is not None:
-            require_seconds(self, "dump_lifetime")
-        require_count(self, "migration_parallelism")
-        require_count(self, "chunk_window")
         require(
             isinstance(self.chunk_bytes, int) and self.chunk_bytes >= KIB,
             "chunk_bytes",
@@ -353,23 +342,10 @@ class ClusterConfig:
         )
 
     def _check_quorums(self) -> None:
-        require_count(self, "partition_count", "replica_count", "read_quorum", "member_quorum")
-        require(
-            self.partition_count <= PARTITION_COUNT_MAX,
-            "partition_count",
-            self.partition_count,
-            f"must not be above {PARTITION_COUNT_MAX}",
-        )
-        require(
-            self.replica_count <= REPLICA_COUNT_MAX,
-            "replica_count",
-            self.replica_count,
-            f"must not be above {REPLICA_COUNT_MAX}",
-        )
+        require_at_most(self, partition_count=PARTITION_COUNT_MAX, replica_count=REPLICA_COUNT_MAX)
         rule = f"must be from 1 to replica_count ({self.replica_count})"
         require(self.read_quorum <= self.replica_count, "read_quorum", self.read_quorum, rule)
         if self.write_quorum is not None:
-            require_count(self, "write_quorum")
             require(
                 self.write_quorum <= self.replica_count, "write_quorum", self.write_quorum, rule
             )
@@ -393,12 +369,12 @@ class ClusterConfig:
             rejoin_interval=1.0,
         )
         overrides = {"consistent": ConsistentConfig.local(), **overrides}
-        return cls._preset(gossip, overrides, join_timeout=5.0, anti_entropy_interval=5.0)
+        return preset(cls, overrides, gossip=gossip, join_timeout=5.0, anti_entropy_interval=5.0)
 
     @classmethod
     def lan(cls, **overrides: Any) -> ClusterConfig:  # Any: field values, checked by __init__
         """Return the settings for members in one data centre. These are the defaults."""
-        return cls._preset(GossipConfig(), overrides)
+        return preset(cls, overrides)
 
     @classmethod
     def wan(cls, **overrides: Any) -> ClusterConfig:  # Any: field values, checked by __init__
@@ -414,18 +390,7 @@ class ClusterConfig:
             rejoin_interval=30.0,
         )
         overrides = {"consistent": ConsistentConfig.wan(), **overrides}
-        return cls._preset(gossip, overrides, operation_timeout=15.0, join_timeout=30.0)
-
-    @classmethod
-    def _preset(
-        cls, gossip: GossipConfig, overrides: dict[str, Any], **defaults: float
-    ) -> ClusterConfig:  # Any: field values, checked by __init__
-        values: dict[str, Any] = {"gossip": gossip, **defaults, **overrides}  # Any: field values
-        unknown = sorted(set(values) - {*cls.__slots__})
-        if unknown:
-            known = ", ".join(sorted(cls.__slots__))
-            raise ConfigError(f"{unknown[0]}: no such setting; there are {known}")
-        return cls(**values)
+        return preset(cls, overrides, gossip=gossip, operation_timeout=15.0, join_timeout=30.0)
 
     def with_changes(self, **changes: Any) -> ClusterConfig:  # Any: field values
         """Return a validated copy with some fields changed."""

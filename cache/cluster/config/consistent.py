@@ -5,9 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
-from cache.cluster.config.checks import require, require_count, require_seconds
+from cache.cluster.config.checks import (
+    preset,
+    require,
+    require_at_most,
+    require_numbers,
+)
 from cache.cluster.config.raft import RaftConfig
-from cache.errors import ConfigError
 
 GROUPS_MAX: Final = 64
 VOTERS: Final = ("auto", 1, 3, 5, 7)
@@ -58,14 +62,13 @@ class ConsistentConfig:
     """Timing and limits of each group."""
 
     def __post_init__(self) -> None:
-        require_count(self, "expected_size", "groups")
-        require(self.groups <= GROUPS_MAX, "groups", self.groups, f"must not be above {GROUPS_MAX}")
+        require_numbers(self)
+        require_at_most(self, groups=GROUPS_MAX)
         require(
             isinstance(self.votes, bool | None), "votes", self.votes, "must be True, False or None"
         )
         known = any(type(self.voters) is type(count) and self.voters == count for count in VOTERS)
         require(known, "voters", self.voters, 'must be "auto", 1, 3, 5 or 7')
-        require_seconds(self, "replace_after", "session_ttl")
         require(isinstance(self.raft, RaftConfig), "raft", self.raft, "must be a RaftConfig")
         longest = self.raft.election_timeout_max
         for name in ("replace_after", "session_ttl"):
@@ -76,27 +79,14 @@ class ConsistentConfig:
     @classmethod
     def local(cls, **overrides: Any) -> ConsistentConfig:  # Any: field values, checked by __init__
         """Return the settings for processes on one host."""
-        return cls._preset(overrides, replace_after=2.0, session_ttl=5.0, raft=RaftConfig.local())
+        return preset(cls, overrides, replace_after=2.0, session_ttl=5.0, raft=RaftConfig.local())
 
     @classmethod
     def lan(cls, **overrides: Any) -> ConsistentConfig:  # Any: field values, checked by __init__
         """Return the settings for one data centre; the defaults."""
-        return cls._preset(overrides)
+        return preset(cls, overrides)
 
     @classmethod
     def wan(cls, **overrides: Any) -> ConsistentConfig:  # Any: field values, checked by __init__
         """Return the settings for members in several regions."""
-        return cls._preset(overrides, replace_after=60.0, session_ttl=30.0, raft=RaftConfig.wan())
-
-    @classmethod
-    def _preset(
-        cls,
-        overrides: dict[str, Any],
-        **defaults: Any,  # Any: field values, checked by __init__
-    ) -> ConsistentConfig:
-        values = defaults | overrides
-        unknown = sorted(set(values) - {*cls.__slots__})
-        if unknown:
-            known = ", ".join(sorted(cls.__slots__))
-            raise ConfigError(f"{unknown[0]}: no such setting; there are {known}")
-        return cls(**values)
+        return preset(cls, overrides, replace_after=60.0, session_ttl=30.0, raft=RaftConfig.wan())

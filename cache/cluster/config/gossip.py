@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from cache.cluster.config.checks import require, require_count, require_seconds
+from cache.cluster.config.checks import (
+    require,
+    require_numbers,
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,24 +55,7 @@ class GossipConfig:
     """Largest packet sent, below the usual MTU of 1500."""
 
     def __post_init__(self) -> None:
-        require_seconds(
-            self,
-            "probe_interval",
-            "probe_timeout",
-            "gossip_interval",
-            "gossip_to_dead_time",
-            "push_pull_interval",
-            "rejoin_interval",
-        )
-        require_count(
-            self,
-            "gossip_fanout",
-            "suspicion_multiplier",
-            "suspicion_max_multiplier",
-            "retransmit_multiplier",
-            "indirect_probes",
-            "awareness_max",
-        )
+        require_numbers(self, apart=["packet_bytes_max"])
         require(
             self.probe_timeout <= self.probe_interval,
             "probe_timeout",

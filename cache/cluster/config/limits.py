@@ -5,7 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from cache.cluster.config.checks import require, require_count, require_seconds
+from cache.cluster.config.checks import (
+    require,
+    require_numbers,
+)
 
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
@@ -88,37 +91,8 @@ class LimitsConfig:
     """
 
     def __post_init__(self) -> None:
-        require_count(
-            self,
-            "key_bytes_max",
-            "value_bytes_max",
-            "frame_bytes_max",
-            "in_flight_max",
-            "send_buffer_bytes_max",
-            "connections_max",
-            "members_max",
-            "recent_bytes_max",
-            "pending_writes_max",
-            "lock_waiters_max",
-            "batch_keys_max",
-            "resp_clients_max",
-            "resp_arguments_max",
-            "resp_query_bytes_max",
-            "resp_output_bytes_max",
-        )
-        if self.memory_bytes_max is not None:
-            require_count(self, "memory_bytes_max")
-        require_seconds(self, "handshake_timeout", "client_read_timeout")
+        require_numbers(self)
         room = self.value_bytes_max + self.key_bytes_max + 64 * KIB
-        require(
-            self.frame_bytes_max >= room,
-            "frame_bytes_max",
-            self.frame_bytes_max,
-            f"must be at least value_bytes_max + key_bytes_max + 64 KiB ({room})",
-        )
-        require(
-            self.resp_query_bytes_max >= room,
-            "resp_query_bytes_max",
-            self.resp_query_bytes_max,
-            f"must be at least value_bytes_max + key_bytes_max + 64 KiB ({room})",
-        )
+        rule = f"must be at least value_bytes_max + key_bytes_max + 64 KiB ({room})"
+        for name in ("frame_bytes_max", "resp_query_bytes_max"):
+            require(getattr(self, name) >= room, name, getattr(self, name), rule)

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from cache.cluster.config.checks import require, require_count, require_seconds
+from cache.cluster.config.checks import (
+    require,
+    require_numbers,
+)
 from cache.cluster.config.limits import KIB, MIB
 
 
@@ -53,18 +56,7 @@ class RaftConfig:
     """Entries that a learner may lack when it becomes a voter; fewer than a heartbeat brings."""
 
     def __post_init__(self) -> None:
-        require_seconds(self, "election_timeout_min", "election_timeout_max", "heartbeat_interval")
-        require_count(
-            self,
-            "append_bytes_max",
-            "inflight_max",
-            "uncommitted_bytes_max",
-            "waiting_max",
-            "snapshot_interval",
-            "snapshot_trailing",
-            "snapshot_chunk_bytes",
-            "promotion_lag_max",
-        )
+        require_numbers(self, apart=["clock_drift_max"])
         require(
             self.election_timeout_min < self.election_timeout_max,
             "election_timeout_max",

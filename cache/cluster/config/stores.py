@@ -6,7 +6,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from cache.cluster.config.checks import require, require_count, require_seconds
+from cache.cluster.config.checks import (
+    require,
+    require_numbers,
+)
 from cache.keys import Key
 from cache.serializers import Serializer
 
@@ -98,6 +101,7 @@ class StoreConfig:
     """The serializer that the map's handles use, if it is not MessagePack."""
 
     def __post_init__(self) -> None:
+        require_numbers(self)
         require(isinstance(self.store, MapStore), "store", self.store, "must be a MapStore")
         require(self.write in WRITES, "write", self.write, f"must be one of {WRITES}")
         require(isinstance(self.read, bool), "read", self.read, "must be True or False")
@@ -107,8 +111,6 @@ class StoreConfig:
             None,
             "with read=False too, the store would never be used",
         )
-        require_seconds(self, "timeout", "delay", "backoff_max")
-        require_count(self, "batch_max", "queue_max")
         pairs = {"load": self.read, "store": self.write, "delete": self.write}
         for name in [name for name, is_used in pairs.items() if is_used]:
             both = (name, f"{name}_many")

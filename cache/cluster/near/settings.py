@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from cache.cluster.config.checks import require_numbers
 from cache.errors import ConfigError
 from cache.interface import CacheStats
 from cache.local.cache import PolicyName
@@ -37,9 +38,7 @@ class NearCache:
     """
 
     def __post_init__(self) -> None:
-        _require_count("max_bytes", self.max_bytes)
-        if self.max_entries is not None:
-            _require_count("max_entries", self.max_entries)
+        require_numbers(self, apart=["staleness_bound"])
         bound = self.staleness_bound
         is_number = isinstance(bound, (int, float)) and not isinstance(bound, bool)
         if not (is_number and BOUND_MIN <= bound <= BOUND_MAX):
@@ -48,11 +47,6 @@ class NearCache:
             )
         if self.policy not in POLICIES:
             raise ConfigError(f"policy={self.policy!r}: must be one of {', '.join(POLICIES)}")
-
-
-def _require_count(name: str, value: object) -> None:
-    if not isinstance(value, int) or isinstance(value, bool) or value < 1:
-        raise ConfigError(f"{name}={value!r}: must be a whole number of at least 1")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
