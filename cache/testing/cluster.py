@@ -15,10 +15,10 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from cache.cluster.client.client import ClusterClient
 from cache.cluster.config import ClusterConfig
@@ -27,9 +27,7 @@ from cache.errors import CacheError
 from cache.keys import Key
 from cache.testing.consensus import GroupView
 from cache.testing.members import ClientHandle, MemberHandle
-from cache.testing.worlds.base import ClusterWorld, UnsupportedFaultError, eventually
-
-T = TypeVar("T")
+from cache.testing.worlds.base import ClusterWorld, UnsupportedFaultError
 
 POLL_INTERVAL: Final = 0.02
 
@@ -143,11 +141,8 @@ class TestCluster:
         def make(environment: Environment | None) -> ClusterClient:
             return ClusterClient(environment=environment, **given)
 
-        try:
+        with _skipping():
             return ClientHandle(index, await self._world.client(index, make))
-        except UnsupportedFaultError as error:
-            _skip(error)
-            raise
 
     async def remove_member(self, index: int) -> Mapping[str, Any]:  # Any: receipt fields
         """Let a member leave gracefully, and return its drain result."""
@@ -159,7 +154,8 @@ class TestCluster:
     async def kill(self, index: int, *, power_loss: bool = False) -> None:
         """Crash a member. With `power_loss`, its disk may also lose data that was not synced."""
         del self._members[index]
-        await _supported(self._world.kill(index, power_loss=power_loss))
+        with _skipping():
+            await self._world.kill(index, power_loss=power_loss)
 
     async def restart(self, index: int, *, keep_disk: bool | None = None) -> MemberHandle:
         """Restart a stopped member at its old address, with empty memory.
@@ -181,11 +177,13 @@ class TestCluster:
 
     async def pause(self, index: int) -> None:
         """Freeze a member."""
-        await _supported(self._world.pause(index))
+        with _skipping():
+            await self._world.pause(index)
 
     async def resume(self, index: int) -> None:
         """Resume a paused member."""
-        await _supported(self._world.resume(index))
+        with _skipping():
+            await self._world.resume(index)
 
     def cut(self, source: int, target: int) -> None:
         """Block traffic from `source` to `target`, but not in the other direction."""
@@ -214,19 +212,22 @@ class TestCluster:
         Raises:
             AssertionError: the cuts blocked nothing, so the test proves nothing.
         """
-        affected = _supported_value(self._world.heal)
+        with _skipping():
+            affected = self._world.heal()
         assert not self._cuts or affected > 0, f"the cuts {self._cuts} stopped no traffic"
         self._cuts.clear()
         return affected
 
     def set_cuts(self, cuts: Sequence[tuple[int, int]]) -> None:
         """Replace all cuts by these directions, in one step."""
-        _skip_if_unsupported(lambda: self._world.set_cuts(cuts))
+        with _skipping():
+            self._world.set_cuts(cuts)
         self._cuts = list(cuts)
 
     def slow(self, index: int, seconds: float) -> None:
         """Make each callback on a member's event loop take `seconds`. 0 restores normal speed."""
-        _skip_if_unsupported(lambda: self._world.slow(index, seconds))
+        with _skipping():
+            self._world.slow(index, seconds)
 
     def mend(self, source: int, target: int, *, may_be_idle: bool = False) -> None:
         """Undo `link` for one direction.
@@ -239,18 +240,21 @@ class TestCluster:
         Raises:
             AssertionError: the fault affected no traffic, in a world that counts it.
         """
-        affected = _supported_value(lambda: self._world.mend(source, target))
+        with _skipping():
+            affected = self._world.mend(source, target)
         self._links.pop((source, target), None)
         assert affected != 0 or may_be_idle, f"the link {source} to {target} affected no traffic"
 
     def link(self, source: int, target: int, **conditions: float) -> None:
         """Set `latency`, `jitter`, `loss`, `duplicate`, `reorder` or `bandwidth` of one direction."""
-        _skip_if_unsupported(lambda: self._world.link(source, target, **conditions))
+        with _skipping():
+            self._world.link(source, target, **conditions)
         self._links[source, target] = None
 
     def clock(self, index: int, **shifts: float) -> None:
         """Set `skew`, `drift` or `jump` of a member's clocks."""
-        _skip_if_unsupported(lambda: self._world.clock(index, **shifts))
+        with _skipping():
+            self._world.clock(index, **shifts)
 
     def disk(self, index: int, **faults: Any) -> None:  # Any: fields of DiskFaults
         """Inject faults into the disk of a member with a `data_dir`, until `mend_disk`.
@@ -260,7 +264,8 @@ class TestCluster:
         (a read has a wrong bit) and `torn` (a power loss interrupts a commit).
         """
         assert self._configs[index].data_dir is not None, f"member {index} has no data_dir"
-        _skip_if_unsupported(lambda: self._world.disk(index, **faults))
+        with _skipping():
+            self._world.disk(index, **faults)
         if index not in self._faulty_disks:
             self._faulty_disks.append(index)
 
@@ -291,11 +296,8 @@ class TestCluster:
         Returns:
             The record's full name, as in `CorruptStorageError.record`: "entry 7 of group 'main'".
         """
-        try:
+        with _skipping():
             return self._world.rot(index, text)
-        except UnsupportedFaultError as error:
-            _skip(error)
-            raise
 
     # -- waiting and inspecting --------------------------------------------------------------
 
@@ -316,14 +318,12 @@ class TestCluster:
         describe: Callable[[], Awaitable[Sequence[str]]] | None = None,
     ) -> None:
         """Wait until `probe` returns true. On timeout, raise `AssertionError` with each member's view."""
-        await eventually(
-            self._world,
-            probe,
-            within=within,
-            interval=POLL_INTERVAL,
-            describe=describe or self._describe,
-            what=what,
-        )
+        deadline = self.now() + within
+        while not await probe():
+            if self.now() >= deadline:
+                lines = "\n  ".join(await (describe or self._describe)())
+                raise AssertionError(f"{what} did not happen within {within} s\n  {lines}")
+            await self.sleep(POLL_INTERVAL)
 
     async def wait_for_convergence(self, count: int | None = None, timeout: float = 60.0) -> None:
         """Wait until all members see the same members and table, and every replica is complete.
@@ -362,26 +362,23 @@ class TestCluster:
     # -- Raft groups -------------------------------------------------------------------------
     # `among` selects the members to query, such as one side of a split. The default is all running members.
 
-    def _view(self, group: str, among: Sequence[int] | None) -> GroupView:
-        return GroupView(self, group, among)
-
     async def leader(
         self, *, among: Sequence[int] | None = None, group: str = "main"
     ) -> int | None:
         """Return the index of the member that claims leadership in the highest term, or None."""
-        return await self._view(group, among).leader()
+        return await GroupView(self, group, among).leader()
 
     async def wait_for_leader(
         self, timeout: float = 30.0, *, among: Sequence[int] | None = None, group: str = "main"
     ) -> int:
         """Wait until a member claims leadership, and return its index."""
-        return await self._view(group, among).wait_for_leader(timeout)
+        return await GroupView(self, group, among).wait_for_leader(timeout)
 
     async def wait_for_no_leader(
         self, timeout: float = 30.0, *, among: Sequence[int] | None = None, group: str = "main"
     ) -> None:
         """Wait until no member claims leadership."""
-        await self._view(group, among).wait_for_no_leader(timeout)
+        await GroupView(self, group, among).wait_for_no_leader(timeout)
 
     async def wait_for_consensus(
         self, timeout: float = 60.0, *, among: Sequence[int] | None = None, group: str = "main"
@@ -391,7 +388,7 @@ class TestCluster:
         Returns:
             The index of the leader, which is one of the queried members and confirms its role.
         """
-        return await self._view(group, among).wait_for_consensus(timeout)
+        return await GroupView(self, group, among).wait_for_consensus(timeout)
 
     async def wait_for_voters(
         self, count: int, timeout: float = 60.0, *, group: str = "main"
@@ -401,7 +398,7 @@ class TestCluster:
         Returns:
             The sorted names of the voters.
         """
-        return await self._view(group, None).wait_for_voters(count, timeout)
+        return await GroupView(self, group, None).wait_for_voters(count, timeout)
 
     async def wait_for_equal_states(
         self, timeout: float = 60.0, *, among: Sequence[int] | None = None, group: str = "main"
@@ -411,11 +408,11 @@ class TestCluster:
         Raises:
             AssertionError: the wait timed out, or the states differ at the same index.
         """
-        return await self._view(group, among).wait_for_equal_states(timeout)
+        return await GroupView(self, group, among).wait_for_equal_states(timeout)
 
     async def has_quorum(self, *, among: Sequence[int] | None = None, group: str = "main") -> bool:
         """Return whether the members are a majority of the voters that the most up-to-date one knows."""
-        return await self._view(group, among).has_quorum()
+        return await GroupView(self, group, among).has_quorum()
 
     # -- data --------------------------------------------------------------------------------
 
@@ -455,29 +452,12 @@ async def _ask(member: MemberHandle, what: str) -> Any:  # Any: MessagePack valu
         return None
 
 
-async def _supported(action: Awaitable[None]) -> None:
+@contextmanager
+def _skipping() -> Iterator[None]:
+    """Skip the test if its world cannot inject a fault."""
     try:
-        await action
+        yield
     except UnsupportedFaultError as error:
-        _skip(error)
+        import pytest  # Imported here: the library itself does not need pytest.
 
-
-def _skip_if_unsupported(action: Callable[[], object]) -> None:
-    try:
-        action()
-    except UnsupportedFaultError as error:
-        _skip(error)
-
-
-def _supported_value(action: Callable[[], T]) -> T:
-    try:
-        return action()
-    except UnsupportedFaultError as error:
-        _skip(error)
-        raise
-
-
-def _skip(error: UnsupportedFaultError) -> None:
-    import pytest  # Imported here: the library itself does not need pytest.
-
-    pytest.skip(str(error))
+        pytest.skip(str(error))

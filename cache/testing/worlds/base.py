@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 from cache.cluster.client.client import ClusterClient
@@ -112,25 +112,3 @@ class ClusterWorld(Protocol):
     async def close(self) -> None:
         """Stop everything that was started."""
         ...
-
-
-async def eventually(
-    world: ClusterWorld,
-    probe: Callable[[], Awaitable[Any]],  # Any: only its truth counts
-    *,
-    within: float,
-    interval: float,
-    describe: Callable[[], Awaitable[Sequence[str]]],
-    what: str,
-) -> None:
-    """Wait until `probe` returns true.
-
-    Raises:
-        AssertionError: `within` seconds of the world's time have passed. The message has each member's view.
-    """
-    deadline = world.now() + within
-    while not await probe():
-        if world.now() >= deadline:
-            lines = "\n  ".join(await describe())
-            raise AssertionError(f"{what} did not happen within {within} s\n  {lines}")
-        await world.sleep(interval)
