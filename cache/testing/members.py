@@ -6,6 +6,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import Any, Protocol, TypeVar
 
 from cache.cluster.client.client import ClientStats, ClusterClient
+from cache.cluster.client.gateway import call_method
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.node import Node
 from cache.cluster.raft.status import GroupInfo
@@ -232,7 +233,7 @@ class LoopClient:
         """Call a map method on the client and return its result."""
 
         async def call(client: ClusterClient) -> Any:  # Any: the method's result
-            return await getattr(client.map(map_name), method)(**arguments)
+            return await call_method(client.map(map_name), method, arguments)
 
         return await self.run(call)
 

@@ -407,3 +407,11 @@ def test_a_cluster_test_keeps_name_and_docstring_and_runs_in_each_world() -> Non
     assert ("test_something_holds", "The rule.") == (decorated.__name__, decorated.__doc__)
     [mark] = decorated.pytestmark  # type: ignore[attr-defined]  # pytest puts it there
     assert [("simulated",), ("sockets",), ("processes",)] == [set_.values for set_ in mark.args[1]]
+
+
+@cluster_test("simulated", size=1, partition_count=4)
+async def test_the_handle_of_a_client_scans_like_that_of_a_member(cluster: TestCluster) -> None:
+    users = (await cluster.client()).map("users")
+    await users.set("ada", 1)
+
+    assert ["ada"] == await users.scan()
