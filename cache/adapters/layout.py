@@ -55,8 +55,6 @@ SERIALIZED: Final = b"\x04"
 """Marks the output of a serializer."""
 
 LEASE: Final = b"\x00l"
-OUTCOME: Final = b"\x00o"
-INDEX: Final = b"\x00t"
 REGISTER: Final = b"\x00r"
 
 

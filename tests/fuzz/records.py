@@ -93,7 +93,7 @@ def _check_table(table: Table) -> None:
     encode_message(PushTable(table.to_record()))
     again = Table.from_record(table.to_record(), PARTITIONS)
     expect(again == table, "a table changed on the wire")
-    table.owner_counts(), table.copy_counts(), table.held_by(table.id.coordinator)
+    table.held_by(table.id.coordinator)
 
 
 class ReplicaTarget(Target):

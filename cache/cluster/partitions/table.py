@@ -116,22 +116,6 @@ class Table:
         pairs = zip(other.rows, self.rows, strict=True)
         return [partition for partition, (before, row) in enumerate(pairs) if before is not row]
 
-    def owner_counts(self) -> dict[MemberId, int]:
-        """Return how many partitions each member of the table owns, by ascending id."""
-        counts = dict.fromkeys(sorted(self.addresses), 0)
-        for owner in self.owners:
-            if owner is not None:
-                counts[owner] = counts.get(owner, 0) + 1
-        return counts
-
-    def copy_counts(self) -> dict[MemberId, int]:
-        """Return how many complete replicas each member of the table holds, by ascending id."""
-        counts = dict.fromkeys(sorted(self.addresses), 0)
-        for row in self.rows:
-            for member in row.replicas:
-                counts[member] = counts.get(member, 0) + 1
-        return counts
-
     def to_record(self) -> TableRecord:
         """Return the wire form, the same for equal tables."""
         return self._record(range(len(self.rows)))

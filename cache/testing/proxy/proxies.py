@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import logging
 from collections.abc import Iterator, Mapping
 from random import Random
 from typing import Any, Final, Self
@@ -14,8 +13,6 @@ from cache.cluster.scope import Scope
 from cache.testing.proxy.packets import PacketRelay
 from cache.testing.proxy.relay import Connection
 from cache.testing.proxy.toxics import STREAMS, PacketPath, ProxyError, Toxic, changed_toxic
-
-logger = logging.getLogger(__name__)
 
 CONNECTIONS_MAX: Final = 1024
 """Maximum open streams of one proxy. Further ones are closed at once."""

@@ -45,12 +45,10 @@ def test_owner_is_the_first_complete_copy() -> None:
 
 
 def test_partitions_are_listed_and_counted_per_member() -> None:
-    """Held includes joining; copies counted are complete ones."""
+    """Held includes joining."""
     assert TABLE.owned_by(B) == [1]
     assert TABLE.held_by(B) == [0, 1]
     assert TABLE.held_by(C) == [1]
-    assert TABLE.owner_counts() == {A: 1, B: 1, C: 0}
-    assert TABLE.copy_counts() == {A: 1, B: 2, C: 0}
 
 
 def test_the_empty_table_has_no_holders() -> None:
