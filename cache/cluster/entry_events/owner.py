@@ -26,9 +26,12 @@ WAIT_MAX: Final = 20.0
 IDLE_SECONDS: Final = 60.0
 """Seconds without a poll after which the owner stops logging a map."""
 
-IDLE_CHECK: Final = 1024
+SWEEP_INTERVAL: Final = 5.0
 MAPS_MAX: Final = 256
-"""Maximum number of maps with listeners."""
+"""Maximum number of logs. A further one replaces the log that has been idle for longest."""
+
+BETWEEN_POLLS: Final = 1.0
+"""Seconds after a poll in which its log is not replaced, because the listener's next poll is on its way."""
 
 WAITING_MAX: Final = 10_000
 BATCH_COUNT: Final = 512
@@ -57,7 +60,7 @@ class EventOwner:
         self._maps: dict[str, _Watched] = {}
         self._waiting_count = 0
         self._invalidating = False
-        self._is_following = False
+        self._sweep_timer: asyncio.TimerHandle | None = None
         self._noted = metrics.counter("events.noted")
         metrics.gauge("events.listeners", lambda: self._waiting_count)
         self.handlers: dict[type, Handler] = {
@@ -79,8 +82,8 @@ class EventOwner:
         self, partition: int, before: PartitionReplica | None, now: PartitionReplica | None
     ) -> None:
         """Log that a partition starts here, so that readers order its events after the former owner's."""
-        if now is not None and self._is_following:
-            for name in list(self._maps):
+        if now is not None:
+            for name in self._maps:
                 self._note(name, LoggedChange(EVENT_BEGINS, b"", None, self._replication.stamp()))
 
     def on_change(
@@ -103,43 +106,52 @@ class EventOwner:
                 self._note(map_name, change)
 
     def _note(self, map_name: str, change: LoggedChange) -> None:
-        watched = self._maps.get(map_name)
-        if watched is None:  # The first of a write's two events found the log idle.
-            return
+        watched = self._maps[map_name]
         watched.log.add(change)
         if watched.waiting and not watched.is_waking:
             watched.is_waking = True
             asyncio.get_running_loop().call_soon(self._wake, watched)
-        if watched.log.sequence % IDLE_CHECK == 0 and not watched.waiting:
-            if self._clock.monotonic() - watched.used_at > IDLE_SECONDS:
-                self._forget(map_name)
+
+    def _idle(self, seconds: float) -> list[str]:
+        """Return the maps that have had no poll for `seconds`."""
+        since = self._clock.monotonic() - seconds
+        return [
+            name for name, one in self._maps.items() if not one.waiting and one.used_at <= since
+        ]
+
+    def _sweep(self) -> None:
+        """Discard idle logs with their values, and repeat that while there are logs."""
+        for name in self._idle(IDLE_SECONDS):
+            self._forget(name)
+        loop = asyncio.get_running_loop()
+        self._sweep_timer = loop.call_later(SWEEP_INTERVAL, self._sweep) if self._maps else None
 
     def _forget(self, map_name: str) -> None:
         watched = self._maps.pop(map_name)
         for poll in list(watched.waiting):
             poll.respond()
         if not self._maps:
-            self._is_following = False
             self._changes.leave(self)
 
     def _open(self, map_name: str) -> _Watched:
         watched = self._maps.get(map_name)
         if watched is None:
-            now = self._clock.monotonic()
-            for name, other in list(self._maps.items()):
-                if not other.waiting and now - other.used_at > IDLE_SECONDS:
-                    self._forget(name)
+            if len(self._maps) >= MAPS_MAX and (idle := self._idle(BETWEEN_POLLS)):
+                self._forget(min(idle, key=lambda name: self._maps[name].used_at))
             if len(self._maps) >= MAPS_MAX:
                 raise OverloadedError(
                     f"{MAPS_MAX} maps have listeners on this member, which is the limit"
                 )
             owned = sum(replica is not None for replica in self._replication.serving)
             log = EventLog(1 + self._rng.getrandbits(62), owned)
+            if not self._maps:
+                self._changes.follow(
+                    self
+                )  # First, because it reports the partitions served already.
             watched = self._maps[map_name] = _Watched(log)
-            if not self._is_following:
-                self._changes.follow(self)
-                self._is_following = True
         watched.used_at = self._clock.monotonic()
+        if self._sweep_timer is None:
+            self._sweep()
         return watched
 
     # -- polls -------------------------------------------------------------------------------------

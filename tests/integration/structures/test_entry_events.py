@@ -12,7 +12,7 @@ import pytest
 
 from cache.cluster import EntryEvent, EventsMissed, Node
 from cache.cluster.entry_events.log import COUNT_MAX
-from cache.cluster.entry_events.owner import IDLE_CHECK, IDLE_SECONDS
+from cache.cluster.entry_events.owner import BETWEEN_POLLS, IDLE_SECONDS, MAPS_MAX, SWEEP_INTERVAL
 from cache.errors import CacheError, ClosedError, ConfigError
 from cache.testing import TestCluster, cluster_test
 from tests.integration.inside import node_of, run_on
@@ -274,9 +274,7 @@ async def test_nothing_is_noted_when_nobody_listens(cluster: TestCluster) -> Non
             assert all(replica.listener is not None for replica in replicas)
 
     await run_on(cluster, 0, scenario)
-    await cluster.sleep(IDLE_SECONDS + 1)
-    for number in range(IDLE_CHECK * 4):
-        await cluster.member(0).map("users").set(f"k{number}", 1)
+    await cluster.sleep(IDLE_SECONDS + SWEEP_INTERVAL + 1)
     assert all(replica.listener is None for replica in replicas)
 
 
@@ -292,3 +290,21 @@ async def test_bad_options_are_refused_by_name(cluster: TestCluster) -> None:
         users.events(after="x")
     with pytest.raises(ClosedError, match="enter the events first"):
         await anext(users.events())
+
+
+@cluster_test("simulated", size=1)
+async def test_maps_whose_listeners_have_left_keep_no_listener_out(cluster: TestCluster) -> None:
+    """Their logs are kept only in case a listener resumes."""
+
+    async def come_and_go(node: Node) -> None:
+        for number in range(MAPS_MAX):
+            async with node.map(f"map-{number}").events():
+                pass
+
+    await cluster.member(0).run(come_and_go)
+    await cluster.sleep(2 * BETWEEN_POLLS)
+    listener = await listen(cluster, 0, events)
+    await cluster.member(0).map("users").set("key", 1)
+
+    await listener.until(lambda items: len(items) == 1)
+    assert [("created", 1)] == seen(listener, "key")
