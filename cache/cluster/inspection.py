@@ -94,10 +94,11 @@ class Inspection:
         rows = self._partitions.table.rows
         me = self._replication.member
         copies = self._replication.copies.values()
+        now = self._replication.clock.monotonic()
         return NodeStats(
             name=member_name(me),
             address=self._membership.local().address,
-            uptime=self._replication.clock.monotonic() - self._started_at,
+            uptime=now - self._started_at,
             members=len(self._membership.members()),
             table_version=self._partitions.table.id.version,
             table_id=str(self._partitions.table.id),
@@ -108,7 +109,7 @@ class Inspection:
             migrating=sum(bool(row.joining) for row in rows),
             unsettled=self._partitions.unsettled(),
             orphans=len(self._repair.orphans()),
-            entries=sum(copy.value_count for copy in copies),
+            entries=sum(copy.live_total(now) for copy in copies),
             bytes=sum(copy.size_bytes for copy in copies),
             readings=readings,
         )

@@ -59,6 +59,19 @@ class ExpiryWheel:
         """Discard the keys of a map that has become empty."""
         self.count -= sum(map(len, self._buckets.pop(map_name, {}).values()))
 
+    def peek(self, now: float) -> dict[Reference, None]:
+        """Return the keys that may have expired by `now`, without removing them."""
+        last = int(now * TICKS) + 1
+        if last < self._next:
+            return {}
+        return {
+            (name, key): None
+            for name, buckets in self._buckets.items()
+            for tick, bucket in buckets.items()
+            if tick <= last
+            for key in bucket
+        }
+
     def due(self, now: float, limit: int) -> list[Reference]:
         """Remove and return up to `limit` keys that are due for a check. Some may not have expired."""
         self._now = int(now * TICKS)

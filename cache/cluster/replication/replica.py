@@ -429,6 +429,11 @@ class PartitionReplica:
             if e.value is not None and now < e.expires_at and has_tag(e.value, tags)
         )
 
+    def live_total(self, now: float) -> int:
+        """Count the live keys of all maps. Visits only the keys that the next sweep will check."""
+        due = filter(None, (self.entry(name, key) for name, key in self._wheel.peek(now)))
+        return self.value_count - sum(e.value is not None and e.expires_at <= now for e in due)
+
     def live_count(self, map_name: str, now: float) -> int:
         """Count the live keys of a map."""
         entries = self._maps.get(map_name, {})

@@ -61,3 +61,15 @@ async def test_deleted_and_expired_entries_do_not_count(cluster: TestCluster) ->
     receipts = [await cluster.remove_member(index) for index in (0, 1)]
 
     assert [(True, 0)] * 2 == [(one["complete"], one["keys"]) for one in receipts]
+
+
+@cluster_test("simulated", size=1)
+async def test_an_entry_stops_counting_at_the_instant_of_its_expiry(cluster: TestCluster) -> None:
+    """The sweep removes it later."""
+    member = cluster.member(0)
+    await member.map("users").set("early", 1, ttl=0.01)
+    await member.map("users").set("late", 1, ttl=0.03)
+
+    for count in (2, 1, 0):
+        assert count == member.node.stats().entries
+        await cluster.sleep(0.02)
