@@ -19,6 +19,9 @@ Address = NewType("Address", str)
 PROCESS_TAG: Final = "process"
 """Member tag that names the process. A process that opens several caches runs several members."""
 
+PROCESS_TAG_BYTES: Final = 32
+"""Room for that tag, in addition to the room for the application's tags."""
+
 GENERATION_SEPARATOR: Final = "#"
 
 STORE_DIGITS: Final = 8

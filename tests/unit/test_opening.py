@@ -332,3 +332,9 @@ def test_the_names_of_other_libraries_are_understood() -> None:
     """Enough to say what they are called here."""
     with pytest.raises(ConfigError, match="did you mean 'max_entries'"):
         cache.open("local://?maxsize=3")
+
+
+async def test_the_tag_of_the_process_takes_no_room_from_the_application() -> None:
+    """`cache.open` adds that tag when it starts its node."""
+    async with cache.open("cluster://127.0.0.1:0/m?partitions=8", tags={"t": "x" * 511}) as opened:
+        assert await opened.set("key", 1)

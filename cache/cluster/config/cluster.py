@@ -23,7 +23,13 @@ from cache.cluster.config.limits import KIB, LimitsConfig
 from cache.cluster.config.maps import MapPolicy, check_maps
 from cache.cluster.config.stores import StoreConfig
 from cache.cluster.config.tls import TlsConfig
-from cache.cluster.ids import GENERATION_SEPARATOR, Address, parse_address
+from cache.cluster.ids import (
+    GENERATION_SEPARATOR,
+    PROCESS_TAG,
+    PROCESS_TAG_BYTES,
+    Address,
+    parse_address,
+)
 
 NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 REPLICA_COUNT_MAX: Final = 16
@@ -336,7 +342,8 @@ class ClusterConfig:
             require(
                 isinstance(key, str) and isinstance(value, str), "tags", self.tags, "must be text"
             )
-        size = sum(len(k.encode()) + len(v.encode()) for k, v in self.tags.items())
+        sizes = {key: len(f"{key}{value}".encode()) for key, value in self.tags.items()}
+        size = sum(sizes.values()) - min(sizes.get(PROCESS_TAG, 0), PROCESS_TAG_BYTES)
         require(
             size <= METADATA_BYTES_MAX, "tags", f"{size} bytes", f"over {METADATA_BYTES_MAX} bytes"
         )

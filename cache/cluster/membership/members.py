@@ -17,7 +17,7 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from cache.cluster.ids import STORE_DIGITS, Address, MemberId, member_name
+from cache.cluster.ids import PROCESS_TAG_BYTES, STORE_DIGITS, Address, MemberId, member_name
 from cache.cluster.membership.messages import MemberRecord
 
 SENIORITY_MAX: Final = 2**62
@@ -31,7 +31,7 @@ INCARNATION_JUMP_MAX: Final = 2**20
 counter. A real member raises it by one at a time, and is removed after minutes without contact.
 """
 
-DESCRIPTION_BYTES_MAX: Final = 768
+DESCRIPTION_BYTES_MAX: Final = 768 + PROCESS_TAG_BYTES
 """Bytes of host, zone and tags together; a record has to fit into one packet."""
 
 

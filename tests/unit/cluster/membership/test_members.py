@@ -164,7 +164,7 @@ def test_record_brings_back_the_member() -> None:
         {"seniority": 0},
         {"weight": -1},
         {"weight": 1001},
-        {"host": "x" * 769},
+        {"host": "x" * 801},
         {"tags": {"k": "v" * 1024}},
     ],
     ids=str,
