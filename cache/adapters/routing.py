@@ -22,6 +22,7 @@ from cache.adapters.failures import NO_SCRIPT, REDIRECTIONS, TRANSIENT, failure_
 from cache.adapters.scripts import TEXTS
 from cache.errors import (
     CacheError,
+    ConfigError,
     IndeterminateError,
     RejectedError,
     UnavailableError,
@@ -118,6 +119,8 @@ class Router:
             if not isinstance(reply, ReplyError):
                 return reply
             kind = kind_of(reply)
+            if kind in REDIRECTIONS and self._slots is None:
+                raise ConfigError(f"{server.place} is part of a cluster; use redis+cluster://")
             if kind == NO_SCRIPT:
                 command = ("EVAL", TEXTS[str(command[1])], *command[2:])
             elif kind == "MOVED":
@@ -128,7 +131,7 @@ class Router:
             elif kind in TRANSIENT | {"ASK"} and self._loop.time() + pause < deadline:
                 await asyncio.sleep(pause)
                 pause = min(2 * pause, PAUSE_MAX)
-                if kind == "CLUSTERDOWN":
+                if kind == "CLUSTERDOWN" and self._slots is not None:
                     await self._learn(version, deadline)
             else:
                 raise failure_of(reply, str(server.place))
