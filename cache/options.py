@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import SplitResult, parse_qsl, urlsplit
+from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 from cache.durations import parse_ttl
 from cache.errors import ConfigError
@@ -30,6 +30,9 @@ USUAL_NAMES: Final[Mapping[str, str]] = {
     "timeout": "ttl",
 }
 """Maps option names of other libraries to ours, for suggestions in errors."""
+
+SECRET_INSIDE: Final = re.compile(r"(secret|password)\s*=|://.*:.*@", re.IGNORECASE)
+"""Finds a secret that a typo has put into another part of a URL, or the password of an inner URL."""
 
 SIZE: Final = re.compile(r"(\d+(?:\.\d+)?) ?([A-Za-z]*)", re.ASCII)
 SIZE_UNITS: Final[Mapping[str, int]] = {
@@ -162,13 +165,22 @@ def split_url(url: str) -> SplitResult:
         raise ConfigError(f"URL of a cache: {reason}") from None
     if not parts.scheme or not url[len(parts.scheme) :].startswith("://"):
         raise ConfigError("URL of a cache: must begin with a scheme, such as local://")
-    if parts.username is not None or parts.password is not None:
+    # A / in a password ends the host early, and moves the @ into the path.
+    if "@" in parts.netloc or (parts.netloc and "@" in parts.path):
         raise ConfigError(
             f"{parts.scheme}://: credentials before an @ are not supported; pass a secret with "
-            "secret_env=NAME, the environment variable that holds it"
+            "secret_env=NAME, the environment variable that holds it; write any other @ as %40"
         )
     if parts.fragment:
         raise ConfigError(f"{parts.scheme}://: nothing may follow a #; write it as %23")
+    # Errors, logs and the names of maps show these parts, so no secret may get past this point in one.
+    pairs = parse_qsl(parts.query, keep_blank_values=True)
+    shown = [unquote(f"://{parts.netloc}"), unquote(parts.path), *(name for name, _ in pairs)]
+    shown += [value for name, value in pairs if not name.endswith(("secret", "password"))]
+    if any(map(SECRET_INSIDE.search, shown)):
+        raise ConfigError(
+            f"{parts.scheme}://: a secret must be an option of its own, after a ? or an &"
+        )
     return parts
 
 
@@ -189,6 +201,11 @@ def read_options(
         raise ConfigError(f"{scheme}://: options must be name=value, with & between them") from None
     values: dict[str, Any] = {}
     for name, text in pairs:
+        if name not in table and ("@" in query or any(table[known].is_secret for known in values)):
+            raise ConfigError(
+                f"{scheme}://: option number {len(values) + 1} is unknown, and may be part of a secret "
+                f"(write & as %26); there are: {', '.join(sorted(table))}"
+            )
         if name in values:
             raise ConfigError(f"{scheme}://: option {name!r} is given twice")
         values[name] = _value(scheme, name, text, table)
@@ -219,7 +236,9 @@ def resolve_secret(scheme: str, values: dict[str, Any], name: str = "secret") ->
     require_one(scheme, values, name, f"{name}_env", f"{name}_file")
     if (variable := values.pop(f"{name}_env", None)) is not None:
         if not os.environ.get(variable):
-            raise ConfigError(f"{name}_env={variable!r}: no such environment variable, or empty")
+            # `secret_env=$NAME` in a shell puts the secret in the place of the name.
+            shown = repr(variable) if re.fullmatch(r"[A-Z_]+", variable) else "…"
+            raise ConfigError(f"{name}_env={shown}: no such environment variable, or empty")
         values[name] = os.environ[variable]
     if (path := values.pop(f"{name}_file", None)) is not None:
         try:

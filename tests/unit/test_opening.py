@@ -143,6 +143,17 @@ def test_a_secret_may_be_kept_elsewhere(tmp_path: Path, monkeypatch: pytest.Monk
         f"cluster://127.0.0.1:7400/users#{SECRET}",
         "cluster://127.0.0.1:7400/users?secret=correct",
         f"local://?secret={SECRET}",
+        f"local://secret={SECRET}",
+        f"redis://host/0&secret={SECRET}",
+        f"redis://me:12/{SECRET}@host/0",
+        f"redis://me:12?{SECRET}@host/0?db=1",
+        f"redis://host?secret=a&{SECRET}=b",
+        f"redis://host?secret%3D{SECRET}=",
+        f"redis://host?secret_env={SECRET}",
+        f"cluster://127.0.0.1:7400/users&secret={SECRET}",
+        f"cluster://127.0.0.1:7400/users?name=a?secret={SECRET}",
+        f"cluster://127.0.0.1:7400/users?peers=a;secret={SECRET}",
+        f"client:///users?discovery=etcd&etcd.endpoints=http://me:{SECRET}@host",
     ],
 )
 def test_no_error_repeats_a_secret(url: str) -> None:
