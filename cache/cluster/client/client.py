@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from types import TracebackType
-from typing import Any, Final, NoReturn, Self
+from typing import Any, Final, Literal, NoReturn, Self
 
 from cache.cluster.client.member import CALL_TIMEOUT, RemoteMember
 from cache.cluster.client.site import ClientSite
@@ -94,7 +94,7 @@ class ClusterClient:
         if isinstance(self._transport, SocketTransport):
             self._transport.load_tls()  # Reports a bad file now instead of in the first call.
         self._scope = Scope("client")
-        self._state = "new"
+        self._state: Literal["new", "starting", "open", "closed", "forked"] = "new"
         self._closed = asyncio.Event()
 
     def __repr__(self) -> str:
@@ -121,6 +121,7 @@ class ClusterClient:
             UnavailableError: no member responded within `join_timeout`.
             JoinRefusedError: the cluster name, secret or protocol version differs. Both sides log the reason.
             ConfigError: `discovery` cannot be used.
+            ClosedError: the client was started before, or closed meanwhile.
         """
         if self._state != "new":
             raise ClosedError(f"{self!r} was started before; create a new one")
@@ -129,6 +130,7 @@ class ClusterClient:
         watch(self, ClusterClient._forked)
         try:
             self.config = await self._finder.enter(self.config)
+            self._require("starting")
             await self._build()
         except BaseException:
             await self.close()
@@ -160,6 +162,7 @@ class ClusterClient:
             guard=self._guard,
         )
         view = await self._site.connect(self.config.join_timeout)
+        self._require("starting")
         try:
             self.config = self.config.with_changes(
                 partition_count=len(self._site.table.rows),
@@ -185,15 +188,14 @@ class ClusterClient:
         """Close all connections; calls under way fail with `ClosedError`. Idempotent."""
         if self._state in ("closed", "forked"):
             return
-        if hasattr(self, "_guard"):
+        if self._state != "new":
             self._guard.check()
-        self._state = "closed"
-        if hasattr(self, "_maps"):
+        was_open, self._state = self._state == "open", "closed"
+        if was_open:
             await self._maps.close()
         await self._finder.withdraw()
         await self._scope.close()
-        if "_rpc" in vars(self):
-            await self._rpc.close()
+        await self._rpc.close()
         await self._transport.close()
         self._closed.set()
 
@@ -223,7 +225,7 @@ class ClusterClient:
     ) -> DistributedMap[Any]:
         """Return the cluster's map `name`. See `Node.map` for arguments and errors."""
         # Any: the caller annotates the value type, as with `Node.map`.
-        self._require_open()
+        self._require("open")
         return self._maps.open(name, ttl=ttl, serializer=serializer, near_cache=near_cache)
 
     def member(self, address: str, *, timeout: float = CALL_TIMEOUT) -> RemoteMember:
@@ -234,12 +236,12 @@ class ClusterClient:
         """
         check_address("address", address, port_required=True)
         if self._state != "new" or self.config.discovery is not None:
-            self._require_open()
+            self._require("open")
         return RemoteMember(self._rpc, Address(address), timeout)
 
     def stats(self) -> ClientStats:
         """Return a snapshot of the client's table version and metrics."""
-        self._require_open()
+        self._require("open")
         table = self._site.table
         return ClientStats(
             members=len(table.addresses),
@@ -247,10 +249,10 @@ class ClusterClient:
             readings=self._metrics.snapshot(),
         )
 
-    def _require_open(self) -> None:
+    def _require(self, state: str) -> None:
         if self._state == "forked":
             self._guard.check()
-        if self._state != "open":
+        if self._state != state:
             raise ClosedError(f"{self!r}: start it (or create a new one)")
 
 
