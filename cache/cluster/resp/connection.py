@@ -98,7 +98,7 @@ class RespConnection(asyncio.Protocol):
             return
         self._connections[self] = None
         self._counts.connections.add()
-        if len(self._shared.clients) >= within_descriptors(self._limits.resp_clients_max):
+        if not self._find_place():
             self._counts.rejected_clients.add()
             self._ended = True
             self.stream.write(b"-ERR max number of clients reached\r\n")
@@ -111,6 +111,19 @@ class RespConnection(asyncio.Protocol):
         self.client = Client(self._shared, self._number, f"{host}:{port}", self.push)
         self.client.waiting_bytes = self.held_bytes
         self._shared.clients[self._number] = self.client
+
+    def _find_place(self) -> bool:
+        """Return whether this client fits. On a full port, it replaces the oldest unauthenticated one."""
+        clients = self._shared.clients
+        if len(clients) < within_descriptors(self._limits.resp_clients_max):
+            return True
+        for other in self._connections:
+            if other._number in clients and not other.client.authenticated:
+                self._counts.rejected_clients.add()
+                del clients[other._number]
+                other.abort()
+                return True
+        return False
 
     def data_received(self, data: bytes) -> None:
         """Buffer `data`, and execute its commands unless an earlier one still waits."""
@@ -131,6 +144,9 @@ class RespConnection(asyncio.Protocol):
     def pause_writing(self) -> None:
         """Pause execution, because the client does not read its replies."""
         self._writable = False
+        if not self.client.authenticated:
+            self._counts.slow_clients.add()
+            self.abort()  # Strangers must not fill the budget of the clients.
         self._regulate()
 
     def held_bytes(self) -> tuple[int, int]:
@@ -283,7 +299,7 @@ class RespConnection(asyncio.Protocol):
         if self not in self._connections:
             return
         unread = self._backlog.count(self) - self._words_bytes
-        busy = self._task is not None if self._writable else not self.client.authenticated
+        busy = self._task is not None and self._writable
         wanted = unread <= UNREAD_BYTES_MAX or (not busy and self._backlog.admit(self))
         if wanted != self._reading and not self._ended and not self.stream.is_closing():
             self._reading = wanted

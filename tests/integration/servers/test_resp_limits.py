@@ -288,3 +288,23 @@ async def test_bursts_over_the_budget_disconnect_nobody(cluster: TestCluster) ->
 
         assert 0 == reading(node, "rpc.client_bytes")
         close(clients)
+
+
+@cluster_test(
+    "sockets",
+    size=1,
+    resp_bind="127.0.0.1:0",
+    resp_password="correct horse",
+    limits=LimitsConfig(resp_clients_max=2),
+)
+async def test_strangers_keep_no_client_out(cluster: TestCluster) -> None:
+    """A newcomer takes the place of a connection without the password, and of no other."""
+    node = cluster.member(0).node
+    first, stranger = await open_clients(node, 2)
+    assert b"+OK\r\n" == await first.ask(b"AUTH", b"correct horse")
+
+    (second,) = await open_clients(node, 1)
+
+    assert b"+OK\r\n" == await second.ask(b"AUTH", b"correct horse")
+    assert (b"", b"+PONG\r\n") == (await stranger.end(), await first.ask(b"PING"))
+    close([first, stranger, second])

@@ -207,3 +207,13 @@ async def test_a_lost_connection_takes_its_command_with_it() -> None:
 
     assert setting.map.answers[0].cancelled()
     assert setting.scope.task_count == 0
+
+
+async def test_a_stranger_that_reads_nothing_is_disconnected_at_once() -> None:
+    """Its unread errors would take the room of clients that know the password."""
+    setting = Setting()
+    setting.connection.client.authenticated = False
+
+    setting.connection.pause_writing()
+
+    assert setting.wire.is_aborted
