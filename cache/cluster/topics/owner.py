@@ -151,6 +151,12 @@ class TopicOwner:
             if opened is not None and self._update_ring(opened.ring, key, after):
                 self._wake_soon(opened)
 
+    def _close_if_unused(self, opened: _Open) -> None:
+        """Discard a topic without messages and readers, because reading a name must not cost memory."""
+        is_open = self._open.get(opened.ownership.partition, {}).get(opened.topic) is opened
+        if is_open and opened.ring.is_blank and not opened.readers:
+            self._close(opened)
+
     def _close(self, opened: _Open) -> None:
         partition = opened.ownership.partition
         topics = self._open[partition]
@@ -237,8 +243,10 @@ class TopicOwner:
         opened = self._opened(message.topic, message.partition, ownership)
         found = self._read(opened, message)
         if found or message.cursor is None or message.wait <= 0:
+            self._close_if_unused(opened)
             return self._slice(opened, found)
         if self._reader_count >= READERS_MAX:
+            self._close_if_unused(opened)
             raise OverloadedError(
                 f"{READERS_MAX} readers of reliable topics wait here, which is the limit"
             )
@@ -277,6 +285,7 @@ class TopicOwner:
     def _leave(self, opened: _Open, reader: LongPoll) -> None:
         del opened.readers[reader]
         self._reader_count -= 1
+        self._close_if_unused(opened)
 
     def _wake_soon(self, opened: _Open) -> None:
         if opened.readers and not opened.is_waking:

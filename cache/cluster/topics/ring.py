@@ -73,6 +73,11 @@ class Ring:
         self.count = 0
         self.size_bytes = 0
 
+    @property
+    def is_blank(self) -> bool:
+        """Whether the ring knows of no message, stored or evicted."""
+        return not self._segments
+
     # -- stored messages ---------------------------------------------------------------------------
 
     def put(self, place: Place, size_bytes: int) -> None:

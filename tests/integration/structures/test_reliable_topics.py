@@ -12,6 +12,7 @@ import pytest
 
 from cache.cluster import BEGINNING, Node, ReliableTopic
 from cache.cluster.topics.messages import AppendMessage
+from cache.cluster.topics.owner import WAIT_MAX
 from cache.cluster.topics.stored import map_of
 from cache.errors import CacheError, ClosedError, ConfigError
 from cache.testing import TestCluster, cluster_test, run_cluster
@@ -382,3 +383,18 @@ async def test_bad_options_are_refused_by_name(cluster: TestCluster) -> None:
             await topic_of(node).publish(1)
 
     await run_on(cluster, 0, scenario)
+
+
+@cluster_test("simulated", size=1)
+async def test_a_topic_that_was_only_read_is_forgotten(cluster: TestCluster) -> None:
+    """The owner follows the changes of its replicas for as long as it keeps any topic."""
+
+    async def read(node: Node) -> None:
+        async with from_now(node) as messages:
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(anext(messages), 1.0)
+
+    await cluster.member(0).run(read)
+    await cluster.sleep(WAIT_MAX)
+
+    assert node_of(cluster, 0)._services.replication.on_serving is None
