@@ -16,6 +16,9 @@ SERVER_NAME: Final = b"cachegrid"
 REDIS_VERSION: Final = b"7.0.15"
 """The Redis version that this server imitates. Clients choose their commands by it."""
 
+NAME_BYTES_MAX: Final = 1024
+"""Limit for the names of a client and its library, which stay in memory as long as the connection."""
+
 WRONG_PASSWORD: Final = "WRONGPASS invalid username-password pair or user is disabled."  # noqa: S105  (a text)
 NO_PASSWORD: Final = (
     "ERR AUTH <password> called without any password configured for the default user. "  # noqa: S105
@@ -121,15 +124,11 @@ def _hello_options(client: Client, words: list[bytes]) -> bytes | None:
     return name
 
 
-def _is_plain(text: bytes) -> bool:
-    return all(33 <= byte <= 126 for byte in text)
-
-
-def _checked_name(name: bytes) -> bytes:
-    if not _is_plain(name):
-        raise CommandError(
-            "ERR Client names cannot contain spaces, newlines or special characters."
-        )
+def _checked_name(name: bytes, what: str = "Client names") -> bytes:
+    if len(name) > NAME_BYTES_MAX:
+        raise CommandError(f"ERR {what} cannot have over {NAME_BYTES_MAX} bytes.")
+    if not all(33 <= byte <= 126 for byte in name):
+        raise CommandError(f"ERR {what} cannot contain spaces, newlines or special characters.")
     return name
 
 
@@ -157,10 +156,7 @@ def client_setinfo(client: Client, words: list[bytes]) -> Reply:
     option = words[2].lower()
     if option not in (b"lib-name", b"lib-ver"):
         raise CommandError(f"ERR Unrecognized option '{words[2].decode(errors='replace')}'")
-    if not _is_plain(words[3]):
-        raise CommandError(
-            f"ERR {option.decode()} cannot contain spaces, newlines or special characters."
-        )
+    _checked_name(words[3], option.decode())
     if option == b"lib-name":
         client.library = words[3]
     else:

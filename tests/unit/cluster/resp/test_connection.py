@@ -217,3 +217,12 @@ async def test_a_stranger_that_reads_nothing_is_disconnected_at_once() -> None:
     setting.connection.pause_writing()
 
     assert setting.wire.is_aborted
+
+
+async def test_the_names_of_a_client_are_short() -> None:
+    """Each could otherwise be as large as a value, outside every budget."""
+    setting = Setting()
+
+    for command in (b"CLIENT SETNAME", b"CLIENT SETINFO LIB-NAME", b"HELLO 2 SETNAME"):
+        setting.connection.data_received(b"%b %b\r\n" % (command, b"x" * 1025))
+        assert setting.wire.writes.pop().endswith(b"cannot have over 1024 bytes.\r\n")
