@@ -61,7 +61,8 @@ class MapStore:
             await self.delete(key, version)
 
 
-def _overrides(store: MapStore, name: str) -> bool:
+def overrides(store: MapStore, name: str) -> bool:
+    """Return whether the store has its own method of that name."""
     return getattr(type(store), name) is not getattr(MapStore, name)
 
 
@@ -114,6 +115,6 @@ class StoreConfig:
         pairs = {"load": self.read, "store": self.write, "delete": self.write}
         for name in [name for name, is_used in pairs.items() if is_used]:
             both = (name, f"{name}_many")
-            given = any(_overrides(self.store, form) for form in both)
+            given = any(overrides(self.store, form) for form in both)
             rule = f"has neither {both[0]} nor {both[1]}"
             require(given, "store", type(self.store).__name__, rule)

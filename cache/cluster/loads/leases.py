@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
 from cache.cluster.loads.messages import LOAD_BUSY
 
@@ -41,6 +41,8 @@ class Lease:
     invalidated: dict[str, None] = field(default_factory=dict)
     waiters: dict[Callable[[int, bytes], None], None] = field(default_factory=dict)
     """Called with a `LOAD_…` turn and its value when the lease ends."""
+    query: Any = None  # Any: `stores.Query`, which a pure module cannot import
+    """The query of the map's store that runs under this lease, if any."""
 
     def end(self, turn: int, value: bytes) -> None:
         """Notify the waiters."""

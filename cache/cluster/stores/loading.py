@@ -69,7 +69,7 @@ class Loading:
             answer = handler(message, peer)
         if not isinstance(answer, Awaitable) and not isinstance(message, GetNear):
             answer = once_committed(self._replication, message, answer)
-        return await answer if isinstance(answer, Awaitable) else answer
+        return await confirmed(answer, None)
 
     def _many(self, handler: Handler, message: GetMany, peer: Peer | None) -> Answer:
         answer = handler(message, peer)

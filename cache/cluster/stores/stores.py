@@ -17,12 +17,12 @@ import logging
 import math
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from cache.cluster.config.maps import QUEUE
-from cache.cluster.config.stores import BEHIND, THROUGH, MapStore, StoreConfig
+from cache.cluster.config.stores import BEHIND, THROUGH, StoreConfig, overrides
 from cache.cluster.loads.leases import Lease, LeaseKey, Leases
-from cache.cluster.loads.messages import LOAD_BUSY, LOAD_PRESENT
+from cache.cluster.loads.messages import LOAD_PRESENT
 from cache.cluster.maps.messages import Execute, Modify
 from cache.cluster.owner.operations import wire_ttl
 from cache.cluster.replication.commits import Commits
@@ -32,7 +32,13 @@ from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.retries import Place
 from cache.cluster.wire.messages import NEVER
 from cache.codec import decode_key, decode_value, encode_value, tags_of, untagged, with_tags
-from cache.errors import OperationTimeoutError, OverloadedError, StoreError, UnavailableError
+from cache.errors import (
+    CacheError,
+    OperationTimeoutError,
+    OverloadedError,
+    StoreError,
+    UnavailableError,
+)
 from cache.flights import Loaded
 from cache.keys import Key, check_tags
 from cache.metrics import Metrics
@@ -43,9 +49,16 @@ DELETED: Final = b"\x00"
 WRITTEN: Final = b"\x01"
 """First byte of a queue entry. The value follows `WRITTEN`."""
 
-ABSENT: Final = b"absent"
-FAILED: Final = b"failed"
-"""The results that waiters receive when a load ends without a value."""
+Row = tuple[bytes, float] | StoreError | None
+"""The store's result for one key: (encoded value, time to live), an error, or None if it has no value."""
+
+
+class Query(NamedTuple):
+    """One load from a store. It has its own task, so it continues if the reader that started it gives up."""
+
+    task: asyncio.Task[None]
+    rows: dict[Place, Row]
+    """The results that were still valid when the task ended."""
 
 
 def queue_of(map_name: str) -> str:
@@ -62,7 +75,10 @@ def queued(map_name: str, key: bytes, entry: Entry) -> Change:
 class Store:
     """One map's store, in terms of encoded keys and values."""
 
-    def __init__(self, map_name: str, config: StoreConfig, metrics: Metrics) -> None:
+    def __init__(
+        self, map_name: str, config: StoreConfig, value_bytes_max: int, metrics: Metrics
+    ) -> None:
+        self._value_bytes_max = value_bytes_max
         self.map = map_name
         self.config = config
         self._calls = metrics.counter("stores.calls")
@@ -70,8 +86,7 @@ class Store:
 
     def is_atomic(self, *, deletes: bool) -> bool:
         """Return whether a batch is one call. Otherwise `MapStore` loops, and may fail halfway."""
-        method = "delete_many" if deletes else "store_many"
-        return getattr(type(self.config.store), method) is not getattr(MapStore, method)
+        return overrides(self.config.store, "delete_many" if deletes else "store_many")
 
     async def write(self, entries: Mapping[bytes, tuple[bytes | None, int]]) -> None:
         """Write to the store. `entries` has each key's encoded value (None to delete) and version.
@@ -100,24 +115,20 @@ class Store:
         elif gone:
             await self._call("delete_many", gone)
 
-    async def load(self, keys: Sequence[bytes]) -> dict[bytes, tuple[bytes, float]]:
-        """Return encoded value and seconds to live of the keys that the store has.
-
-        Raises:
-            StoreError: the store failed or did not respond in time.
-        """
-        decoded = {decode_key(key): key for key in keys}
+    async def load(self, keys: Sequence[bytes]) -> list[Row]:
+        """Return the result for each key."""
         try:
-            if len(decoded) == 1:
-                (key,) = decoded
-                found: Mapping[Key, Any] = {key: await self._call("load", key)}
-            else:
-                found = await self._call("load_many", list(decoded))
-        except OperationTimeoutError as error:
-            raise StoreError(str(error)) from error
-        return {
-            decoded[k]: self._encode(v) for k, v in found.items() if v is not None and k in decoded
-        }
+            decoded = [decode_key(key) for key in keys]
+            if len(keys) == 1:
+                return [self._encode(decoded[0], await self._call("load", decoded[0]))]
+            found = await self._call("load_many", list(decoded))
+            if not isinstance(found, Mapping):
+                raise StoreError(f"load_many of the store of {self.map!r} must return a mapping")
+        except StoreError as error:
+            return [error] * len(keys)
+        except CacheError as error:
+            return [StoreError(str(error))] * len(keys)
+        return [self._encode(key, found.get(key)) for key in decoded]
 
     def _decode(self, encoded: bytes) -> object:
         serializer = self.config.serializer
@@ -132,15 +143,25 @@ class Store:
                 " its StoreConfig the same serializer"
             ) from error
 
-    def _encode(self, value: object) -> tuple[bytes, float]:
+    def _encode(self, key: Key, value: object) -> Row:
+        if value is None:
+            return None
         loaded = value if isinstance(value, Loaded) else Loaded(value)
         serializer = self.config.serializer
-        raw = (
-            encode_value(loaded.value)
-            if serializer is None
-            else serializer.encode(loaded.value, self.map)
-        )
-        return with_tags(raw, check_tags(loaded.tags)), wire_ttl(loaded.ttl, NEVER)
+        try:
+            raw = (
+                encode_value(loaded.value)
+                if serializer is None
+                else serializer.encode(loaded.value, self.map)
+            )
+            raw = with_tags(raw, check_tags(loaded.tags))
+            if len(raw) <= self._value_bytes_max:
+                return raw, wire_ttl(loaded.ttl, NEVER)
+            problem = f"has {len(raw)} bytes, over limits.value_bytes_max={self._value_bytes_max}"
+        except Exception as error:  # noqa: BLE001  The application's serializer may raise anything.
+            problem = f"cannot be encoded: {error!r}"
+        self._failures.add()
+        return StoreError(f"the row {key!r:.80} from the store of {self.map!r} {problem}")
 
     async def _call(self, what: str, *arguments: object) -> Any:  # Any: the method's result
         self._calls.add()
@@ -162,7 +183,7 @@ class Store:
         logger.warning("store.failed map=%s call=%s error=%s", self.map, what, kind)
         if limit.expired():
             raise OperationTimeoutError(
-                f"{name} did not respond within {self.config.timeout:g} s: it may have applied the write"
+                f"{name} did not respond within {self.config.timeout:g} s"
             ) from result
         raise StoreError(f"{name} raised {kind}: {result}") from result
 
@@ -176,9 +197,8 @@ class Stores:
         self._replication = replication
         self._commits = commits
         self._leases = leases
-        self._tokens = 0
-        configs = replication.config.stores
-        stores = {name: Store(name, config, metrics) for name, config in configs.items()}
+        configs, limit = replication.config.stores, replication.config.limits.value_bytes_max
+        stores = {name: Store(name, config, limit, metrics) for name, config in configs.items()}
         self.reading = {n: s for n, s in stores.items() if s.config.read}
         self.through = {n: s for n, s in stores.items() if s.config.write == THROUGH}
         self.behind = {n: s for n, s in stores.items() if s.config.write == BEHIND}
@@ -255,27 +275,34 @@ class Stores:
             StoreError: the store failed.
             NotOwnerError: the partition is not served here any more.
         """
-        found: dict[Place, bytes | None] = {}
-        mine: dict[Place, tuple[bytes, Ownership]] = {}
-        others: list[Place] = []
-        for place in dict.fromkeys(places):
-            ownership = self._replication.serve(place[0])
-            waiting = ownership.replica.entry(queue_of(map_name), place[1])
-            present = ownership.replica.get(map_name, place[1], self._replication.clock.monotonic())
-            if present is not None:  # A write came between the request and this task.
-                found[place] = present
-            elif waiting is not None and waiting.value is not None:
-                found[place] = self._from_queue(map_name, place, ownership, waiting)
-            elif (token := self._begin(map_name, place, ownership)) is None:
-                others.append(place)
-            else:
-                mine[place] = (token, ownership)
-        if mine:
-            found.update(await self._load(map_name, mine))
-            others += [place for place in mine if place not in found]
-        for place in others:
-            found[place] = await self._wait(map_name, place)
-        return found
+        queries: dict[Place, Query] = {}
+        while (
+            True
+        ):  # Each pass checks every key, because writes and migrations go on during a query.
+            found: dict[Place, bytes | None] = {}
+            missing: dict[Place, Ownership] = {}
+            now = self._replication.clock.monotonic()
+            for place in places:
+                ownership = self._replication.serve(place[0])
+                waiting = ownership.replica.entry(queue_of(map_name), place[1])
+                if (present := ownership.replica.get(map_name, place[1], now)) is not None:
+                    found[place] = present
+                elif waiting is not None and waiting.value is not None:
+                    found[place] = self._from_queue(map_name, place, ownership, waiting)
+                elif place not in queries or place not in queries[place].rows:
+                    missing[place] = ownership
+                elif isinstance(row := queries[place].rows[place], StoreError):
+                    raise StoreError(str(row)) from row.__cause__
+                else:
+                    found[place] = None if row is None else row[0]
+            if not missing:
+                return found
+            queries |= self._queries(map_name, missing)
+            ended, _ = await asyncio.wait([queries[place].task for place in missing])
+            for task in ended:
+                if task.cancelled():
+                    raise UnavailableError("the key's owner closed during a load")
+                task.result()
 
     def needs_load(self, request: Any) -> bool:  # Any: a request about one key
         """Return whether the key of `request` is absent and may be in the store."""
@@ -323,97 +350,52 @@ class Stores:
         entry = self._replication.stamper(map_name).loaded(*loaded, held)
         self._commits.commit(ownership, [(map_name, key, entry)], merging=True)
 
-    def _begin(self, map_name: str, place: Place, ownership: Ownership) -> bytes | None:
-        """Acquire the lease on a key; return its token, or None if another load holds the lease."""
-        replication, (partition, key) = self._replication, place
-        at, now = (partition, map_name, key), replication.clock.monotonic()
-        addresses = replication.partitions.table.addresses
-        if self._leases.current(at, ownership, now, lambda m: m in ("", *addresses)) is not None:
-            return None
-        self._tokens += 1
-        entry = ownership.replica.entry(map_name, key)
-        lease = Lease(
-            token=b"store%d" % self._tokens,
-            holder=replication.member,
-            term=ownership,
-            version=None if entry is None else entry.version,
-            tags=frozenset(),
-            renewed_at=now,
-        )
-        self._leases.grant(at, lease)
-        return lease.token
+    def _queries(self, map_name: str, missing: Mapping[Place, Ownership]) -> dict[Place, Query]:
+        """Return the running query for each key. Start one query for all keys that have none."""
+        leases = {place: self._lease(map_name, place, owned) for place, owned in missing.items()}
+        if new := {p: (missing[p], lease) for p, lease in leases.items() if lease.query is None}:
+            rows: dict[Place, Row] = {}
+            task = self._replication.scope.spawn(self._query(map_name, new, rows), name="load")
+            for _, lease in new.values():
+                lease.query = Query(task, rows)
+        return {place: lease.query for place, lease in leases.items()}
 
-    async def _load(
-        self, map_name: str, mine: Mapping[Place, tuple[bytes, Ownership]]
-    ) -> dict[Place, bytes | None]:
-        """Load the leased keys; return the results that no write or invalidation has outdated."""
-        loaded: dict[bytes, tuple[bytes, float]] = {}
-        ending = FAILED
-        try:
-            loaded = await self.reading[map_name].load([key for _, key in mine])
-            ending = ABSENT
-        finally:
-            valid = [
-                place
-                for place, held in mine.items()
-                if self._end((place[0], map_name, place[1]), *held, loaded.get(place[1]), ending)
-            ]
-        return {place: loaded[place[1]][0] if place[1] in loaded else None for place in valid}
-
-    def _end(
-        self,
-        at: LeaseKey,
-        token: bytes,
-        ownership: Ownership,
-        loaded: tuple[bytes, float] | None,
-        ending: bytes,
-    ) -> bool:
-        """End the lease on a key, and cache the value if it is still valid; return whether it is."""
-        partition, map_name, key = at
-        serves = self._replication.owned.get(partition) is ownership and ownership.serving
-        lease = self._leases.held(at, token, ownership)
+    def _lease(self, map_name: str, place: Place, ownership: Ownership) -> Lease:
+        """Return the key's lease. It may belong to a `get_or_set`, whose factory must not delay reads."""
+        at, now = (place[0], map_name, place[1]), self._replication.clock.monotonic()
+        lease = self._leases.current(at, ownership, now, lambda _: True)
         if lease is None:
+            entry = ownership.replica.entry(map_name, place[1])
+            version = None if entry is None else entry.version
+            # The query ends its own lease, which therefore needs no token and no renewal.
+            lease = Lease(b"", "", ownership, version, frozenset(), renewed_at=math.inf)
+            self._leases.grant(at, lease)
+        return lease
+
+    async def _query(
+        self, map_name: str, leases: Mapping[Place, tuple[Ownership, Lease]], rows: dict[Place, Row]
+    ) -> None:
+        """Load the leased keys, and put the results that are still valid into `rows`."""
+        loaded = await self.reading[map_name].load([key for _, key in leases])
+        for (place, held), row in zip(leases.items(), loaded, strict=True):
+            if self._end((place[0], map_name, place[1]), *held, row):
+                rows[place] = row
+
+    def _end(self, at: LeaseKey, ownership: Ownership, lease: Lease, row: Row) -> bool:
+        """End the query of a key, and cache its result if that is still valid; return whether it is."""
+        _, map_name, key = at
+        lease.query = None
+        if self._leases.held(at, lease.token, ownership) is not lease:
             return False
-        if loaded is None:
-            self._leases.finish(at, LOAD_BUSY, ending)
-            return True
-        value = loaded[0]
         held = ownership.replica.entry(map_name, key)
-        version = None if held is None else held.version
-        is_invalid = any(tag in lease.invalidated for tag in tags_of(value))
-        if serves and version == lease.version and not is_invalid:
-            self._keep(ownership, map_name, key, loaded, held)
-            self._leases.finish(at, LOAD_PRESENT, value)
-            return True
-        self._leases.finish(at)
-        return False
-
-    async def _wait(self, map_name: str, place: Place) -> bytes | None:
-        """Wait for another caller's load. If it ends without a result, start a new one."""
-        ownership = self._replication.serve(place[0])
-        now = self._replication.clock.monotonic()
-        lease = self._leases.current((place[0], map_name, place[1]), ownership, now, lambda _: True)
-        if lease is not None:
-            answer: asyncio.Future[tuple[int, bytes]] = asyncio.get_running_loop().create_future()
-
-            def wake(turn: int, value: bytes) -> None:
-                if not answer.done():
-                    answer.set_result((turn, value))
-
-            lease.waiters[wake] = None
-            try:
-                async with asyncio.timeout(self.reading[map_name].config.timeout):
-                    turn, value = await answer
-            except TimeoutError as error:
-                raise UnavailableError(
-                    f"another caller still loads the key of map {map_name!r}"
-                ) from error
-            finally:
-                lease.waiters.pop(wake, None)
-            if turn == LOAD_PRESENT:
-                return value
-            if value == FAILED:
-                raise StoreError(f"the store of map {map_name!r} failed for another caller")
-            if value == ABSENT:
-                return None
-        return (await self.load(map_name, [place]))[place]
+        is_valid = (
+            self._replication.serves(ownership)
+            and lease.version == (None if held is None else held.version)
+            and not (isinstance(row, tuple) and lease.invalidated.keys() & tags_of(row[0]))
+        )
+        if is_valid and isinstance(row, tuple):
+            self._keep(ownership, map_name, key, row, held)
+            self._leases.finish(at, LOAD_PRESENT, row[0])
+        elif not is_valid or not lease.token:
+            self._leases.finish(at)
+        return is_valid
