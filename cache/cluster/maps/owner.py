@@ -336,7 +336,7 @@ class MapOwner:
         message: Modify | Execute,
         ownership: Ownership,
     ) -> Decision:
-        stamper = self._replication.stamper(message.map)
+        stamper = self._stores.stamper(message.map)
         entry, result = decide(ownership.replica, stamper)
         if self._leases and outdates:
             self._leases.outdate((message.partition, message.map, message.key))

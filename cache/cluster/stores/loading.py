@@ -55,9 +55,12 @@ class Loading:
         is_write = isinstance(message, Modify | Execute) and not _is_plain_read(message)
         if is_write and message.map in self._stores.through:
             return handler(message, peer)  # `WriteThrough` loads the key once it has locked it.
-        if self._stores.needs_load(message):
-            return self._loaded(handler, message, peer)
-        return handler(message, peer)
+        if not self._stores.needs_load(message):
+            answer = handler(message, peer)
+            # A read checks again, because the entry may have expired since the first check.
+            if is_write or isinstance(answer, Awaitable) or not self._stores.needs_load(message):
+                return answer
+        return self._loaded(handler, message, peer)
 
     async def _loaded(self, handler: Handler, message: Any, peer: Peer | None) -> Reply:
         # Any: one of `LOADING`.

@@ -26,7 +26,7 @@ from cache.cluster.loads.messages import LOAD_PRESENT
 from cache.cluster.maps.messages import Execute, Modify
 from cache.cluster.owner.operations import wire_ttl
 from cache.cluster.replication.commits import Commits
-from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.entries import Entry, Stamper
 from cache.cluster.replication.ownership import Change, Ownership
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.retries import Place
@@ -197,6 +197,7 @@ class Stores:
         self._replication = replication
         self._commits = commits
         self._leases = leases
+        self._checked_at = 0.0
         configs, limit = replication.config.stores, replication.config.limits.value_bytes_max
         stores = {name: Store(name, config, limit, metrics) for name, config in configs.items()}
         self.reading = {n: s for n, s in stores.items() if s.config.read}
@@ -308,10 +309,22 @@ class Stores:
         """Return whether the key of `request` is absent and may be in the store."""
         if request.map not in self.reading:
             return False
+        now = self._checked_at = self._replication.clock.monotonic()
         replica = self._replication.serve(request.partition).replica
         if isinstance(request, Modify | Execute) and replica.operations.get(request.operation):
             return False  # A retry gets the original response.
-        return replica.peek(request.map, request.key, self._replication.clock.monotonic()) is None
+        return replica.peek(request.map, request.key, now) is None
+
+    def stamper(self, map_name: str) -> Stamper:
+        """Return the `Stamper` for an operation that follows `needs_load` without an await.
+
+        The operation runs at the instant of that check. If the entry expired in between, it would count as
+        absent from the store, and an increment would overwrite the row with 1.
+        """
+        stamper = self._replication.stamper(map_name)
+        if map_name in self.reading:
+            stamper.now = self._checked_at
+        return stamper
 
     async def bring_in(self, request: Any) -> None:  # Any: a request about one key
         """Load the key of `request`. On return, it is absent from memory only if the store lacks it.
@@ -320,7 +333,8 @@ class Stores:
             UnavailableError: the loaded value was evicted at once; the caller retries.
         """
         place = (request.partition, request.key)
-        if (await self.load(request.map, [place]))[place] is not None and self.needs_load(request):
+        found = await self.load(request.map, [place])
+        if self.needs_load(request) and found[place] is not None:
             raise UnavailableError(
                 f"a value loaded into {request.map!r} was removed before its use"
             )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -89,3 +90,21 @@ def test_a_row_that_cannot_be_cached_is_named(row: object, problem: str) -> None
             await node.map("users").get("ada")
 
     _alone(use, rows)
+
+
+@pytest.mark.parametrize("write", ["through", "behind"])
+@pytest.mark.parametrize("method", ["incr", "get_entry"])
+def test_an_entry_that_expires_during_an_operation_is_not_absent(write: str, method: str) -> None:
+    """A real clock advances between two lines. Each key expires at another reading of the clock."""
+    rows = RecordingStore()
+
+    async def use(node: Node) -> None:
+        users, clock = node.map("users"), node._services.replication.clock
+        for key in range(30):
+            await users.set(key, 10, ttl=key * 1e-6 + 5e-7)
+            ticks = itertools.count(clock.monotonic(), 1e-6)
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(clock, "monotonic", ticks.__next__)
+                assert await getattr(users, method)(key) not in (None, 1)
+
+    _alone(use, rows, write=write)
