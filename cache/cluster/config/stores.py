@@ -25,7 +25,8 @@ class MapStore:
     is enough. The owner of the keys calls them on its event loop. Several members may call at once for
     different keys, but normally only one member at a time for the same key.
 
-    An exception means that nothing was stored. Failed calls may be retried, so make writes idempotent.
+    `TimeoutError` and `IndeterminateError` mean that a write may have been stored. Any other exception means
+    that nothing was stored. Failed calls may be retried, so make writes idempotent.
 
     `version` increases with every write of a key, on any member. A member that was paused during a call may
     finish it after later writes. A database that stores the version and rejects lower ones is safe from this,

@@ -34,6 +34,7 @@ from cache.cluster.wire.messages import NEVER
 from cache.codec import decode_key, decode_value, encode_value, tags_of, untagged, with_tags
 from cache.errors import (
     CacheError,
+    IndeterminateError,
     OperationTimeoutError,
     OverloadedError,
     StoreError,
@@ -93,7 +94,7 @@ class Store:
 
         Raises:
             StoreError: the store rejected a call. Nothing was stored if the batch `is_atomic`.
-            OperationTimeoutError: the store did not respond in time.
+            IndeterminateError: the store did not respond in time, or does not know the outcome.
         """
         stored: dict[Key, Any] = {}  # Any: values of the map
         versions: dict[Key, int] = {}
@@ -185,7 +186,9 @@ class Store:
             raise OperationTimeoutError(
                 f"{name} did not respond within {self.config.timeout:g} s"
             ) from result
-        raise StoreError(f"{name} raised {kind}: {result}") from result
+        is_unknown = isinstance(result, TimeoutError | IndeterminateError)
+        failure = IndeterminateError if is_unknown else StoreError
+        raise failure(f"{name} raised {kind}: {result}") from result
 
 
 class Stores:
@@ -239,6 +242,10 @@ class Stores:
         """Return (map, key) of each entry that one write changes."""
         places = [(map_name, key)]
         return [*places, (queue_of(map_name), key)] if map_name in self.behind else places
+
+    def is_locked(self, map_name: str, key: bytes) -> bool:
+        """Return whether a write-through call holds or awaits the `turn` of a key."""
+        return (map_name, key) in self._turns
 
     @asynccontextmanager
     async def turn(self, map_name: str, keys: Iterable[bytes]) -> AsyncIterator[None]:

@@ -10,14 +10,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, NamedTuple
 
 from cache.cluster.hlc import loaded_above
 from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import Execute, Modify
-from cache.cluster.owner.answers import Answer, after
+from cache.cluster.owner.answers import Answer, after, confirmed
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import OperationRecord
@@ -63,13 +63,11 @@ class WriteThrough:
         self._leases = leases
         self._serves = replication.serves
         self._now = replication.clock.monotonic
-        self._looked: dict[int, int] = {}
-        """The epoch in which each partition was last checked for unfinished writes."""
 
     def start(self) -> None:
-        """Start the task that finishes the writes of dead owners, in case their callers do not retry."""
-        if self._stores.through:
-            self._replication.scope.spawn(self._run(), name="through")
+        """Start the tasks that finish interrupted writes, in case their callers do not retry."""
+        for map_name in self._stores.through:
+            self._replication.scope.spawn(self._run(map_name), name=f"through.{map_name}")
 
     async def write(
         self,
@@ -86,7 +84,7 @@ class WriteThrough:
         (answer,) = await self.write_many([message], decide, repeated)
         if isinstance(answer, CacheError):
             raise answer
-        return await answer if isinstance(answer, Awaitable) else answer
+        return await confirmed(answer, None)
 
     async def write_many(
         self,
@@ -168,7 +166,7 @@ class WriteThrough:
         answers: list[Answer | CacheError] = []
         for write in writes:
             try:
-                answers += await self._write_together(map_name, [write])
+                answers += await self._write_together(map_name, [self._above_held(map_name, write)])
             except CacheError as error:
                 if not answers:
                     raise
@@ -217,17 +215,21 @@ class WriteThrough:
 
     def _commit(self, map_name: str, write: Decided) -> Answer | CacheError:
         """Commit a write that the store has accepted, and remove its intent."""
-        ownership, key, entry, reply, operations = write
+        ownership, key, entry, reply, operations = self._above_held(map_name, write)
         if not self._serves(ownership):
             return IndeterminateError(MOVED)
-        held = ownership.replica.entry(map_name, key)
-        if held is not None and held.version > entry.version:  # It came from a merge.
-            stamp, origin = self._replication.stamp(), self._replication.origin
-            entry = Entry(entry.value, stamp, origin, entry.expires_at)
         changes = [(map_name, key, entry), self._finished(map_name, key)]
         pending = self._commits.commit(ownership, changes, operations)
         self._leases.outdate((ownership.partition, map_name, key))
         return reply if pending is None else after(reply, pending)
+
+    def _above_held(self, map_name: str, write: Decided) -> Decided:
+        """Return `write`, with a new version if a merge or an invalidation has overtaken it."""
+        held, entry = write.ownership.replica.entry(map_name, write.key), write.entry
+        if held is None or held.version <= entry.version:
+            return write
+        stamp, origin = self._replication.stamp(), self._replication.origin
+        return write._replace(entry=Entry(entry.value, stamp, origin, entry.expires_at))
 
     def _finished(self, map_name: str, key: bytes) -> Change:
         stamp, origin = self._replication.stamp(), self._replication.origin
@@ -238,12 +240,11 @@ class WriteThrough:
     def invalidate_unfinished(self) -> None:
         """Invalidate the keys of all unfinished writes, because a dump may outlive their intents."""
         for map_name in self._stores.through:
-            places = [
-                (partition, key)
-                for partition, ownership in self._replication.owned.items()
-                for key in ownership.replica.keys(intents_of(map_name), self._now())
-            ]
-            self._leave(map_name, self._begun(map_name, places))
+            self._leave(map_name, self._begun(map_name, self._with_intents(map_name)))
+
+    def _with_intents(self, map_name: str) -> list[Place]:
+        name, now, owned = intents_of(map_name), self._now(), self._replication.owned.values()
+        return [(one.partition, key) for one in owned for key in one.replica.keys(name, now)]
 
     def below_intent(self, ownership: Ownership, invalidation: Change) -> Change:
         """Return `invalidation` with a version below the key's unfinished write, if there is one.
@@ -257,13 +258,12 @@ class WriteThrough:
         return map_name, key, Entry(None, *version, tombstone.expires_at)
 
     def _leave(self, map_name: str, writes: Sequence[Decided]) -> None:
-        """Invalidate keys whose writes may or may not be in the store, and finish those writes later.
+        """Invalidate keys whose writes may or may not be in the store.
 
         The next read queries the store. The tombstone loses to every write, including the unfinished one.
         """
         lifetime = self._replication.config.tombstone_lifetime
         for ownership, key, *_ in writes:
-            self._looked.pop(ownership.partition, None)
             held = ownership.replica.entry(map_name, key)
             if map_name not in self._stores.reading or held is None or held.value is None:
                 continue
@@ -291,21 +291,19 @@ class WriteThrough:
                 begun.append(Decided(ownership, key, entry, Done(), operations))
         return begun
 
-    async def _run(self) -> None:
+    async def _run(self, map_name: str) -> None:
+        """Finish abandoned writes, each in its own call, so that a rejected row blocks no other."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL)
-            for partition, ownership in list(self._replication.owned.items()):
-                if self._looked.get(partition) != ownership.epoch and self._serves(ownership):
-                    self._looked[partition] = ownership.epoch
-                    await self._finish_all(ownership)
-
-    async def _finish_all(self, ownership: Ownership) -> None:
-        """Complete the unfinished writes of a partition."""
-        for map_name in self._stores.through:
-            keys = ownership.replica.keys(intents_of(map_name), self._now())
-            try:
-                async with self.turn(map_name, [(ownership.partition, key) for key in keys]):
-                    pass
-            except CacheError as error:
-                self._looked.pop(ownership.partition, None)
-                logger.warning("store.unfinished map=%s error=%s", map_name, error)
+            places = self._with_intents(map_name)
+            places = [one for one in places if not self._stores.is_locked(map_name, one[1])]
+            # An intent may expire before its turn comes, and the old value must not outlive it.
+            with suppress(CacheError):  # `turn` reports a damaged intent.
+                self._leave(map_name, self._begun(map_name, places))
+            for place in places:
+                try:
+                    async with self.turn(map_name, [place]):
+                        pass
+                except CacheError as error:
+                    logger.warning("store.unfinished map=%s error=%s", map_name, error)
+                    await asyncio.sleep(CHECK_INTERVAL)

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 import pytest
 
-from cache.cluster import LimitsConfig, Node, StoreConfig
+from cache.cluster import LimitsConfig, MapStore, Node, StoreConfig
 from cache.cluster.maps.messages import GetMany
 from cache.cluster.owner.answers import confirmed
 from cache.codec import encode_key
 from cache.errors import NotOwnerError, StoreError
+from cache.keys import Key
 from cache.testing import RecordingStore, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -108,3 +109,92 @@ def test_an_entry_that_expires_during_an_operation_is_not_absent(write: str, met
                 assert await getattr(users, method)(key) not in (None, 1)
 
     _alone(use, rows, write=write)
+
+
+class Moody(RecordingStore):
+    """Rejects the value "bad", hangs on "hangs", and raises `errors` after its next writes."""
+
+    def __init__(self, *errors: Exception) -> None:
+        super().__init__()
+        self.errors = list(errors)
+
+    async def store_many(self, items: Mapping[Key, Any], versions: Mapping[Key, int]) -> None:
+        await self._begin()
+        if "bad" in items.values():
+            raise ValueError("the row is bad")
+        if "hangs" in items.values():
+            await asyncio.Future()
+        self.rows.update(items)
+        if self.errors:
+            raise self.errors.pop(0)
+
+
+def test_a_timeout_of_the_driver_is_not_a_rejection() -> None:
+    rows = Moody(TimeoutError())
+
+    async def use(node: Node) -> None:
+        assert 1 == await node.map("users").incr("sum") == rows.rows["sum"]
+
+    _alone(use, rows)
+
+
+def test_a_write_that_ends_during_a_postponed_handover_is_finished() -> None:
+    """The owner keeps its epoch, and the caller does not retry."""
+    rows = RecordingStore()
+
+    async def use(node: Node) -> None:
+        users = node.map("users")
+        ownership = node._services.replication.owned[users.partition_of("ada")]
+        await users.set("ada", 1)
+        await _advance(1.0)
+        rows.after = 0.2
+        writing = asyncio.ensure_future(users.set("ada", 2))
+        await _advance(0.1)
+        ownership.frozen = True
+        await _advance(0.2)
+        writing.cancel()
+        ownership.frozen = False
+        await _advance(1.0)
+
+        assert 2 == rows.rows["ada"] == await users.get("ada")
+
+    _alone(use, rows)
+
+
+def test_an_unfinished_bad_row_blocks_no_other_of_its_batch() -> None:
+    rows, good = Moody(), dict.fromkeys(range(8), "good")
+    rows.before = 0.1
+
+    async def use(node: Node) -> None:
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(node.map("users").set_many({**good, 8: "bad"}), 0.05)
+        await _advance(3.0)
+
+        assert good == rows.rows
+
+    _alone(use, rows)
+
+
+def test_an_invalidation_discards_no_write_that_waits_in_a_batch() -> None:
+    """The store takes one key at a time. The caller gives up during the second."""
+
+    class OneByOne(RecordingStore):
+        store_many = MapStore.store_many
+
+        async def store(self, key: Key, value: object, version: int) -> None:
+            self.rows[key] = value
+            await _advance(0.2)
+
+    async def use(node: Node) -> None:
+        users = node.map("users")
+        await users.set("b", 1, tags=["t"])
+        writing = asyncio.ensure_future(users.set_many({"a": 2, "b": 2}))
+        await _advance(0.1)
+        await users.invalidate_tags("t")
+        await _advance(0.2)
+        writing.cancel()
+        await _advance(1.0)
+
+        assert 2 == await users.get("b")
+
+    _alone(use, OneByOne(), read=False)
