@@ -343,6 +343,9 @@ class MapOwner:
         if entry is None and outdates and message.map in self._stores.writing:
             entry = stamper.tombstone()  # The key is absent here, but the store may have it.
         reply = Value(result)
+        if entry is None and message.map in self._config.stores:
+            # This may be a retry whose first attempt still waits in a pipeline, behind calls of the store.
+            self._remember_unchanged(message, reply)
         return entry, reply, () if entry is None else _records(message, pack_reply(reply))
 
     def _on_set_many(self, message: SetMany, peer: Peer | None) -> Answer:
@@ -397,12 +400,14 @@ class MapOwner:
         answers: list[Answer | CacheError] = []
         for request in [_part_of_pipeline(body) for body in message.requests]:
             place = (request.map, request.key)
-            if place in broken:  # It would overtake the retry of the rejected operation.
-                answers.append(UnavailableError("an earlier operation on the key was rejected"))
+            if place in broken:  # It would overtake the retry of the failed operation.
+                answers.append(UnavailableError("an earlier operation on the key failed"))
                 continue
             answer = self._try(self._uncommitted[type(request)], request)
             if asyncio.iscoroutine(answer):
                 answer = await outcome(answer, None)
+                if isinstance(answer, IndeterminateError):  # The store may not have the write yet.
+                    broken[place] = None
             if isinstance(answer, RejectedError):
                 broken[place] = None
             elif not isinstance(answer, Awaitable | IndeterminateError) and not isinstance(

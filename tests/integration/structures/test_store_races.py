@@ -15,7 +15,7 @@ from cache.cluster.owner.answers import confirmed
 from cache.codec import encode_key
 from cache.errors import NotOwnerError, StoreError
 from cache.keys import Key
-from cache.testing import RecordingStore, run_cluster
+from cache.testing import RecordingStore, TestCluster, run_cluster
 
 pytestmark = pytest.mark.sim
 
@@ -198,3 +198,40 @@ def test_an_invalidation_discards_no_write_that_waits_in_a_batch() -> None:
         assert 2 == await users.get("b")
 
     _alone(use, OneByOne(), read=False)
+
+
+def test_a_pipeline_keeps_its_order_when_the_store_times_out() -> None:
+    rows = RecordingStore()
+
+    async def use(node: Node) -> None:
+        rows.before = 9.0
+        asyncio.get_running_loop().call_later(0.1, setattr, rows, "before", 0.0)
+        async with node.map("users").pipeline() as batch:
+            batch.set("ada", 1)
+            read = batch.get("ada")
+
+        assert 1 == read.result()
+
+    _alone(use, rows, timeout=0.2)
+
+
+def test_a_slow_pipeline_does_not_apply_what_its_retry_declined() -> None:
+    """The owner still works through the first attempt when the retries have ended."""
+    rows = RecordingStore()
+    rows.rows["ada"], rows.after = "old", 0.2
+
+    async def use(node: Node) -> None:
+        async with node.map("users").pipeline() as batch:
+            for key in range(30):
+                batch.set(key, 1)
+            added = batch.add("ada", "new")
+            batch.delete("ada")
+        await _advance(5.0)
+
+        assert not added.result()
+        assert "ada" not in rows.rows
+
+    async def scene(cluster: TestCluster) -> None:
+        await (await cluster.add_member(data=False)).run(use)
+
+    run_cluster(scene, size=1, partition_count=2, stores={"users": StoreConfig(store=rows)})
