@@ -45,17 +45,18 @@ class Handover:
                 self._replication.refresh_serving(partition)
                 frozen.append(ownership)
         writes = [p.future for owned in frozen for p in owned.writes() if not p.is_over]
+        writes += [call for owned in frozen for call in owned.storing]
         if writes:
             round_trips, addresses = (
                 self._replication.round_trips,
                 self._replication.partitions.table.addresses,
             )
             holders = dict.fromkeys(holder for owned in frozen for holder in owned.holders)
-            slowest = max(round_trips.to(addresses.get(holder)) for holder in holders)
+            slowest = max((round_trips.to(addresses.get(one)) for one in holders), default=0.0)
             await asyncio.wait(writes, timeout=DRAIN_TIMEOUT + slowest)
         released = []
         for ownership in frozen:
-            if any(pending.waiting for pending in ownership.pending):
+            if ownership.storing or any(pending.waiting for pending in ownership.pending):
                 self._thaw(ownership)
             else:
                 released.append(ownership.partition)

@@ -372,6 +372,7 @@ class Ownership:
         "replica",
         "row",
         "settled",
+        "storing",
     )
 
     def __init__(self, partition: int, row: Row, replica: PartitionReplica) -> None:
@@ -393,6 +394,8 @@ class Ownership:
         self.pending: dict[Pending, None] = {}
         """Unconfirmed writes, in the order in which they were applied."""
         replica.pending = self.pending
+        self.storing: dict[asyncio.Future[None], None] = {}
+        """Running writes to stores. A handover waits for them, because the next owner could overtake them."""
 
     @property
     def serving(self) -> bool:

@@ -22,7 +22,7 @@ from cache.cluster.replication.ownership import Change, Ownership
 from cache.cluster.replication.sending import CONFIRM_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.retries import Place, Retries
-from cache.cluster.stores.stores import DELETED, Store, Stores, queue_of
+from cache.cluster.stores.stores import DELETED, Store, Stores, queue_of, storing
 from cache.codec import decode_key
 from cache.errors import CacheError
 from cache.metrics import Metrics
@@ -170,7 +170,8 @@ class WriteBehind:
         retries = self._retries[store.map]
         places = [(ownership.partition, key) for ownership, key, _ in batch]
         try:
-            await store.write({key: _unpacked(entry) for _, key, entry in batch})
+            with storing(ownership for ownership, _, _ in batch):
+                await store.write({key: _unpacked(entry) for _, key, entry in batch})
         except CacheError as error:
             if retries.fail(places, self._replication.clock.monotonic(), batch[0][2].hlc):
                 logger.warning(
@@ -196,12 +197,14 @@ class WriteBehind:
         writes = [by_owner[ownership].get(key) for ownership, key, _ in found]
         if waited := [write for write in writes if write is not None and not write.done()]:
             await asyncio.wait(waited, timeout=max(0.0, patience))
-        owned = self._replication.owned
         return [
             one
             for one, write in zip(found, writes, strict=True)
-            if (write is None or _stands(write)) and owned.get(one[0].partition) is one[0]
+            if (write is None or _stands(write)) and self._owns(one[0])
         ]
+
+    def _owns(self, ownership: Ownership) -> bool:
+        return self._replication.owned.get(ownership.partition) is ownership and ownership.serving
 
     def _dequeue(self, store: Store, batch: list[Waiting]) -> None:
         """Dequeue flushed writes on all replicas, except for keys that were written again."""
@@ -209,7 +212,7 @@ class WriteBehind:
         changes: dict[Ownership, list[Change]] = {}
         ends_at = self._replication.clock.monotonic() + self._replication.config.tombstone_lifetime
         for ownership, key, entry in batch:
-            if self._replication.owned.get(ownership.partition) is not ownership:
+            if not self._owns(ownership):
                 continue  # The next owner repeats the write.
             held = ownership.replica.entry(queue, key)
             if held is not None and held.version == entry.version:

@@ -15,8 +15,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Final, NamedTuple
 
 from cache.cluster.config.maps import QUEUE
@@ -71,6 +71,20 @@ def queued(map_name: str, key: bytes, entry: Entry) -> Change:
     """Return the queue entry of a write. It has the write's version and never expires."""
     waiting = DELETED if entry.value is None else WRITTEN + entry.value
     return (queue_of(map_name), key, Entry(waiting, entry.hlc, entry.origin, math.inf))
+
+
+@contextmanager
+def storing(ownerships: Iterable[Ownership]) -> Iterator[None]:
+    """Postpone the handover of these partitions during a write to a store."""
+    call, held = asyncio.Future[None](), dict.fromkeys(ownerships)
+    for ownership in held:
+        ownership.storing[call] = None
+    try:
+        yield
+    finally:
+        call.set_result(None)
+        for ownership in held:
+            del ownership.storing[call]
 
 
 class Store:

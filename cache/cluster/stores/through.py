@@ -25,7 +25,7 @@ from cache.cluster.replication.ownership import Change, Ownership, PendingWrite
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.intents import decided, finished, intended, intents_of
 from cache.cluster.stores.retries import Place
-from cache.cluster.stores.stores import Stores
+from cache.cluster.stores.stores import Stores, storing
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, IndeterminateError
@@ -211,7 +211,8 @@ class WriteThrough:
         for one in writes:  # A running load would return a stale value.
             self._leases.outdate((one.ownership.partition, map_name, one.key))
         entries = {one.key: (one.entry.value, one.entry.hlc) for one in writes}
-        await self._stores.through[map_name].write(entries)
+        with storing(one.ownership for one in writes):
+            await self._stores.through[map_name].write(entries)
 
     def _commit(self, map_name: str, write: Decided) -> Answer | CacheError:
         """Commit a write that the store has accepted, and remove its intent."""

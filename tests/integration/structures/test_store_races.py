@@ -235,3 +235,25 @@ def test_a_slow_pipeline_does_not_apply_what_its_retry_declined() -> None:
         await (await cluster.add_member(data=False)).run(use)
 
     run_cluster(scene, size=1, partition_count=2, stores={"users": StoreConfig(store=rows)})
+
+
+@pytest.mark.parametrize("write", ["through", "behind"])
+def test_the_next_owner_does_not_overtake_a_running_write(write: str) -> None:
+    """The store does not compare versions."""
+    rows = RecordingStore()
+
+    async def scene(cluster: TestCluster) -> None:
+        users, rows.before = cluster.member(0).map("users"), 1.8
+        first = asyncio.ensure_future(users.set_many(dict.fromkeys(range(8), 1)))
+        await cluster.sleep(0.2)
+        rows.before = 0.0
+        other = await cluster.add_member()
+        await cluster.wait_for_convergence()
+        await other.map("users").set_many(dict.fromkeys(range(8), 2))
+        await first
+        await cluster.sleep(3.0)
+
+        assert dict.fromkeys(range(8), 2) == rows.rows
+
+    stores = {"users": StoreConfig(store=rows, write=write, delay=0.1)}
+    run_cluster(scene, size=1, partition_count=2, stores=stores)
