@@ -173,7 +173,7 @@ class WriteBehind:
             with storing(ownership for ownership, _, _ in batch):
                 await store.write({key: _unpacked(entry) for _, key, entry in batch})
         except CacheError as error:
-            if retries.fail(places, self._replication.clock.monotonic(), batch[0][2].hlc):
+            if retries.fail(places, error, self._replication.clock.monotonic(), batch[0][2].hlc):
                 logger.warning(
                     "store.set_aside map=%s key=%.80r error=%s: it is retried alone. If the store rejects"
                     " the value, write another one or delete the key",

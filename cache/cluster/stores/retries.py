@@ -2,7 +2,10 @@
 
 A failed call does not say whether the store is down or one row is bad. So its batch is split at once, down to
 single keys. A key that fails alone is *set aside*: it stays in the queue, and is retried alone with back-off.
-When several keys in a row fail alone, the store counts as down, and the round ends.
+
+A round gives three queues a turn: new keys, *suspects* (the keys of failed batches), and keys that are set
+aside. A turn ends when several keys in a row fail alone, because the store may be down. The suspects get a
+longer turn with each row that the store rejects, so that a few good rows are found among many bad ones.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from random import Random
 from typing import Final, NamedTuple
 
 from cache.cluster.config.stores import StoreConfig
+from cache.errors import CacheError, IndeterminateError
 
 Place = tuple[int, bytes]
 """(partition, key)."""
@@ -49,6 +53,8 @@ class Retries:
         self._batches: list[Sequence[Place]] = []
         """The remaining batches of the round, as a stack."""
         self._failures_left = FAILURES_MAX
+        self._rejected_count = 0
+        """Suspects that the store has rejected since it was last unreachable."""
 
     def round(self, waiting: Sequence[Place], now: float) -> Iterator[Sequence[Place]]:
         """Yield batches of the keys that wait, then the keys that are set aside and due."""
@@ -57,6 +63,7 @@ class Retries:
         fresh = [one for one in others if one not in self._suspects]
         suspects = [one for one in others if one in self._suspects]
         self._suspects = dict.fromkeys(suspects)
+        self._rejected_count = min(self._rejected_count, len(suspects), self._config.batch_max)
         self._rng.shuffle(suspects)  # A run of bad rows must not end every round.
         due = [one for one in aside if aside[one].due_at <= now]
         hopeful, oldest = (
@@ -66,7 +73,7 @@ class Retries:
         # Each queue and each order gets a turn, so that a stream of bad rows starves none.
         self._failures_left = 0
         yield from self._run(fresh, self._config.batch_max, FAILURES_MAX)
-        yield from self._run(suspects, self._config.batch_max, FAILURES_MAX)
+        yield from self._run(suspects, self._config.batch_max, FAILURES_MAX + self._rejected_count)
         in_turns = dict.fromkeys(chain.from_iterable(zip(hopeful, oldest, strict=True)))
         yield from self._run(list(in_turns), 1, RETRY_FAILURES_MAX)
 
@@ -83,21 +90,29 @@ class Retries:
 
     def succeed(self, batch: Sequence[Place]) -> None:
         """Record that the store accepted a batch."""
-        self._failures_left = FAILURES_AFTER_SUCCESS_MAX
+        self._failures_left = max(self._failures_left, FAILURES_AFTER_SUCCESS_MAX)
         self.aside.pop(batch[0], None)
         for place in batch:
             self._suspects.pop(place, None)
 
-    def fail(self, batch: Sequence[Place], now: float, version: int) -> bool:
+    def fail(self, batch: Sequence[Place], error: CacheError, now: float, version: int) -> bool:
         """Record a failed call, whose first key had `version`; return whether that sets a key aside."""
+        hangs = isinstance(error, IndeterminateError)
         if len(batch) > 1:
+            # Each further level of splitting would cost another timeout.
+            size = 1 if hangs and batch[0] in self._suspects else math.ceil(len(batch) / SPLIT)
             self._suspects.update(dict.fromkeys(batch))
-            self._push(batch, math.ceil(len(batch) / SPLIT))
+            self._push(batch, size)
             return False
         config, before = self._config, self.aside.get(batch[0])
         backoff = min(config.backoff_max, max(config.delay, 2 * before.backoff if before else 0.0))
         self.aside[batch[0]] = _Retry(backoff, now + backoff, version)
         self._failures_left -= 1
+        if hangs or isinstance(error.__cause__, OSError):
+            self._rejected_count = 0
+            self._failures_left = min(self._failures_left, FAILURES_AFTER_SUCCESS_MAX)
+        elif before is None:
+            self._rejected_count += 1
         return before is None
 
     def _push(self, places: Sequence[Place], size: int) -> None:

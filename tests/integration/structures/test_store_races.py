@@ -257,3 +257,27 @@ def test_the_next_owner_does_not_overtake_a_running_write(write: str) -> None:
 
     stores = {"users": StoreConfig(store=rows, write=write, delay=0.1)}
     run_cluster(scene, size=1, partition_count=2, stores=stores)
+
+
+def test_good_rows_are_found_in_a_batch_of_bad_ones() -> None:
+    rows, good = Moody(), dict.fromkeys((100, 150, 200), "good")
+
+    async def use(node: Node) -> None:
+        await node.map("users").set_many(dict.fromkeys(range(250), "bad") | good)
+        await _advance(9.0)
+
+        assert good == rows.rows
+
+    _alone(use, rows, write="behind", delay=1.0, backoff_max=1.0)
+
+
+def test_the_last_drain_stores_the_rows_around_one_that_hangs() -> None:
+    rows, good = Moody(), dict.fromkeys(range(1, 250), "good")
+
+    async def use(node: Node) -> None:
+        await node.map("users").set_many({0: "hangs"} | good)
+        await node.drain()
+
+        assert good == rows.rows
+
+    _alone(use, rows, write="behind", timeout=3.0)
