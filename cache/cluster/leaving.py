@@ -87,7 +87,7 @@ class Leaving:
         clock, copies = self._replication.clock, self._replication.copies
         started_at = clock.monotonic()
         held = [copy for copy in copies.values() if copy.entry_count]
-        keys = sum(copy.value_count for copy in held)
+        keys = sum(copy.value_count for copy in held) - self._behind.queued()
         deadline = started_at + self._replication.config.leave_timeout
         # Flush the write-behind queues for up to half of the time. The rest moves with its partition.
         await self._behind.flush(started_at + self._replication.config.leave_timeout / 2)

@@ -56,14 +56,15 @@ class WriteBehind:
         retries = self._retries.values()
         metrics.gauge("stores.set_aside", lambda: sum(len(one.aside) for one in retries))
         self._flushed = metrics.counter("stores.flushed")
-        metrics.gauge("stores.queued", self._count)
+        metrics.gauge("stores.queued", self.queued)
 
     def start(self) -> None:
         """Start flushing in the background."""
         for store in self._stores.behind.values():
             self._replication.scope.spawn(self._run(store), name=f"behind.{store.map}")
 
-    def _count(self) -> float:
+    def queued(self) -> int:
+        """Return how many writes are queued on this member, including backups."""
         usage = self._replication.budget.usage
         return sum(usage.of(queue_of(name)).pending for name in self._stores.behind)
 

@@ -281,3 +281,12 @@ def test_the_last_drain_stores_the_rows_around_one_that_hangs() -> None:
         assert good == rows.rows
 
     _alone(use, rows, write="behind", timeout=3.0)
+
+
+def test_a_receipt_counts_a_queued_key_once() -> None:
+    async def use(node: Node) -> None:
+        await node.map("users").set("ada", 1)
+
+        assert 1 == (await node.drain()).keys
+
+    _alone(use, RecordingStore(), write="behind")
