@@ -12,5 +12,6 @@ time, each on a key of its own, and the linearizability checker judges each hist
 ```
 
 `operations` has what one caller at a time would see, `stage` who is who and what breaks, `schedules` lists
-them all, `scene` runs and judges one of them, and `running` forks the cluster for each.
+them all, `scene` runs and judges one of them, and `running` forks the cluster for each. `store` is a
+database that is slow, times out or fails.
 """

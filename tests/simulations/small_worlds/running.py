@@ -18,6 +18,7 @@ from tests.simulations.small_worlds.operations import register
 from tests.simulations.small_worlds.scene import Scene, Verdict
 from tests.simulations.small_worlds.schedules import SETTINGS, Schedule, Setting
 from tests.simulations.small_worlds.stage import set_up
+from tests.simulations.small_worlds.store import STORE_TIMEOUT
 
 PARTITIONS: Final = 16
 
@@ -48,9 +49,10 @@ def _explore_setting(
     async def scenario(cluster: TestCluster) -> None:
         stage = await set_up(cluster, callers=setting.callers, is_group=setting.is_consistent)
         scene = Scene(setting, stage, stores)
+        starts_at = cluster.now() + 1.0
         if is_present:
-            await scene.fill()
-        await cluster.sleep(0.2)
+            await scene.fill(starts_at)
+        await cluster.sleep(starts_at - cluster.now() if setting.troubles else 0.2)
         # Members normally close in a forked child. These continue, because the child has the whole world.
         forks._watched().clear()
         gc.collect()
@@ -71,7 +73,9 @@ def _explore_setting(
         partition_count=PARTITIONS,
         setup=f"{register.__module__}:{register.__name__}",
         stores={
-            name: StoreConfig(store=store, write=setting.write, delay=STORE_DELAY)
+            name: StoreConfig(
+                store=store, write=setting.write, delay=STORE_DELAY, timeout=STORE_TIMEOUT
+            )
             for name, store in stores.items()
         },
         **setting.config,

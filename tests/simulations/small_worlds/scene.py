@@ -12,7 +12,6 @@ from typing import Any, Final
 from cache.cluster import ClusterClient, Node
 from cache.cluster.maps.pipeline import Pending
 from cache.errors import CacheError
-from cache.testing import RecordingStore
 from cache.testing.history import Operation, Outcome
 from tests.simulations.campaign.load import outcome_of
 from tests.simulations.small_worlds.operations import (
@@ -25,9 +24,13 @@ from tests.simulations.small_worlds.operations import (
 )
 from tests.simulations.small_worlds.schedules import Schedule, Setting, map_of
 from tests.simulations.small_worlds.stage import Caller, Stage
+from tests.simulations.small_worlds.store import ScriptedStore
 
 START: Final = 10
 """Value that a key has at first, unless it is absent."""
+
+EXPIRY: Final = 0.001
+"""Seconds after the first call at which the first value expires, if its store has troubles."""
 
 CALM: Final = 0.5
 """Seconds between the last call and the final reads; write-behind stores are flushed by then."""
@@ -53,9 +56,7 @@ class Verdict:
 class Scene:
     """The keys of all pairs on one stage, and the calls on them."""
 
-    def __init__(
-        self, setting: Setting, stage: Stage, stores: Mapping[str, RecordingStore]
-    ) -> None:
+    def __init__(self, setting: Setting, stage: Stage, stores: Mapping[str, ScriptedStore]) -> None:
         self._setting = setting
         self._stage = stage
         self._stores = stores
@@ -63,13 +64,15 @@ class Scene:
         self._keys = {pair: stage.key_in_partition(map_of(pair)) for pair in setting.pairs}
         self._map = functools.cache(self._open_map)
 
-    async def fill(self) -> None:
-        """Give every key its first value."""
-
-        options = {} if self._setting.is_consistent else {"tags": [TAG]}
+    async def fill(self, starts_at: float) -> None:
+        """Give every key its first value, for calls that begin at `starts_at`."""
+        # Any: arguments of `set`.
+        options: dict[str, Any] = {} if self._setting.is_consistent else {"tags": [TAG]}
 
         async def fill(node: Node) -> None:
             for pair, key in self._keys.items():
+                if self._setting.troubles:
+                    options["ttl"] = starts_at + EXPIRY - self._cluster.now()
                 await self._map(node, pair).set(key, START, **options)
 
         await self._cluster.member(0).run(fill)
@@ -77,6 +80,9 @@ class Scene:
     async def run(self, schedule: Schedule) -> Verdict:
         """Run all pairs and the fault, wait until the cluster is whole, and judge each history."""
         start = START if schedule.is_present else None
+        if troubles := self._setting.troubles:
+            for store in self._stores.values():
+                store.trouble(troubles)
         calls = [
             asyncio.ensure_future(self._call_both(pair, start, schedule.second_at_ms / 1000))
             for pair in self._keys
@@ -84,9 +90,10 @@ class Scene:
         await self._cluster.sleep(schedule.fault_at_ms / 1000)
         await self._stage.play(schedule.fault)
         histories = await asyncio.gather(*calls)
-        await self._cluster.sleep(CALM)
+        await self._cluster.sleep(CALM * (1 + len(troubles)))
         await self._cluster.wait_for_convergence()
         verdict = Verdict(schedule)
+        may_fail = self._setting.write == "through" and "fails" in troubles
         last_reads = await asyncio.gather(*map(self._last_reads, self._keys))
         for pair, called, reads in zip(self._keys, histories, last_reads, strict=True):
             verdict.count += 1
@@ -94,9 +101,9 @@ class Scene:
             verdict.slowest = max(verdict.slowest, longest)
             begin = Operation("begin", "", start, -2, -1, Outcome.OK, client="test")
             history = [begin, *called, *reads]
-            if not is_explained(history):
+            if not is_explained([o for o in history if not (troubles and _is_about_memory(o))]):
                 verdict.wrong[pair] = described(history)
-            elif any(o.outcome is not Outcome.OK for o in called):
+            elif not may_fail and any(o.outcome is not Outcome.OK for o in called):
                 verdict.failed[pair] = described(history)
         return verdict
 
@@ -179,6 +186,12 @@ class Scene:
             Operation(pair[0], "", values[0], began_at, between, *ends[0], client=caller.index),
             Operation(pair[1], "", values[1], between, ended_at, *ends[1], client=caller.index),
         ]
+
+
+def _is_about_memory(operation: Operation) -> bool:
+    """Return whether an operation neither shows nor changes a row that may be only in the store."""
+    is_empty_clear = operation.name == "clear" and operation.result == 0
+    return is_empty_clear or operation.name in ("invalidate", "will_end")
 
 
 async def _result(pending: Pending[Any]) -> Any:

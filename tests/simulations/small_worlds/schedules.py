@@ -9,9 +9,9 @@ from random import Random
 from typing import Any, Final, NamedTuple
 
 from cache.cluster import ConsistentConfig, LimitsConfig
-from cache.testing import RecordingStore
 from tests.simulations.small_worlds.operations import OPERATIONS, Pair
 from tests.simulations.small_worlds.stage import Callers
+from tests.simulations.small_worlds.store import ScriptedStore, Trouble
 
 LOST_BY_DESIGN: Final = ("invalidate", "load")
 """Operations after which memory and the store behind it differ: neither is a write to the store."""
@@ -38,12 +38,21 @@ class Setting:
     """Whether the maps are those of a group of consensus, whose leader the faults aim at."""
     write: str | None = None
     """`StoreConfig.write`, for maps with a store."""
+    troubles: tuple[Trouble, ...] = ()
+    """The fates of the first writes to each store. With any, the first value expires, too."""
 
-    def stores(self) -> dict[str, RecordingStore]:
+    def stores(self) -> dict[str, ScriptedStore]:
         """Return a new store for the map of each pair, if maps have one."""
         if self.write is None:
             return {}
-        return {map_of(pair): RecordingStore(compares=True) for pair in self.pairs}
+        return {map_of(pair): ScriptedStore() for pair in self.pairs}
+
+
+def _troubled(write: str, *troubles: Trouble) -> Setting:
+    alike = ("replace", "get_and_set", "touch", "delete")  # Others take the same paths.
+    return Setting(
+        pairs=_pairs(lambda name: name not in ("load", *alike)), write=write, troubles=troubles
+    )
 
 
 SETTINGS: Final[Mapping[str, Setting]] = {
@@ -66,6 +75,17 @@ SETTINGS: Final[Mapping[str, Setting]] = {
     "quorum": Setting(size=4, config={"replica_count": 3, "write_quorum": 2}),
     "through": Setting(pairs=_pairs(lambda name: name not in LOST_BY_DESIGN), write="through"),
     "behind": Setting(pairs=_pairs(lambda name: name not in LOST_BY_DESIGN), write="behind"),
+    "through-slow": _troubled("through", "slow"),
+    "through-fails": _troubled("through", "fails", "silent", "fails"),
+    "through-late": _troubled("through", "late", "lost"),
+    "through-silent": _troubled("through", "silent", "fails", "fails"),
+    "through-pipelines": Setting(
+        pairs=_pairs(lambda name: OPERATIONS[name].fits_pipelines),
+        is_pipelined=True,
+        write="through",
+        troubles=("lost", "silent", "fails"),
+    ),
+    "behind-late": _troubled("behind", "late", "fails"),
 }
 
 FAULTS: Final = (
