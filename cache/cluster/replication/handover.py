@@ -16,6 +16,9 @@ from cache.cluster.replication.service import ReplicationService
 DRAIN_TIMEOUT: Final = 1.0
 """Seconds beyond the round trip for pending writes to finish. After that, the handover is postponed."""
 
+STORE_PAUSE: Final = 0.5
+"""Seconds without new writes to stores after one has postponed a handover. The coordinator retries sooner."""
+
 THAW_TIMEOUT: Final = 3.0
 """Seconds after a release at which this member requests the outcome from the coordinator."""
 
@@ -41,22 +44,24 @@ class Handover:
         for partition in partitions:
             ownership = self._replication.owned.get(partition)
             if ownership is not None and ownership.serving and not ownership.row.joining:
+                if ownership.store_calls:
+                    ownership.stores_resume_at = self._replication.clock.monotonic() + STORE_PAUSE
+                    continue
                 ownership.frozen = True
                 self._replication.refresh_serving(partition)
                 frozen.append(ownership)
         writes = [p.future for owned in frozen for p in owned.writes() if not p.is_over]
-        writes += [call for owned in frozen for call in owned.storing]
         if writes:
             round_trips, addresses = (
                 self._replication.round_trips,
                 self._replication.partitions.table.addresses,
             )
             holders = dict.fromkeys(holder for owned in frozen for holder in owned.holders)
-            slowest = max((round_trips.to(addresses.get(one)) for one in holders), default=0.0)
+            slowest = max(round_trips.to(addresses.get(holder)) for holder in holders)
             await asyncio.wait(writes, timeout=DRAIN_TIMEOUT + slowest)
         released = []
         for ownership in frozen:
-            if ownership.storing or any(pending.waiting for pending in ownership.pending):
+            if any(pending.waiting for pending in ownership.pending):
                 self._thaw(ownership)
             else:
                 released.append(ownership.partition)

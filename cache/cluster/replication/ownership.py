@@ -372,7 +372,8 @@ class Ownership:
         "replica",
         "row",
         "settled",
-        "storing",
+        "store_calls",
+        "stores_resume_at",
     )
 
     def __init__(self, partition: int, row: Row, replica: PartitionReplica) -> None:
@@ -394,8 +395,10 @@ class Ownership:
         self.pending: dict[Pending, None] = {}
         """Unconfirmed writes, in the order in which they were applied."""
         replica.pending = self.pending
-        self.storing: dict[asyncio.Future[None], None] = {}
+        self.store_calls = 0
         """Running writes to stores. A handover waits for them, because the next owner could overtake them."""
+        self.stores_resume_at = 0.0
+        """No write to a store starts before this instant, because a handover is waiting."""
 
     @property
     def serving(self) -> bool:

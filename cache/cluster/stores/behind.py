@@ -171,7 +171,7 @@ class WriteBehind:
         retries = self._retries[store.map]
         places = [(ownership.partition, key) for ownership, key, _ in batch]
         try:
-            with storing(ownership for ownership, _, _ in batch):
+            with storing([ownership for ownership, _, _ in batch]):
                 await store.write({key: _unpacked(entry) for _, key, entry in batch})
         except CacheError as error:
             if retries.fail(places, error, self._replication.clock.monotonic(), batch[0][2].hlc):
@@ -201,11 +201,8 @@ class WriteBehind:
         return [
             one
             for one, write in zip(found, writes, strict=True)
-            if (write is None or _stands(write)) and self._owns(one[0])
+            if (write is None or _stands(write)) and self._stores.may_write(one[0])
         ]
-
-    def _owns(self, ownership: Ownership) -> bool:
-        return self._replication.owned.get(ownership.partition) is ownership and ownership.serving
 
     def _dequeue(self, store: Store, batch: list[Waiting]) -> None:
         """Dequeue flushed writes on all replicas, except for keys that were written again."""
@@ -213,7 +210,7 @@ class WriteBehind:
         changes: dict[Ownership, list[Change]] = {}
         ends_at = self._replication.clock.monotonic() + self._replication.config.tombstone_lifetime
         for ownership, key, entry in batch:
-            if not self._owns(ownership):
+            if self._replication.owned.get(ownership.partition) is not ownership:
                 continue  # The next owner repeats the write.
             held = ownership.replica.entry(queue, key)
             if held is not None and held.version == entry.version:

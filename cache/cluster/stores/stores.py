@@ -74,17 +74,15 @@ def queued(map_name: str, key: bytes, entry: Entry) -> Change:
 
 
 @contextmanager
-def storing(ownerships: Iterable[Ownership]) -> Iterator[None]:
+def storing(ownerships: Sequence[Ownership]) -> Iterator[None]:
     """Postpone the handover of these partitions during a write to a store."""
-    call, held = asyncio.Future[None](), dict.fromkeys(ownerships)
-    for ownership in held:
-        ownership.storing[call] = None
+    for ownership in ownerships:
+        ownership.store_calls += 1
     try:
         yield
     finally:
-        call.set_result(None)
-        for ownership in held:
-            del ownership.storing[call]
+        for ownership in ownerships:
+            ownership.store_calls -= 1
 
 
 class Store:
@@ -256,6 +254,12 @@ class Stores:
         """Return (map, key) of each entry that one write changes."""
         places = [(map_name, key)]
         return [*places, (queue_of(map_name), key)] if map_name in self.behind else places
+
+    def may_write(self, ownership: Ownership) -> bool:
+        """Return whether a write to a store may start for a partition."""
+        now = self._replication.clock.monotonic()
+        is_owner = self._replication.owned.get(ownership.partition) is ownership
+        return is_owner and ownership.serving and now >= ownership.stores_resume_at
 
     def is_locked(self, map_name: str, key: bytes) -> bool:
         """Return whether a write-through call holds or awaits the `turn` of a key."""

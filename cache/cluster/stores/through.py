@@ -206,12 +206,13 @@ class WriteThrough:
             raise IndeterminateError(MOVED)
 
     async def _store(self, map_name: str, writes: Sequence[Decided]) -> None:
-        if not all(self._serves(one.ownership) for one in writes):
+        ownerships = [one.ownership for one in writes]
+        if not all(self._serves(one) and self._stores.may_write(one) for one in ownerships):
             raise IndeterminateError(MOVED)
         for one in writes:  # A running load would return a stale value.
             self._leases.outdate((one.ownership.partition, map_name, one.key))
         entries = {one.key: (one.entry.value, one.entry.hlc) for one in writes}
-        with storing(one.ownership for one in writes):
+        with storing(ownerships):
             await self._stores.through[map_name].write(entries)
 
     def _commit(self, map_name: str, write: Decided) -> Answer | CacheError:

@@ -290,3 +290,24 @@ def test_a_receipt_counts_a_queued_key_once() -> None:
         assert 1 == (await node.drain()).keys
 
     _alone(use, RecordingStore(), write="behind")
+
+
+@pytest.mark.slow
+def test_overlapping_writes_to_a_slow_store_do_not_prevent_a_handover() -> None:
+    rows = RecordingStore()
+    rows.before = 1.5
+
+    async def scene(cluster: TestCluster) -> None:
+        owner = await cluster.owner_of(0)
+        users = cluster.member(1 - owner).map("users")
+        async with asyncio.TaskGroup() as group:
+            for key in range(160):
+                group.create_task(users.set(key, 1))
+                await cluster.sleep(0.05)
+                if key == 10:
+                    leaving = group.create_task(cluster.remove_member(owner))
+
+        assert leaving.result()["complete"]
+
+    stores = {"users": StoreConfig(store=rows)}
+    run_cluster(scene, size=2, partition_count=1, stores=stores, leave_timeout=5.0)
