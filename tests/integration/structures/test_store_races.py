@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from typing import Any
 
 import pytest
@@ -20,7 +20,9 @@ from cache.testing import RecordingStore, TestCluster, run_cluster
 pytestmark = pytest.mark.sim
 
 
-def _alone(use: Callable[[Node], Awaitable[None]], rows: RecordingStore, **options: Any) -> None:
+def _alone(
+    use: Callable[[Node], Coroutine[Any, Any, None]], rows: RecordingStore, **options: Any
+) -> None:
     """Run `use` on a lone member whose map "users" has the store. Any: fields of `StoreConfig`."""
     run_cluster(
         lambda cluster: cluster.member(0).run(use),
