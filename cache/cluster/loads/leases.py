@@ -41,7 +41,7 @@ class Lease:
     invalidated: dict[str, None] = field(default_factory=dict)
     waiters: dict[Callable[[int, bytes], None], None] = field(default_factory=dict)
     """Called with a `LOAD_…` turn and its value when the lease ends."""
-    query: Any = None  # Any: `stores.Query`, which a pure module cannot import
+    query: Any = None  # Any: `stores.StoreQuery`, which a pure module cannot import
     """The query of the map's store that runs under this lease, if any."""
 
     def end(self, turn: int, value: bytes) -> None:

@@ -54,7 +54,7 @@ Row = tuple[bytes, float] | StoreError | None
 """The store's result for one key: (encoded value, time to live), an error, or None if it has no value."""
 
 
-class Query(NamedTuple):
+class StoreQuery(NamedTuple):
     """One load from a store. It has its own task, so it continues if the reader that started it gives up."""
 
     task: asyncio.Task[None]
@@ -301,7 +301,7 @@ class Stores:
             StoreError: the store failed.
             NotOwnerError: the partition is not served here any more.
         """
-        queries: dict[Place, Query] = {}
+        queries: dict[Place, StoreQuery] = {}
         while (
             True
         ):  # Each pass checks every key, because writes and migrations go on during a query.
@@ -389,14 +389,16 @@ class Stores:
         entry = self._replication.stamper(map_name).loaded(*loaded, held)
         self._commits.commit(ownership, [(map_name, key, entry)], merging=True)
 
-    def _queries(self, map_name: str, missing: Mapping[Place, Ownership]) -> dict[Place, Query]:
+    def _queries(
+        self, map_name: str, missing: Mapping[Place, Ownership]
+    ) -> dict[Place, StoreQuery]:
         """Return the running query for each key. Start one query for all keys that have none."""
         leases = {place: self._lease(map_name, place, owned) for place, owned in missing.items()}
         if new := {p: (missing[p], lease) for p, lease in leases.items() if lease.query is None}:
             rows: dict[Place, Row] = {}
             task = self._replication.scope.spawn(self._query(map_name, new, rows), name="load")
             for _, lease in new.values():
-                lease.query = Query(task, rows)
+                lease.query = StoreQuery(task, rows)
         return {place: lease.query for place, lease in leases.items()}
 
     def _lease(self, map_name: str, place: Place, ownership: Ownership) -> Lease:
