@@ -177,7 +177,7 @@ MUTATIONS: Final = (
     Mutation(
         "let an operation of a pipeline overtake a refused one",
         "MapOwner._on_pipelined",
-        skip("broken place None"),
+        skip("broken place None", at=(2, 2)),
         "tests/integration/structures/test_pipelines.py::test_no_operation_overtakes_one_that_was_refused[simulated]",
     ),
     Mutation(
