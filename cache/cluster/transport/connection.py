@@ -270,13 +270,23 @@ class Connection(asyncio.Protocol):
 
     # -- sending -----------------------------------------------------------------------------------
 
-    def send(self, kind: int, request_id: int, body: bytes) -> None:
-        """Add a frame to the batch, which is written once per iteration of the event loop."""
+    def send(self, kind: int, request_id: int, body: bytes, *, is_lone: bool = False) -> None:
+        """Add a frame to the batch, which is written once per iteration of the event loop.
+
+        `is_lone` says that no other call is pending. The frame is then probably the only one of this
+        iteration, and is written at once. After a batch of several frames, all frames are batched until a
+        batch has a single frame again.
+        """
         size = len(body)
-        if size <= JOIN_BYTES_MAX:
+        if size > JOIN_BYTES_MAX:
+            self._batch += (frames.encode_header(kind, request_id, size), body)
+        elif self._flush_is_due or not is_lone or not self._was_alone:
             self._batch.append(frames.encode_frame(kind, request_id, body))
         else:
-            self._batch += (frames.encode_header(kind, request_id, size), body)
+            if self.stream is not None and not self.stream.is_closing():
+                frame, sealer = frames.encode_frame(kind, request_id, body), self._sealer
+                self.stream.write(frame if sealer is None else sealer.seal(frame) + frame)
+            return
         self.batch_bytes += size + frames.HEADER_BYTES
         if not self._flush_is_due:
             self._flush_is_due = True
@@ -299,18 +309,6 @@ class Connection(asyncio.Protocol):
         body, detached = encode_apart(message, whole)
         self.looks_at = LOOKED_AT if detached else max(self.looks_at - 1, 0)
         return body, detached
-
-    def send_soon(self, kind: int, request_id: int, body: bytes) -> None:
-        """Write a frame at once if it is probably the only one of this loop iteration. Otherwise batch it.
-
-        Use this only when no other call is pending. After a batch of several frames, all frames are batched
-        until a batch has a single frame again.
-        """
-        if self._flush_is_due or not self._was_alone or len(body) > JOIN_BYTES_MAX:
-            self.send(kind, request_id, body)
-        elif self.stream is not None and not self.stream.is_closing():
-            frame = frames.encode_frame(kind, request_id, body)
-            self.stream.write(frame if self._sealer is None else self._sealer.seal(frame) + frame)
 
     def buffered_bytes(self) -> int:
         """Return how many bytes wait to be written."""
@@ -336,10 +334,10 @@ class Connection(asyncio.Protocol):
         if self.stream.is_closing():
             return
         sealer = self._sealer
-        if len(batch) > 1 and not joined:
+        if not joined and not self._was_alone:
             write_apart(self.stream, batch if sealer is None else [*sealer.seal_large(batch)])
             return
-        whole = batch[0] if len(batch) == 1 else b"".join(batch)
+        whole = b"".join(batch)  # A single piece is not copied.
         self.stream.write(whole if sealer is None else sealer.seal(whole) + whole)
 
     # -- handshake ---------------------------------------------------------------------------------

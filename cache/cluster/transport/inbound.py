@@ -186,14 +186,15 @@ class InboundConnection(Connection):
         if self._held or self._deferred:
             self._held += received
             return
-        for index, (kind, request_id, body) in enumerate(received):
+        rest = iter(received)
+        for kind, request_id, body in rest:
             if self.ended:
                 return
             self._dispatch(kind, request_id, body)
             if self.batch_bytes > self._reply_bytes_max:
                 self.flush()
             if self.congested or self._deferred:
-                self._held = received[index + 1 :]
+                self._held = list(rest)
                 break
         if self._is_client:
             self._regulate()
@@ -356,7 +357,7 @@ class InboundConnection(Connection):
         if detached:
             self.send_apart(frames.REPLY, request_id, body, detached)
         else:
-            self.send(frames.REPLY, request_id, body)
+            self.send(frames.REPLY, request_id, body, is_lone=not self._waiting_count)
         if is_counted:
             self._backlog.count(self)
 

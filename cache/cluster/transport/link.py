@@ -158,19 +158,18 @@ class Link(Connection):
         if body is None or len(body) >= DETACHED_BYTES:
             body, detached = self.encode_apart(request, body)
         size = len(body) + bytes_of(detached) if detached else len(body)
-        self._check_limits(size, len(self._pending))
+        waiting = len(self._pending)
+        self._admit(size, waiting, now)
         future: asyncio.Future[Reply] = self.loop.create_future()
-        self._begin_watch(now)
-        self._last_id += 1
-        send = self.send if self._pending else self.send_soon
-        self._pending[self._last_id] = (future, deadline)
+        self._last_id = request_id = self._last_id + 1
+        self._pending[request_id] = (future, deadline)
         if not self._open:
-            self._unsent[self._last_id] = body, detached, anybody
+            self._unsent[request_id] = body, detached, anybody
             self._unsent_bytes += size
         elif detached:
-            self.send_apart(frames.REQUEST, self._last_id, body, detached)
+            self.send_apart(frames.REQUEST, request_id, body, detached)
         else:
-            send(frames.REQUEST, self._last_id, body)
+            self.send(frames.REQUEST, request_id, body, is_lone=not waiting)
         return future
 
     def notify(self, notice: Notice, now: float) -> None:
@@ -184,8 +183,7 @@ class Link(Connection):
         if self._is_elsewhere:
             raise self._error(UnavailableError, ELSEWHERE)
         body = encode_message(notice)
-        self._check_limits(len(body), len(self._unsent_notices))
-        self._begin_watch(now)
+        self._admit(len(body), len(self._unsent_notices), now)
         self._notice_count += 1
         if self._open:
             self.send(frames.NOTICE, 0, body)
@@ -193,13 +191,8 @@ class Link(Connection):
             self._unsent_notices.append(body)
             self._unsent_bytes += len(body)
 
-    def _begin_watch(self, now: float) -> None:
-        """Start measuring the time without data from the peer, unless it is being measured already."""
-        if not self._pending and not self._overdue and self._arrived_count == self._notice_count:
-            self._heard_at = now
-            self._pinged_at = None
-
-    def _check_limits(self, size: int, waiting: int) -> None:
+    def _admit(self, size: int, waiting: int, now: float) -> None:
+        """Check a message against the limits. On an idle link, start to measure the peer's silence."""
         if size > self._body_bytes_max:
             raise CodecError(
                 f"message of {size} bytes is over limits.frame_bytes_max ({self._body_bytes_max})"
@@ -217,6 +210,9 @@ class Link(Connection):
                 f"{self.address}: {buffered} bytes wait to be written "
                 "(limits.send_buffer_bytes_max)"
             )
+        if not self._pending and not self._overdue and self._arrived_count == self._notice_count:
+            self._heard_at = now
+            self._pinged_at = None
 
     def established(self, peer: Hello) -> None:
         """Send the calls and one-way messages that waited for the handshake."""

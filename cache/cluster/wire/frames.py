@@ -170,6 +170,8 @@ class FrameParser:
                 needed = end - offset
                 break
             frames.append((kind, request_id, data[offset + HEADER_BYTES : end]))
+            if end == size:
+                return frames
             offset = end
         if offset < size:
             self._hold(data[offset:], needed)
