@@ -60,13 +60,13 @@ RECENT_READS: Final = "tests/integration/cluster/test_recent_reads.py"
 MUTATIONS: Final = (
     Mutation(
         "acknowledge before the copies have it",
-        "Commits._send",
-        returns("None"),
+        "Commits.commit",
+        returns("None", "pending"),
         f"{SAFEGUARDS}::test_a_write_beats_a_later_version_left_on_a_copy[simulated]",
     ),
     Mutation(
         "send writes to no copy",
-        "Commits.put",
+        "Commits.commit",
         condition("holders", "ownership.holders is not None"),
     ),
     Mutation(

@@ -55,16 +55,13 @@ class Leases:
     """The leases of the partitions this member owns."""
 
     def __init__(self) -> None:
-        self._leases: dict[LeaseKey, Lease] = {}
-
-    def __len__(self) -> int:
-        return len(self._leases)
+        self.granted: dict[LeaseKey, Lease] = {}
 
     def current(
         self, key: LeaseKey, term: object, now: float, is_alive: Callable[[str], bool]
     ) -> Lease | None:
         """Return the valid lease of a key, if any. End a lease that is no longer valid."""
-        lease = self._leases.get(key)
+        lease = self.granted.get(key)
         if lease is None:
             return None
         if lease.term is term and now - lease.renewed_at < LEASE_SECONDS and is_alive(lease.holder):
@@ -74,26 +71,26 @@ class Leases:
 
     def grant(self, key: LeaseKey, lease: Lease) -> None:
         """Grant a lease on a key that has none."""
-        assert key not in self._leases, "one lease per key"
-        self._leases[key] = lease
+        assert key not in self.granted, "one lease per key"
+        self.granted[key] = lease
 
     def held(self, key: LeaseKey, token: bytes, term: object) -> Lease | None:
         """Return the lease if the attempt with `token` still holds it."""
-        lease = self._leases.get(key)
+        lease = self.granted.get(key)
         return lease if lease and lease.token == token and lease.term is term else None
 
     def finish(self, key: LeaseKey, turn: int = LOAD_BUSY, value: bytes = b"") -> None:
         """End a lease, and pass `turn` and `value` to its waiters. By default they retry."""
-        self._leases.pop(key).end(turn, value)
+        self.granted.pop(key).end(turn, value)
 
     def outdate(self, key: LeaseKey) -> None:
         """End the lease of a key that was written or deleted."""
-        if key in self._leases:
+        if key in self.granted:
             self.finish(key)
 
     def outdate_map(self, partition: int, map_name: str) -> None:
         """End all leases of a map in one partition, because its keys were deleted."""
-        for key in [k for k in self._leases if k[0] == partition and k[1] == map_name]:
+        for key in [k for k in self.granted if k[0] == partition and k[1] == map_name]:
             self.finish(key)
 
     def invalidate(self, partition: int, map_name: str, tags: Iterable[str]) -> None:
@@ -102,7 +99,7 @@ class Leases:
         Other leases continue and record the tags, because their loaders may still add one of them.
         """
         gone = dict.fromkeys(tags)
-        for key, lease in list(self._leases.items()):
+        for key, lease in list(self.granted.items()):
             if key[0] == partition and key[1] == map_name:
                 if gone.keys() & lease.tags:
                     self.finish(key)

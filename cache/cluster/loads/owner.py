@@ -46,7 +46,7 @@ class LoadService:
         self._given = metrics.counter("loads.leases")
         self._outdated = metrics.counter("loads.outdated")
         self.leases = Leases()
-        metrics.gauge("loads.running", lambda: len(self.leases))
+        metrics.gauge("loads.running", lambda: len(self.leases.granted))
         self.handlers: dict[type, Handler] = {
             BeginLoad: self._on_begin,
             RenewLoad: self._on_renew,

@@ -10,7 +10,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import (
@@ -75,9 +75,12 @@ from cache.errors import (
     UnavailableError,
 )
 
+W = TypeVar("W", bound=Set | Modify | Execute)
+
 PIPELINED: Final = (Get, Set, Modify, Execute, TimeToLive, GetEntry)
 """The request types that a pipeline may contain."""
 
+DONE: Final = Done()
 ABSENT: Final = Entry(None, 0, 0, -math.inf)
 
 
@@ -240,55 +243,57 @@ class MapOwner:
     # -- writes ------------------------------------------------------------------------------
 
     def _on_set(self, message: Set, peer: Peer | None) -> Answer:
-        self._replication.check_size(message.key, message.value)
-        name = message.map
-        if name in self._stores.through:
-            return self.through.write(message, self._decide_set, self._repeated)
-        ownership = self._stores.admit(name, message.partition, message.key)
+        replication, name, key = self._replication, message.map, message.key
+        replication.check_size(key, message.value)
+        if name in self._stores.writing:
+            return self._write(message, self._decide_set)
+        # The rest is `_write` for a map without a store. It builds no records, so that it can join a batch.
+        ownership = replication.admit(message.partition)
         operation = message.operation
-        if peer is not None or message.over:
+        if peer is not None or message.over:  # A local retry always carries `over`.
             if (answer := self._repeated(message, ownership)) is not None:
                 return answer
         elif not ownership.holders:
             operation = 0  # The local caller gets the response at once and never retries.
-        if name in self._stores.behind:
-            return self._apply(message, ownership, self._decide_set(message, ownership))
-        replication, expires_at = (
-            self._replication,
-            expiry_of(message.ttl, self._replication.policies.of(name).ttl, self._now()),
-        )
+        expires_at = expiry_of(message.ttl, replication.policies.of(name).ttl, self._now())
         entry = Entry(message.value, replication.stamp(), replication.origin, expires_at)
-        pending = self._commits.put(ownership, name, message.key, entry, operation)
-        if self._leases:
-            self._leases.outdate((message.partition, name, message.key))
-        return Done() if pending is None else after(Done(), pending)
+        pending = self._commits.commit(ownership, [(name, key, entry)], plain=operation)
+        if self._leases.granted:
+            self._leases.outdate((message.partition, name, key))
+        return DONE if pending is None else after(DONE, pending)
 
     def _decide_set(self, message: Set, _: Ownership) -> Decision:
         stamper = self._replication.stamper(message.map)
         entry = stamper.live(message.value, stamper.expires_at(message.ttl))
-        return entry, Done(), _records(message, None)
+        return entry, DONE, _records(message, None)
 
-    def _apply(
-        self, message: Set | Modify | Execute, ownership: Ownership, decision: Decision
-    ) -> Answer:
-        """Commit a decision; respond when the replicas have confirmed it."""
-        entry, reply, records = decision
+    def _write(self, message: W, decide: Callable[[W, Ownership], Decision]) -> Answer:
+        """Commit the decision about a key, and respond when the replicas have confirmed it.
+
+        A retry gets the response of the first attempt.
+        """
+        if message.map in self._stores.through:
+            return self.through.write(message, decide, self._repeated)
+        ownership = self._stores.admit(message.map, message.partition, message.key)
+        if (answer := self._repeated(message, ownership)) is not None:
+            return answer
+        entry, reply, records = decide(message, ownership)
         if entry is None:
             return reply
         changes = self._stores.changes(message.map, message.key, entry)
         pending = self._commits.commit(ownership, changes, records)
-        if self._leases:
+        if self._leases.granted:
             self._leases.outdate((message.partition, message.map, message.key))
         return reply if pending is None else after(reply, pending)
 
     def _on_modify(self, message: Modify, peer: Peer | None) -> Answer:
         self._replication.check_size(message.key, message.value)
         removes = message.name in (MODIFY_DELETE, MODIFY_POP)
-        return self._once(message, partial(modify, message), outdates=removes)
+        return self._write(message, partial(self._decide, modify, outdates=removes))
 
     def _on_execute(self, message: Execute, peer: Peer | None) -> Answer:
         try:
-            answer = self._once(message, partial(self._execution, message))
+            answer = self._write(message, partial(self._decide, self._execution))
         except ExecutionError as error:
             return Raised(error.packed)
         return _executed(answer) if asyncio.iscoroutine(answer) else answer
@@ -297,22 +302,6 @@ class MapOwner:
         held = replica.use(message.map, message.key, stamper.now)
         entry = MutableEntry(message.key, held, stamper, default_ttl=message.ttl)
         return self._processors.run(message.function, entry, message.arguments)
-
-    def _once(
-        self,
-        message: Modify | Execute,
-        decide: Callable[[PartitionReplica, Stamper], Outcome],
-        *,
-        outdates: bool = False,
-    ) -> Answer:
-        """Apply the outcome of `decide` to a key. A retry gets the response of the first attempt."""
-        if message.map in self._stores.through:
-            decision = partial(self._decide, decide, outdates)
-            return self.through.write(message, decision, self._repeated)
-        ownership = self._stores.admit(message.map, message.partition, message.key)
-        if (answer := self._repeated(message, ownership)) is not None:
-            return answer
-        return self._apply(message, ownership, self._decide(decide, outdates, message, ownership))
 
     def _repeated(self, message: Set | Modify | Execute, ownership: Ownership) -> Answer | None:
         """Return the response to an operation that was already applied, or None for a new one.
@@ -331,14 +320,15 @@ class MapOwner:
 
     def _decide(
         self,
-        decide: Callable[[PartitionReplica, Stamper], Outcome],
-        outdates: bool,
-        message: Modify | Execute,
+        decide: Callable[[W, PartitionReplica, Stamper], Outcome],
+        message: W,
         ownership: Ownership,
+        *,
+        outdates: bool = False,
     ) -> Decision:
         stamper = self._stores.stamper(message.map)
-        entry, result = decide(ownership.replica, stamper)
-        if self._leases and outdates:
+        entry, result = decide(message, ownership.replica, stamper)
+        if outdates:
             self._leases.outdate((message.partition, message.map, message.key))
         if entry is None and outdates and message.map in self._stores.writing:
             entry = stamper.tombstone()  # The key is absent here, but the store may have it.
@@ -367,7 +357,7 @@ class MapOwner:
             message.operation,
             message.over,
         )
-        if self._leases:
+        if self._leases.granted:
             for partition, key in zip(message.partitions, message.keys, strict=True):
                 self._leases.outdate((partition, name, key))
         return after_each(written)
@@ -420,7 +410,7 @@ class MapOwner:
         return PipelineReplies([encode_message(reply) for reply in await outcomes(answers)])
 
     def _remember_unchanged(
-        self, request: Modify | Execute | TimeToLive, answer: Reply | CacheError
+        self, request: Set | Modify | Execute | TimeToLive, answer: Reply | CacheError
     ) -> None:
         """Record a result without effect for retries, because the pipeline may change the key later."""
         ownership = self._replication.owned.get(request.partition)

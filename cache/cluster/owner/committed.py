@@ -8,8 +8,7 @@ existed. This applies to reads, and to conditional writes that change nothing, s
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from functools import partial
-from typing import Final
+from typing import get_args
 
 from cache.cluster.loads.messages import BeginLoad
 from cache.cluster.maps.messages import Execute, Get, GetEntry, GetMany, Modify, TimeToLive
@@ -21,7 +20,6 @@ from cache.cluster.wire.registry import Reply
 from cache.errors import UnavailableError, WrongTypeError
 
 Reading = Get | GetMany | GetEntry | TimeToLive | BeginLoad | Modify | Execute
-READING: Final = (Get, GetMany, GetEntry, TimeToLive, BeginLoad, Modify, Execute)
 """Requests whose response shows the state of a key."""
 
 
@@ -30,18 +28,22 @@ def read_committed(
 ) -> dict[type, Handler]:
     """Return `handlers`, with those that read keys wrapped so that they wait for unconfirmed writes."""
 
-    def handle(handler: Handler, request: Reading, peer: Peer | None) -> Answer:
-        try:
-            answer = handler(request, peer)
-        except WrongTypeError as error:
-            if _unconfirmed(replication, request):
-                raise UnavailableError("the last write of the key is not confirmed yet") from error
-            raise
-        if not replication.unconfirmed or isinstance(answer, Awaitable):
-            return answer
-        return once_committed(replication, request, answer)
+    def wrap(handler: Handler) -> Handler:
+        def handle(request: Reading, peer: Peer | None) -> Answer:
+            try:
+                answer = handler(request, peer)
+            except WrongTypeError as error:
+                if _unconfirmed(replication, request):
+                    text = "the last write of the key is not confirmed yet"
+                    raise UnavailableError(text) from error
+                raise
+            if not replication.unconfirmed or isinstance(answer, Awaitable):
+                return answer
+            return once_committed(replication, request, answer)
 
-    return handlers | {kind: partial(handle, handlers[kind]) for kind in READING}
+        return handle
+
+    return handlers | {kind: wrap(handlers[kind]) for kind in get_args(Reading)}
 
 
 def once_committed(replication: ReplicationService, request: Reading, reply: Reply) -> Answer:

@@ -21,6 +21,7 @@ from cache.cluster.replication.ownership import (
     PendingBatch,
     PendingWrite,
 )
+from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.sending import Sender
 from cache.cluster.replication.service import ReplicationService
 from cache.errors import (
@@ -37,7 +38,7 @@ OVERDUE_SECONDS: Final = 0.5
 class Written:
     """The outcomes of the writes of one `Commits.put_each` call.
 
-    `alone` has the writes that were committed or rejected individually, by index: the result of `put`, or
+    `alone` has the writes that were committed or rejected individually, by index: the result of `commit`, or
     the error. Every other write is in one of the `batches`, or needs no confirmation.
     """
 
@@ -61,7 +62,8 @@ class Commits:
         quorum = replication.config.write_quorum
         self._needed = None if quorum is None else quorum - 1
         """Confirmations that a write needs from other replicas; None means all."""
-        self._may_batch = quorum is None and self._budget.usage.limit is None
+        self._has_limit = self._budget.usage.limit is not None
+        self._may_batch = quorum is None and not self._has_limit
         self._writes = metrics.counter("replication.writes")
         self._evicted = metrics.counter("replication.evicted")
         self._overdue = metrics.counter("replication.overdue")
@@ -90,23 +92,21 @@ class Commits:
         Returns:
             The pending write, or None if the partition has no other holders.
         """
-        self._writes.add(len(changes))
-        replica = ownership.replica
-        before = [replica.entry(map_name, key) for map_name, key, _ in changes]
+        self._writes.value += len(changes)
+        replica, replication = ownership.replica, self._replication
+        before = []
+        for map_name, key, _ in changes:  # A comprehension costs a call before Python 3.12.
+            before.append(replica.entry(map_name, key))
         for map_name, key, entry in changes:
             replica.apply(map_name, key, entry)
         if plain:
             replica.operations.recent[plain] = changes[0][1]
         if operations:
-            self._replication.remember(replica, operations)
+            replication.remember(replica, operations)
         if replica.operations.unsent:
             operations = (*operations, *replica.operations.take_unsent())
-        evicted = [victim for victim in dropping if replica.drop(victim)]
-        if replica.memory_bytes > self._budget.share or replica.bookkeeping:
-            # The holders receive the evictions with the write.
-            made = self._budget.evict(replica, [(map_name, key) for map_name, key, _ in changes])
-            self._evicted.add(len(made))
-            evicted += made
+        may_evict = dropping or self._has_limit or replica.bookkeeping
+        evicted = self._evict(replica, changes, dropping) if may_evict else ()
         if not ownership.holders:
             return None
         pending = PendingWrite(
@@ -122,33 +122,21 @@ class Commits:
             plain,
         )
         is_plain = len(changes) == 1 and not operations and not evicted and not merging
-        return self._send(pending, plain=is_plain)
+        replication.unconfirmed_count += 1
+        replication.unconfirmed[pending] = ownership.pending[pending] = None
+        self._sender.send(pending, plain=is_plain)
+        return pending
 
-    def put(
-        self, ownership: Ownership, map_name: str, key: bytes, entry: Entry, operation: int
-    ) -> PendingWrite | None:
-        """Commit one plain write with the number `operation`. This is the fast path of `commit`."""
-        replica = ownership.replica
-        if replica.bookkeeping or self._budget.usage.limit is not None or replica.operations.unsent:
-            return self.commit(ownership, [(map_name, key, entry)], plain=operation)
-        self._writes.value += 1
-        before = replica.entry(map_name, key)
-        replica.apply(map_name, key, entry)
-        if operation:
-            replica.operations.recent[operation] = key
-        if not ownership.holders:
-            return None
-        change = (map_name, key, entry)
-        pending = PendingWrite(
-            ownership,
-            (change,),
-            (before,),
-            self._needed,
-            self._clock.monotonic() + self._timeout,
-            self._confirmed,
-            operation=operation,
-        )
-        return self._send(pending, plain=True)
+    def _evict(
+        self, replica: PartitionReplica, changes: Sequence[Change], dropping: Sequence[KeyVersion]
+    ) -> list[KeyVersion]:
+        """Evict `dropping` and any excess over the limits; return the entries that holders must evict too."""
+        evicted = [victim for victim in dropping if replica.drop(victim)]
+        if replica.memory_bytes > self._budget.share or replica.bookkeeping:
+            made = self._budget.evict(replica, [(map_name, key) for map_name, key, _ in changes])
+            self._evicted.add(len(made))
+            evicted += made
+        return evicted
 
     def put_each(
         self,
@@ -234,7 +222,7 @@ class Commits:
             return error
         if done is not None:
             return self.repeat(ownership, done, (map_name, key))
-        return self.put(ownership, map_name, key, entry, operation)
+        return self.commit(ownership, [(map_name, key, entry)], plain=operation)
 
     def repeat(
         self, ownership: Ownership, done: OperationRecord, *keys: tuple[str, bytes]
@@ -246,12 +234,6 @@ class Commits:
         held = [(name, key, ownership.replica.entry(name, key)) for name, key in keys]
         changes = [(name, key, entry) for name, key, entry in held if entry is not None]
         return self.commit(ownership, changes, [done], merging=True)
-
-    def _send(self, pending: PendingWrite, *, plain: bool) -> PendingWrite:
-        self._replication.unconfirmed_count += 1
-        self._replication.unconfirmed[pending] = pending.ownership.pending[pending] = None
-        self._sender.send(pending, plain=plain)
-        return pending
 
     def _send_batches(self, batches: dict[tuple[MemberId, ...], PendingBatch]) -> None:
         for batch in batches.values():

@@ -214,9 +214,11 @@ class ReplicationService:
             NotOwnerError: another member owns the partition, or this one cannot serve it at the moment.
         """
         self.check_member_quorum()
-        if self.stalled:
+        if self.clock.monotonic() > self.validity.until:
             raise NotOwnerError(f"{self.member} was stalled and is checking its ownership")
         ownership = self.owned.get(partition)
+        if ownership is not None and self.serving[partition] is not None:
+            return ownership
         if ownership is None or not ownership.serving or self._has_retired:
             raise NotOwnerError(f"partition {partition} is not served by {self.member}")
         if self.awaits_dumps and not merging:

@@ -45,7 +45,7 @@ def test_a_lease_that_is_not_renewed_ends(leases: Leases) -> None:
     assert leases.current(KEY, TERM, LEASE_SECONDS, everybody) is None
 
     assert [(LOAD_BUSY, b"")] == told
-    assert len(leases) == 0
+    assert len(leases.granted) == 0
 
 
 def test_a_renewed_lease_goes_on(leases: Leases) -> None:
@@ -64,7 +64,7 @@ def test_a_lease_ends_with_its_holder(leases: Leases) -> None:
 
     assert leases.current(KEY, TERM, 0.0, lambda holder: holder != "m#1") is None
     assert leases.current(OTHER, NEXT_TERM, 0.0, everybody) is None
-    assert len(leases) == 0
+    assert len(leases.granted) == 0
 
 
 def test_what_was_loaded_reaches_those_who_wait(leases: Leases) -> None:
@@ -88,12 +88,12 @@ def test_a_write_outdates_one_lease_and_a_clear_those_of_its_map(leases: Leases)
 
     leases.outdate(KEY)
     leases.outdate(KEY)
-    assert len(leases) == 3
+    assert len(leases.granted) == 3
     leases.outdate_map(3, "users")
 
     assert leases.held(elsewhere, b"one", TERM) is not None
     assert leases.held(another, b"one", TERM) is not None
-    assert len(leases) == 2
+    assert len(leases.granted) == 2
 
 
 def test_an_invalidation_ends_loads_known_to_bear_the_tag() -> None:
