@@ -10,7 +10,7 @@ import msgspec
 
 from cache.cluster.partitions.messages import PushTable, TableChanges, TableRecord
 from cache.cluster.partitions.table import EPOCH_MAX, VERSION_MAX, Table
-from cache.cluster.replication.entries import from_record, to_record
+from cache.cluster.replication.entries import entry_of, to_record
 from cache.cluster.replication.messages import EntryRecord
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.wire.encoding import encode_message
@@ -116,7 +116,14 @@ class ReplicaTarget(Target):
         record = _decoded(ENTRIES, data)
         if record is None:
             return "not an entry"
-        entry = from_record(record, self._now, tombstone_lifetime=LIFETIME)
+        entry = entry_of(
+            record.value,
+            record.hlc,
+            record.origin,
+            record.ttl,
+            now=self._now,
+            tombstone_lifetime=LIFETIME,
+        )
         expect(not math.isnan(entry.expires_at), "an entry that ends at no instant")
         replica, name, key = self._replica, record.map, record.key
         stored = replica.apply(name, key, entry)

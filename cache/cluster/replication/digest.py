@@ -37,7 +37,7 @@ _seed_of: Final = lru_cache(maxsize=256)(map_seed)
 
 def key_hash(map_name: str, key: bytes) -> int:
     """Return the hash of a key of a map."""
-    return xxh3_64_intdigest(key, map_seed(map_name))
+    return xxh3_64_intdigest(key, _seed_of(map_name))
 
 
 def bucket_of(map_name: str, key: bytes) -> int:

@@ -129,18 +129,6 @@ def to_record(map_name: str, key: bytes, entry: Entry, now: float) -> EntryRecor
     return EntryRecord(map_name, key, entry.value, entry.hlc, entry.origin, left)
 
 
-def from_record(
-    record: EntryRecord, now: float, *, tombstone_lifetime: float, origin: int | None = None
-) -> Entry:
-    """Convert a record to an entry. A value without time left becomes a tombstone.
-
-    `origin` equals the record's origin. Passing it lets many entries share one integer object.
-    """
-    value, hlc, ttl = record.value, record.hlc, record.ttl
-    origin = record.origin if origin is None else origin
-    return entry_of(value, hlc, origin, ttl, now=now, tombstone_lifetime=tombstone_lifetime)
-
-
 def entry_of(
     value: bytes | None,
     hlc: int,
@@ -150,7 +138,7 @@ def entry_of(
     now: float,
     tombstone_lifetime: float,
 ) -> Entry:
-    """Build an entry from the fields of its wire form, see `from_record`."""
+    """Build an entry from the fields of its wire form. A value without time left becomes a tombstone."""
     if value is None:
         # Not max(): a hostile NaN compares as false with everything.
         left = min(ttl, tombstone_lifetime) if ttl > 0 else 0.0

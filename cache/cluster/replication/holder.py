@@ -191,7 +191,7 @@ class Holder:
     def _check_epoch(self, partition: int, epoch: int, peer: Peer) -> None:
         table = self._replication.partitions.table
         row = table.rows[partition]
-        stale = epoch < max(row.epoch, self._fences.get(partition, 0))
+        stale = epoch < row.epoch or epoch < self._fences.get(partition, 0)
         usurper = epoch == row.epoch and table.owners[partition] not in (None, peer.member)
         if stale or usurper:
             self._fenced.add()

@@ -55,6 +55,10 @@ UNSENDABLE: Final = (CodecError, RemoteProtocolError)
 Anti-entropy later sends the missing entries in smaller messages.
 """
 
+STORED: Final = Replicated([], [])
+ALL_STORED: Final = ReplicatedEach([], [])
+"""The responses of a holder that stored every write of a message."""
+
 TIMEOUT_MIN: Final = 0.001
 
 TRANSIT_MAX: Final = 0.2
@@ -250,43 +254,7 @@ class Sender:
             columns.ttls if len(set(columns.ttls)) > 1 else columns.ttls[:1],
             self._replication.callers.lowest(columns.operations[0][0]),
         )
-        call = self._rpc.call(address, message, timeout=self._timeout(sent[0], address, now))
-        if call.done():
-            for write in _apart(sent):
-                self._send_later(holder, write)
-        self._in_flight += 1
-        call.add_done_callback(partial(self._each_answered, holder, sent, columns.epochs, now))
-
-    def _each_answered(
-        self,
-        holder: MemberId,
-        sent: list[Pending],
-        epochs: list[int],
-        sent_at: float,
-        call: asyncio.Future[Reply],
-    ) -> None:
-        self._in_flight -= 1
-        if call.cancelled():
-            return
-        error = call.exception()
-        if error is not None:
-            for write, epoch in zip(_apart(sent), epochs, strict=True):
-                self._outcome(holder, write, (sent_at, epoch), error)
-            return
-        reply = call.result()
-        assert isinstance(reply, ReplicatedEach)
-        if reply.refused or reply.newer or self._clock.monotonic() - sent_at > TRANSIT_MAX:
-            special: dict[int, Replicated | BaseException] = {
-                place: failure_to_exception(failure) for place, failure in reply.refused
-            }
-            special.update(reply.newer)
-            ordinary = Replicated([], [])
-            for place, write in enumerate(_apart(sent)):
-                outcome = special.get(place, ordinary)
-                self._outcome(holder, write, (sent_at, epochs[place]), outcome)
-            return
-        for pending in sent:
-            pending.confirm(holder)
+        self._call(holder, address, message, sent, columns.epochs)
 
     # -- single writes ---------------------------------------------------------------------------
 
@@ -319,38 +287,57 @@ class Sender:
         if address is None:
             self._missed(holder, pending)
             return
-        now = self._clock.monotonic()
-        call = self._rpc.call(address, message, timeout=self._timeout(pending, address, now))
-        if call.done():
-            self._send_later(holder, pending)
-        self._in_flight += 1
-        sent = (now, message.epoch)
-        call.add_done_callback(partial(self._answered, holder, pending, sent))
+        self._call(holder, address, message, (pending,), (message.epoch,))
 
-    def _timeout(self, pending: Pending, address: Address, now: float) -> float:
-        left = pending.deadline - now
-        return max(
-            TIMEOUT_MIN, min(CONFIRM_TIMEOUT + self._replication.round_trips.to(address), left)
-        )
+    def _is_owned(self, ownership: Ownership) -> bool:
+        return self._owned.get(ownership.partition) is ownership
+
+    # -- calls and outcomes ----------------------------------------------------------------------
+
+    def _call(
+        self,
+        holder: MemberId,
+        address: Address,
+        message: Replicate | ReplicateEach,
+        sent: Sequence[Pending],
+        epochs: Sequence[int],
+    ) -> None:
+        """Send `message`, which has the writes `sent` in their `epochs`, and handle the response later."""
+        now = self._clock.monotonic()
+        timeout = CONFIRM_TIMEOUT + self._replication.round_trips.to(address)
+        if (left := sent[0].deadline - now) < timeout:
+            timeout = max(TIMEOUT_MIN, left)
+        call = self._rpc.call(address, message, timeout=timeout)
+        if call.done():
+            for write in _apart(sent):
+                self._send_later(holder, write)
+        self._in_flight += 1
+        call.add_done_callback(partial(self._answered, holder, sent, epochs, now))
 
     def _answered(
         self,
         holder: MemberId,
-        pending: PendingWrite,
-        sent: tuple[float, int],
+        sent: Sequence[Pending],
+        epochs: Sequence[int],
+        sent_at: float,
         call: asyncio.Future[Reply],
     ) -> None:
         self._in_flight -= 1
         if call.cancelled():
             return
-        outcome: Reply | BaseException = call.exception() or call.result()
-        assert isinstance(outcome, (Replicated, BaseException))
-        self._outcome(holder, pending, sent, outcome)
-
-    def _is_owned(self, ownership: Ownership) -> bool:
-        return self._owned.get(ownership.partition) is ownership
-
-    # -- outcomes --------------------------------------------------------------------------------
+        reply = call.exception() or call.result()
+        if reply in (STORED, ALL_STORED) and self._clock.monotonic() - sent_at <= TRANSIT_MAX:
+            for pending in sent:
+                pending.confirm(holder)
+            return
+        special: dict[int, Replicated | BaseException] = {}
+        if isinstance(reply, ReplicatedEach):
+            special = {place: failure_to_exception(failure) for place, failure in reply.refused}
+            special.update(reply.newer)
+            reply = STORED
+        assert isinstance(reply, (Replicated, BaseException))
+        for place, write in enumerate(_apart(sent)):
+            self._outcome(holder, write, (sent_at, epochs[place]), special.get(place, reply))
 
     def _outcome(
         self,

@@ -19,7 +19,7 @@ from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.partitions.service import PartitionService
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.budget import MemoryBudget
-from cache.cluster.replication.entries import Entry, Stamper, from_record
+from cache.cluster.replication.entries import Entry, Stamper, entry_of
 from cache.cluster.replication.messages import EntryRecord, OperationRecord
 from cache.cluster.replication.operations import DROPPED, SPAN_BITS, Callers, Unsorted
 from cache.cluster.replication.owned import Validity
@@ -363,7 +363,9 @@ class ReplicationService:
     def received(self, record: EntryRecord, at: float) -> Entry:
         """Return the entry of a record, whose time to live counts from the instant `at`."""
         origin, lifetime = self.shared_origin(record.origin), self.config.tombstone_lifetime
-        return from_record(record, at, tombstone_lifetime=lifetime, origin=origin)
+        return entry_of(
+            record.value, record.hlc, origin, record.ttl, now=at, tombstone_lifetime=lifetime
+        )
 
     def apply_records(
         self, replica: PartitionReplica, records: Sequence[EntryRecord], *, observed: bool = False
@@ -372,10 +374,10 @@ class ReplicationService:
 
         `observed` means that the hybrid clock has already accepted their latest timestamp.
         """
-        now, wall = self.clock.monotonic(), self.clock.wall()
+        now = self.clock.monotonic()
         newer = []
         for record in records:
-            if not observed and not self.hlc.observe(record.hlc, wall):
+            if not observed and not self.hlc.observe(record.hlc, self.clock.wall()):
                 self._absurd.add()
                 continue  # Far in the future: it would beat every write from now on.
             entry = self.received(record, now)

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cache.cluster.replication.chunks import OVERHEAD_BYTES, Cutter
-from cache.cluster.replication.entries import Entry, entries_of, from_record, to_record
+from cache.cluster.replication.entries import Entry, entries_of, entry_of, to_record
 from cache.cluster.replication.messages import CopyEntries
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.transit import mortal
@@ -166,7 +166,17 @@ def test_columns_make_the_entries_that_records_make(entries: list[Entry]) -> Non
         tombstone_lifetime=LIFETIME,
     )
 
-    assert [from_record(record, 5.0, tombstone_lifetime=LIFETIME) for record in records] == made
+    assert [
+        entry_of(
+            record.value,
+            record.hlc,
+            record.origin,
+            record.ttl,
+            now=5.0,
+            tombstone_lifetime=LIFETIME,
+        )
+        for record in records
+    ] == made
 
 
 @given(st.lists(st.sampled_from([None, b"", b"v"]), min_size=1), st.sampled_from([NEVER, 0.0, 3.0]))

@@ -14,7 +14,7 @@ from cache.cluster.replication.entries import (
     EVICTED,
     EXPIRED,
     Entry,
-    from_record,
+    entry_of,
     to_record,
 )
 from cache.cluster.replication.messages import KeyVersion
@@ -125,14 +125,26 @@ def test_the_wire_carries_seconds_remaining() -> None:
     record = to_record("m", b"k", Entry(b"v", 5, 1, 30.0), 10.0)
 
     assert 20.0 == record.ttl
-    assert Entry(b"v", 5, 1, 1020.0) == from_record(record, 1000.0, tombstone_lifetime=LIFETIME)
+    assert Entry(b"v", 5, 1, 1020.0) == entry_of(
+        record.value, record.hlc, record.origin, record.ttl, now=1000.0, tombstone_lifetime=LIFETIME
+    )
 
 
 def test_what_has_no_time_left_arrives_as_a_tombstone() -> None:
     """It expired on the way."""
     record = to_record("m", b"k", Entry(b"v", 5, 1, 10.0), 10.0)
 
-    assert from_record(record, 0.0, tombstone_lifetime=LIFETIME).value is None
+    assert (
+        entry_of(
+            record.value,
+            record.hlc,
+            record.origin,
+            record.ttl,
+            now=0.0,
+            tombstone_lifetime=LIFETIME,
+        ).value
+        is None
+    )
 
 
 def test_putting_back_an_entry_ignores_versions() -> None:

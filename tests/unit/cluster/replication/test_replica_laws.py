@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from cache.cluster.config.maps import QUEUE
 from cache.cluster.replication.differences import difference
 from cache.cluster.replication.digest import BUCKET_COUNT, bucket_of, entry_digest
-from cache.cluster.replication.entries import Entry, from_record, to_record
+from cache.cluster.replication.entries import Entry, entry_of, to_record
 from cache.cluster.replication.messages import EntryRecord, KeyVersion
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.wire.messages import NEVER
@@ -412,8 +412,13 @@ def test_an_entry_keeps_its_seconds_between_clocks(
     record = to_record("m", b"k", entry, 100.0)
 
     assert EntryRecord("m", b"k", value, 3, 4, float(seconds)) == record
-    assert Entry(value, 3, 4, float(elsewhere + seconds)) == from_record(
-        record, float(elsewhere), tombstone_lifetime=LIFETIME
+    assert Entry(value, 3, 4, float(elsewhere + seconds)) == entry_of(
+        record.value,
+        record.hlc,
+        record.origin,
+        record.ttl,
+        now=float(elsewhere),
+        tombstone_lifetime=LIFETIME,
     )
 
 
@@ -422,7 +427,9 @@ def test_an_endless_entry_stays_endless_on_the_wire() -> None:
     record = to_record("m", b"k", live(b"v", 1), 5.0)
 
     assert NEVER == record.ttl
-    assert live(b"v", 1) == from_record(record, 9.0, tombstone_lifetime=LIFETIME)
+    assert live(b"v", 1) == entry_of(
+        record.value, record.hlc, record.origin, record.ttl, now=9.0, tombstone_lifetime=LIFETIME
+    )
 
 
 @pytest.mark.parametrize("ttl", [0.0, -0.5, -7.0, math.nan])
@@ -430,8 +437,8 @@ def test_a_value_without_time_left_arrives_as_a_tombstone(ttl: float) -> None:
     """It expired on the way; its version still counts."""
     record = EntryRecord("m", b"k", b"v", 3, 4, ttl)
 
-    assert Entry(None, 3, 4, 9.0 + LIFETIME) == from_record(
-        record, 9.0, tombstone_lifetime=LIFETIME
+    assert Entry(None, 3, 4, 9.0 + LIFETIME) == entry_of(
+        record.value, record.hlc, record.origin, record.ttl, now=9.0, tombstone_lifetime=LIFETIME
     )
 
 
@@ -445,7 +452,9 @@ def test_a_tombstone_is_kept_for_what_remains_and_no_longer(ttl: float, kept: fl
     """A peer cannot make this member keep tombstones indefinitely."""
     record = EntryRecord("m", b"k", None, 3, 4, ttl)
 
-    assert Entry(None, 3, 4, 9.0 + kept) == from_record(record, 9.0, tombstone_lifetime=LIFETIME)
+    assert Entry(None, 3, 4, 9.0 + kept) == entry_of(
+        record.value, record.hlc, record.origin, record.ttl, now=9.0, tombstone_lifetime=LIFETIME
+    )
 
 
 # -- undoing ---------------------------------------------------------------------------------

@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from cache.cluster.replication.entries import Entry, from_record, to_record
+from cache.cluster.replication.entries import Entry, entry_of, to_record
 from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.stores.intents import (
@@ -31,7 +31,9 @@ def test_an_entry_ends_when_it_was_to_end_whoever_finishes_its_write(
     name, key, intent = intended("users", b"ada", entry, [OPERATION], now=100.0)
 
     sent = to_record(name, key, intent, now=102.0)
-    received = from_record(sent, now=7002.0, tombstone_lifetime=600.0)
+    received = entry_of(
+        sent.value, sent.hlc, sent.origin, sent.ttl, now=7002.0, tombstone_lifetime=600.0
+    )
 
     assert (Entry(value, 9, 3, 7000.0 + lifetime), [OPERATION]) == decided(received)
 
