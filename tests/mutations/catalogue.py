@@ -194,7 +194,7 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "believe the table after a stall",
-        "MapAccess.begin_read",
+        "MapAccess.look_up",
         always("validity"),
         f"{SAFEGUARDS}::test_a_resumed_owner_reads_nothing_old[simulated]",
     ),

@@ -108,9 +108,6 @@ class Recorder:
         finally:
             operations.end(operation)
 
-    def begin_read(self, map_name: str, partition: int, key: bytes) -> None:
-        """Return None, so that the caller falls back to `read`."""
-
     async def read(self, map_name: str, partition: int, key: bytes, deadline: None) -> bytes | None:
         """Record a read and wait for the encoded value."""
         reply = await _Request(partition, Get(map_name, partition, key, False))

@@ -10,13 +10,11 @@ compiled (`cache.accelerator`). Two rules keep the compiled and the interpreted 
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast, overload
 
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.recent import SHARED
-from cache.errors import CacheError
 
 if TYPE_CHECKING:
     from cache.keys import Key
@@ -55,24 +53,14 @@ class ReadSource(Protocol):
     now: Callable[[], float]
     decode: Callable[[bytes], object]
 
-    def begin_read(
-        self, key: Key, max_staleness: float | None, *, is_attempt: bool
-    ) -> Entry | asyncio.Future[Any] | Awaitable[bytes | None] | None:
-        """Return the live entry of a locally served key, None if it is absent, or else an awaitable.
-
-        A future is a first attempt. Pass its result to `value_of` unless it is bytes or None. Call
-        `read_again` if it fails.
-        """
-        # Any: a member's response
+    def look_up(self, key: Key) -> Entry | tuple[int, bytes] | None:
+        """Return the live entry of a locally served key, None if it is absent, or the place to `fetch`."""
         ...
 
-    def value_of(self, answer: Any) -> bytes | None:
-        """Return the encoded value that a first attempt resolved with, None if absent."""
-        # Any: a member's response
-        ...
-
-    async def read_again(self, key: Key, began_at: float, error: CacheError) -> bytes | None:
-        """Retry a read whose first attempt failed with `error`, or raise that error."""
+    def fetch(
+        self, place: tuple[int, bytes], max_staleness: float | None
+    ) -> Awaitable[bytes | None]:
+        """Read the encoded value of a key that `look_up` could not read, None if it is absent."""
         ...
 
     def read_here(self, key: Key) -> Entry | bytes | None:
@@ -118,20 +106,11 @@ class OwnedReads(Generic[V]):
                     self._counts.hits += 1
                     return value[0]
         source = self._reads_from
-        found = source.begin_read(key, max_staleness, is_attempt=True)  # type: ignore[arg-type]
-        if isinstance(found, asyncio.Future):
-            began_at = self._now()
-            try:
-                raw = await found
-                if type(raw) is not bytes:
-                    raw = source.value_of(raw)
-            except CacheError as error:
-                raw = await source.read_again(key, began_at, error)  # type: ignore[arg-type]
-        elif isinstance(found, Entry):
+        found = source.look_up(key)  # type: ignore[arg-type]
+        if type(found) is Entry:
             self._counts.hits += 1
             return self._value_of(key, found)
-        else:
-            raw = None if found is None else await found
+        raw = None if found is None else await source.fetch(found, max_staleness)  # type: ignore[arg-type]
         if raw is None:
             self._counts.misses += 1
             return default

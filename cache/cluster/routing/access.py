@@ -17,9 +17,8 @@ from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.recent import OVERHEAD_BYTES, VALUE_BYTES_MAX
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.routing.columns import Columns
-from cache.cluster.routing.gather import Reading
 from cache.cluster.routing.outcomes import each
-from cache.cluster.routing.router import RETRIED, Router
+from cache.cluster.routing.router import Router
 from cache.cluster.wire.messages import NEVER
 from cache.codec import (
     check_key,
@@ -81,7 +80,6 @@ class MapAccess:
         self._seed = map_seed(name)
         self.default_ttl = NEVER if ttl is DEFAULT else wire_ttl(ttl, NEVER)
         self.now = router.clock.monotonic
-        self.value_of = router.value_of
         self.site = router.site
         self.validity = router.site.validity
         self._serving = router.site.serving
@@ -163,27 +161,15 @@ class MapAccess:
 
     async def read(self, key: Key, deadline: float | None = None) -> bytes | None:
         """Return the encoded value of a key, None if it is absent."""
-        found = self.begin_read(key, deadline=deadline)
-        if type(found) is Entry:
-            return found.value
-        return None if found is None else await cast("Awaitable[bytes | None]", found)
+        found = self.look_up(key)
+        if isinstance(found, tuple):
+            return await self.fetch(found, None, deadline)
+        return None if found is None else found.value
 
-    def begin_read(
-        self,
-        key: Key,
-        max_staleness: float | None = None,
-        deadline: float | None = None,
-        *,
-        is_attempt: bool = False,
-    ) -> Entry | Reading | Awaitable[bytes | None] | None:
-        """Read a key from local memory, or start reading it elsewhere.
+    def look_up(self, key: Key) -> Entry | tuple[int, bytes] | None:
+        """Return the live entry of a key from local memory, or None if the key is absent.
 
-        This is not a coroutine, because creating one would slow down every local read.
-
-        Returns:
-            For a local read, the live entry, or None if the key is absent. Otherwise an awaitable of the
-            encoded value. With `is_attempt`, that may be a `Reading`, which does not retry: pass its result
-            to `value_of`, or its error to `read_again`.
+        If local memory cannot decide, return (partition, encoded key) for `fetch`.
         """
         try:  # Inlines `locate`, because this is the hot path.
             encoded = b"s" + key.encode() if type(key) is str else encode_key(key)
@@ -203,25 +189,16 @@ class MapAccess:
                 if entry is None or now >= entry.expires_at or entry.value is None:
                     return None
                 return entry
+        return partition, encoded
+
+    def fetch(
+        self, place: tuple[int, bytes], max_staleness: float | None, deadline: float | None = None
+    ) -> Awaitable[bytes | None]:
+        """Read the encoded value at (partition, encoded key) from the near cache or the owner."""
+        partition, encoded = place
         if max_staleness is None and self.near is None and not self._is_loaded:
-            if is_attempt:
-                reading = self.router.begin_read(self.name, partition, encoded)
-                if reading is not None:
-                    return reading
             return self.router.read(self.name, partition, encoded, deadline)
         return self._read_elsewhere(encoded, partition, max_staleness, deadline)
-
-    async def read_again(self, key: Key, began_at: float, error: CacheError) -> bytes | None:
-        """Retry a read whose first attempt started at `began_at` and failed with `error`.
-
-        Raises:
-            CacheError: `error` itself, if a retry cannot help.
-        """
-        if not isinstance(error, RETRIED):
-            raise error
-        encoded, partition = self.locate(key)
-        deadline = began_at + self.router.config.operation_timeout
-        return await self.router.read_again(self.name, partition, encoded, deadline)
 
     def _used(self, replica: PartitionReplica, encoded: bytes, now: float) -> Entry | None:
         """Return the live entry of a key, or None, and record the access."""

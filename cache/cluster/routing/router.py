@@ -24,7 +24,7 @@ from cache.cluster.owner.answers import Answer, confirmed, outcome
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.operations import LOWEST_INTERVAL, OperationIds
 from cache.cluster.routing.forwarding import Detours
-from cache.cluster.routing.gather import Reading, Reads, Sets
+from cache.cluster.routing.gather import Reads, Sets
 from cache.cluster.routing.outcomes import gave_up
 from cache.cluster.routing.routes import Route, routes_of
 from cache.cluster.routing.site import Site, TableSource
@@ -89,7 +89,6 @@ class Router:
         self._forwarded = metrics.counter("router.forwarded")
         self._backup_reads = metrics.counter("router.backup_reads")
         self._reads = Reads(site.rpc, timeout=min(READ_PATIENCE, config.operation_timeout))
-        self.value_of = self._reads.value_of
         self._sets = Sets(site.rpc, operations, timeout=config.operation_timeout)
         self.on_write: Callable[[object], None] | None = None
         """Called with each request that may write, before it is sent and after it ends.
@@ -240,33 +239,22 @@ class Router:
         self, map_name: str, partition: int, key: bytes, deadline: float | None = None
     ) -> bytes | None:
         """Return a key's encoded value from its owner, or from a backup if the owner does not respond."""
-        if deadline is None:
-            deadline = self._now() + self.config.operation_timeout
-        reading = self.begin_read(map_name, partition, key)
-        if reading is None:
-            request = Get(map_name, partition, key, False)
-            return await self._read_patiently(request, deadline, attempt=0)
-        try:  # The common case, without the machinery of retries.
-            return self.value_of(await reading)
-        except RETRIED:
-            return await self.read_again(map_name, partition, key, deadline)
-
-    def begin_read(self, map_name: str, partition: int, key: bytes) -> Reading | None:
-        """Send one read to a key's owner; None if there is no direct route or the node is closed."""
+        began_at, attempt = self._now(), 0
         route = (self._routes or self._find_routes())[partition]
-        if route is None or self._closed:
-            return None
-        self.site.check_member_quorum()
-        return self._reads.begin(route.address, map_name, partition, key)
-
-    async def read_again(
-        self, map_name: str, partition: int, key: bytes, deadline: float
-    ) -> bytes | None:
-        """Retry a read whose first attempt failed."""
-        self._reads.forget_lone()
-        self._retries.add()
+        if route is not None and not self._closed:
+            self.site.check_member_quorum()
+            reads = self._reads
+            try:  # The first attempt bypasses the retry loop, and may join a batch.
+                answer = await reads.begin(route.address, map_name, partition, key)
+                return answer if type(answer) is bytes else reads.value_of(answer)
+            except RETRIED:
+                reads.forget_lone()
+                self._retries.add()
+                attempt = 1
+        if deadline is None:
+            deadline = began_at + self.config.operation_timeout
         request = Get(map_name, partition, key, False)
-        return await self._read_patiently(request, deadline, attempt=1)
+        return await self._read_patiently(request, deadline, attempt=attempt)
 
     def _find_routes(self) -> Sequence[Route | None]:
         routes = routes_of(self._tables.table, self.site.member, self._direct_address)
