@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable, Mapping
 
 from cache.cluster.ids import MemberId
@@ -21,7 +20,7 @@ from cache.cluster.routing.columns import Columns
 from cache.cluster.routing.outcomes import BATCH_SHARE, each, raise_failed, uncertain
 from cache.cluster.routing.router import Router
 from cache.cluster.wire.messages import CODE_INDETERMINATE, CODE_UNAVAILABLE, NEVER
-from cache.errors import CacheError, IndeterminateError, RejectedError
+from cache.errors import CacheError, IndeterminateError, RejectedError, RemoteProtocolError
 from cache.keys import K
 
 
@@ -93,8 +92,8 @@ class Batches:
         operations, deadline = self._router.operations, self._router.deadline()
         first = operations.begin(max(1, len(columns.keys)))
         try:
-            outcomes = await self._send(columns, together, first)
-            return await self._finish(columns, outcomes, alone, deadline)
+            changed, left = await self._send(columns, together, first)
+            return changed + (await self._retry(columns, left, alone, deadline) if left else 0)
         finally:
             operations.end(first)
 
@@ -103,15 +102,20 @@ class Batches:
         columns: Columns[K],
         request: Callable[[Columns[K], int, int], SetMany | DeleteMany],
         first: int,
-    ) -> dict[K, tuple[int, int]]:
-        """Send the batches with ids from `first` on; return the outcome code and id of each key."""
+    ) -> tuple[int, dict[K, tuple[int, int]]]:
+        """Send the batches with ids from `first` on.
+
+        Returns:
+            (number of changed keys, outcome code and id of each failed key).
+        """
         over = self._router.operations.lowest()
         batches, requests = self._by_owner(columns), []
         for member, batch in batches:
             requests.append((member, request(batch, first, over)))
             first += len(batch.keys)
         replies = await self._router.to_members(requests, share=BATCH_SHARE)
-        outcomes: dict[K, tuple[int, int]] = {}
+        changed = 0
+        left: dict[K, tuple[int, int]] = {}
         for (_, batch), (_, sent), reply in zip(batches, requests, replies, strict=True):
             if isinstance(reply, CacheError):
                 was_sent = isinstance(reply, IndeterminateError)
@@ -120,22 +124,22 @@ class Batches:
             else:
                 assert isinstance(reply, Outcomes)
                 codes = reply.codes
-            numbers = itertools.count(sent.operation)
-            outcomes.update(zip(batch.keys, zip(codes, numbers, strict=False), strict=True))
-        return outcomes
+            changed += codes.count(1)
+            if len(codes) != len(batch.keys):
+                raise RemoteProtocolError("a write got an unexpected response")
+            if min(codes) < 0:
+                numbered = enumerate(zip(batch.keys, codes, strict=True), sent.operation)
+                left |= {key: (code, number) for number, (key, code) in numbered if code < 0}
+        return changed, left
 
-    async def _finish(
+    async def _retry(
         self,
         columns: Columns[K],
-        outcomes: Mapping[K, tuple[int, int]],
+        left: Mapping[K, tuple[int, int]],
         request: Callable[[K, bytes, int, int], Set | Modify],
         deadline: float,
     ) -> int:
-        """Retry each failed key until `deadline`; return how many keys changed in total."""
-        effects = sum(code for code, _ in outcomes.values() if code > 0)
-        left = {key: outcome for key, outcome in outcomes.items() if outcome[0] < 0}
-        if not left:
-            return effects
+        """Retry each failed key until `deadline`; return how many of them changed."""
         places = columns.places()
 
         async def alone(key: K) -> int:
@@ -151,7 +155,7 @@ class Batches:
         settled = await each(left, alone)
         failed = {key: what for key, what in settled.items() if isinstance(what, CacheError)}
         raise_failed(failed, len(failed), len(places), "keys")
-        return effects + sum(what for what in settled.values() if isinstance(what, int))
+        return sum(what for what in settled.values() if isinstance(what, int))
 
     def _by_owner(self, columns: Columns[K]) -> list[tuple[MemberId | None, Columns[K]]]:
         limit = self._router.config.limits.batch_keys_max

@@ -267,7 +267,11 @@ class Sets(_Gatherer[tuple[Route, str, float]]):
     ) -> None:
         """Settle the writes of a request. `writings` is empty if the caller awaits `answer` itself."""
         self._under_way -= 1
-        if _settle_writes(writings, answer):
+        if writings:
+            has_succeeded = _settle_writes(writings, answer)
+        else:
+            has_succeeded = not answer.cancelled() and answer.exception() is None
+        if has_succeeded:
             self._operations.end(first)
             return
         self._numbers.update(
@@ -283,8 +287,6 @@ class Sets(_Gatherer[tuple[Route, str, float]]):
 
 def _settle_writes(writings: Sequence[Waiter], answer: asyncio.Future[Reply]) -> bool:
     """Pass each write its outcome; return whether all succeeded."""
-    if not writings:
-        return not answer.cancelled() and answer.exception() is None
     if _pass_error(writings, answer):
         return False
     reply = answer.result()
