@@ -62,7 +62,8 @@ class Batches:
             return SetMany(*place, values, seconds, first, over)
 
         def alone(key: K, place: bytes, partition: int, operation: int) -> Set:
-            return Set(self._name, partition, place, encoded[key], seconds, operation)
+            over = self._router.operations.lowest()
+            return Set(self._name, partition, place, encoded[key], seconds, operation, over)
 
         await self._write(columns, together, alone)
 

@@ -101,6 +101,31 @@ def test_a_repeated_set_does_not_overwrite_a_later_one(
     run_cluster(scenario, size=3, partition_count=8)
 
 
+@cluster_test("simulated", size=2, partition_count=8)
+async def test_a_caller_that_became_the_owner_does_not_repeat_its_set_many(
+    cluster: TestCluster,
+) -> None:
+    """The retry is a local request, and must find the record of the first attempt like a remote one."""
+    owner = await cluster.owner_of(partition_of(cluster))
+    caller, handlers = cluster.member(1 - owner), node_of(cluster, owner)._rpc._handlers
+    handle = handlers[SetMany]
+
+    def never_respond(request: SetMany, peer: Peer) -> asyncio.Future[Outcomes]:
+        handle(request, peer)
+        return asyncio.get_running_loop().create_future()
+
+    handlers[SetMany] = never_respond
+    writing = asyncio.ensure_future(caller.run(lambda node: node.map("users").set_many({KEY: 1})))
+    await cluster.eventually(lambda: caller.map("users").exists(KEY), within=1.0)
+    await caller.map("users").set(KEY, 2)
+    assert not writing.done()
+
+    await replace_owner(cluster)
+    await writing
+
+    assert 2 == await caller.map("users").get(KEY)
+
+
 @cluster_test("simulated", size=3, partition_count=8)
 async def test_a_request_that_was_over_is_refused(cluster: TestCluster) -> None:
     """It was long on the way, and its caller has the answer to a later attempt."""
