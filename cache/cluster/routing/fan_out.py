@@ -10,7 +10,8 @@ from cache.cluster.ids import MemberId
 from cache.cluster.maps.messages import Counted
 from cache.cluster.queries.messages import EntriesPage
 from cache.cluster.routing.outcomes import BATCH_SHARE
-from cache.cluster.routing.router import BACKOFF_FIRST, Router
+from cache.cluster.routing.router import Router
+from cache.cluster.wire.registry import Reply
 from cache.errors import (
     CacheError,
     IndeterminateError,
@@ -90,31 +91,28 @@ class FanOut:
         share: float = 1.0,
     ) -> int:
         # Any: a map request about these partitions.
-        deadline = self._router.deadline()
-        todo: Iterable[int] = range(self._partition_count)
-        backoff = BACKOFF_FIRST
-        while todo:
-            members = self._by_owner(todo)
-            todo = []
+        todo = list(range(self._partition_count))
+        replies: list[Reply | CacheError] = []
+
+        async def advance() -> int | None:
+            nonlocal todo, replies
+            members, todo = self._by_owner(todo), []
             requests = [(member, request(owned)) for member, owned in members]
             replies = await self._router.to_members(requests, share=share)
             for (_, partitions), reply in zip(members, replies, strict=True):
                 if isinstance(reply, CacheError):
                     progress.is_unknown |= isinstance(reply, IndeterminateError)
-                    self._router.site.check_member_quorum()
                     todo.extend(partitions)
                     continue
                 assert isinstance(reply, Counted)
                 progress.total += reply.count
                 todo.extend(reply.refused)
-            if todo:
-                try:
-                    backoff = await self._router.pause(backoff, deadline, what)
-                except UnavailableError as error:
-                    raise next(
-                        (one for one in replies if isinstance(one, StoreError)), error
-                    ) from None
-        return progress.total
+            return None if todo else progress.total
+
+        try:
+            return await self._router.until_done(advance, what)
+        except UnavailableError as error:
+            raise next((one for one in replies if isinstance(one, StoreError)), error) from None
 
     async def pages(
         self,
@@ -136,18 +134,17 @@ class FanOut:
         every = range(self._partition_count)
         cursors = dict.fromkeys(every if partitions is None else partitions, b"")
         while cursors:
-            deadline, backoff = self._router.deadline(), BACKOFF_FIRST
-            while not (pages := await self._round(cursors, request)):
-                self._router.site.check_member_quorum()
-                backoff = await self._router.pause(backoff, deadline, what)
-            for page in pages:
+            for page in await self._router.until_done(lambda: self._round(cursors, request), what):
                 yield page
             await asyncio.sleep(0)  # Local pages may never have yielded to the event loop.
 
     async def _round(
         self, cursors: dict[int, bytes], request: Callable[[list[int], bytes], Any]
-    ) -> list[EntriesPage]:
-        """Request a page from every owner. Advance the cursors, and remove those of finished partitions."""
+    ) -> list[EntriesPage] | None:
+        """Request a page from every owner; return None if none made progress.
+
+        This advances the cursors, and removes those of finished partitions.
+        """
         # Any: a map request.
         # A partly listed partition goes first, because a request has a cursor only for its first partition.
         order = sorted(cursors, key=lambda partition: (not cursors[partition], partition))
@@ -169,7 +166,7 @@ class FanOut:
                 cursors[reply.halfway] = reply.after
             if reply.finished or reply.halfway >= 0:
                 pages.append(reply)
-        return pages
+        return pages or None
 
     def _by_owner(self, partitions: Iterable[int]) -> list[tuple[MemberId | None, list[int]]]:
         by_owner: dict[MemberId | None, list[int]] = {}

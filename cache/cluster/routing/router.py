@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, cast
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
@@ -42,6 +42,8 @@ from cache.errors import (
     UnavailableError,
 )
 from cache.metrics import Metrics
+
+T = TypeVar("T")
 
 BACKOFF_FIRST: Final = 0.002
 BACKOFF_MAX: Final = 0.1
@@ -458,12 +460,12 @@ class Router:
 
     async def _until_answered(
         self,
-        ask: Callable[[float], Awaitable[Reply]],
+        ask: Callable[[float], Awaitable[T]],
         deadline: float,
         *,
         idempotent: bool = False,
         failed: CacheError | None = None,
-    ) -> Reply:
+    ) -> T:
         """Retry `ask` until it returns. `failed` is the error of an attempt that the caller already made."""
         unknown: IndeterminateError | None = None
         backoff = BACKOFF_FIRST
@@ -513,20 +515,22 @@ class Router:
         """Wait up to `seconds` for a new table, because an outdated table causes most retries."""
         await asyncio.wait([self.next_table()], timeout=seconds)
 
-    async def pause(self, backoff: float, deadline: float, what: str) -> float:
-        """Wait before the next round of an operation on all partitions; return the next backoff.
+    async def until_done(self, advance: Callable[[], Awaitable[T | None]], what: str) -> T:
+        """Repeat the rounds of an operation on many partitions, until `advance` returns a result.
 
         Raises:
-            UnavailableError: the deadline would pass.
+            UnavailableError: the operation timeout passed.
         """
-        if self._closed:
-            raise ClosedError("the node is closed")
-        if self.clock.monotonic() + backoff >= deadline:
-            seconds = self.config.operation_timeout
-            raise UnavailableError(f"{what}: {self._no_owner()}, for {seconds} s")
-        await self._wait_for_table(backoff)
-        await self._refresh(deadline)
-        return min(2 * backoff, BACKOFF_MAX)
+
+        async def ask(_: float) -> T:
+            if (result := await advance()) is None:
+                raise NotOwnerError(f"{what}: {self._no_owner()}")  # The retry fetches the table.
+            return result
+
+        try:
+            return await self._until_answered(ask, self.deadline())
+        except NotOwnerError as error:
+            raise UnavailableError(str(error)) from error
 
 
 def _forget(answer: asyncio.Future[Reply]) -> None:
