@@ -75,6 +75,22 @@ async def test_over_a_slow_link_what_does_not_end_is_copied_in_one_go(cluster: T
 
 
 @cluster_test("simulated", size=2, partition_count=8, chunk_bytes=8192)
+async def test_over_a_narrow_link_entries_without_expiry_are_sent_once(
+    cluster: TestCluster,
+) -> None:
+    """Chunks queue up for longer than the round trip that the owner measured."""
+    await cluster.kill(1)
+    await cluster.wait_for_convergence()
+    await cluster.member(0).map("users").set_many(dict.fromkeys(KEYS, bytes(5000)))
+    cluster.link(0, 1, bandwidth=150_000)
+
+    await cluster.restart(1)
+    await cluster.wait_for_convergence(timeout=60.0)
+
+    assert len(KEYS) == node_of(cluster, 0).stats().readings["repair.keys_sent"]
+
+
+@cluster_test("simulated", size=2, partition_count=8, chunk_bytes=8192)
 async def test_over_a_narrow_link_only_what_was_late_is_sent_again(cluster: TestCluster) -> None:
     """The copy does not begin again, and its times to live are right, while others write."""
     await cluster.kill(1)
