@@ -18,12 +18,12 @@ CLIENT_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "clients: members need one of their places",
         "RpcEndpoint._admit",
         condition("member", "not caller"),
-        CLIENT_TESTS,
+        f"{CLIENT_TESTS}::test_clients_do_not_lock_a_member_out[simulated]",
     ),
     Mutation(
         "membership: a member that is not let in begins a cluster of its own",
         "MembershipService._find_cluster",
         skip("refuse_to_split"),
-        MEMBERSHIP_TESTS,
+        f"{MEMBERSHIP_TESTS}::test_a_member_that_is_not_let_in_does_not_begin_a_cluster",
     ),
 )

@@ -36,12 +36,12 @@ COPYING_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "copying: a chunk that was long on the way counts as taken",
         "Copier._confirmed",
         never("TRANSIT_MAX"),
-        "tests/integration/cluster/test_ttl_in_transit.py",
+        "tests/integration/cluster/test_ttl_in_transit.py::test_over_a_narrow_link_only_what_was_late_is_sent_again[simulated]",
     ),
     Mutation(
         "copying: what never ends counts as too long on the way, too",
         "is_mortal",
         drop("NEVER"),
-        "tests/integration/cluster/test_ttl_in_transit.py",
+        "tests/integration/cluster/test_ttl_in_transit.py::test_over_a_narrow_link_entries_without_expiry_are_sent_once",
     ),
 )

@@ -20,7 +20,7 @@ GROUP_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "groups: a lease never ends",
         "ReadRounds.has_lease",
         returns("True", "lease_duration"),
-        "tests/unit/cluster/raft",
+        "tests/unit/cluster/raft/test_transcripts.py::test_transcript[lease-and-drift]",
     ),
     Mutation(
         "groups: a command that is sent again is a new one",
@@ -40,13 +40,13 @@ GROUP_MUTATIONS: Final[tuple[Mutation, ...]] = (
             "named = replica_member(notice.target) == self.directory.my_name\n"
             "group = next((one for one in self._all() if named), None)",
         ),
-        GIVING_UP,
+        f"{GIVING_UP}::test_a_lost_group_is_given_up_and_an_empty_one_founded[simulated]",
     ),
     Mutation(
         "groups: a replica is not told that it has no vote any more",
         "Consensus._role_now",
         returns("RoleChanged(election.role, election.term, election.leader, True)"),
-        "tests/unit/cluster/raft/test_consensus.py",
+        "tests/unit/cluster/raft/test_consensus.py::test_a_replica_that_loses_its_vote_is_told",
     ),
     Mutation(
         "giving up: a majority that is only out of reach is given up",

@@ -20,24 +20,24 @@ QUORUM_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "write quorums: a copy that was left out answers for a silent owner",
         "MapOwner._read",
         drop("backups_read"),
-        QUORUMS,
+        f"{QUORUMS}::test_a_copy_that_a_quorum_left_out_does_not_answer_for_a_silent_owner[simulated]",
     ),
     Mutation(
         "write quorums: whoever takes over serves at once",
         "ReplicationService._take_over",
         assign("settled", "True"),
-        QUORUMS,
+        f"{QUORUMS}::test_what_a_quorum_acknowledged_is_on_a_copy_that_was_struck_since[simulated]",
     ),
     Mutation(
         "strikes: a copy is struck for having too much to do",
         "Sender._missed",
         always("OverloadedError"),
-        SENT,
+        f"{SENT}::test_a_holder_is_struck_for_its_own_failures_only",
     ),
     Mutation(
         "clocks: one that is wrong is gone by",
         "AgreedClock.follow",
         drop("wrong_by", at=(2, 2)),
-        AGREED_TESTS,
+        f"{AGREED_TESTS}::test_a_clock_that_is_wrong_is_not_gone_by",
     ),
 )

@@ -68,12 +68,12 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "batches of writes: the first copy that confirms is enough",
         "PendingBatch.confirm",
         drop("not"),
-        BATCH,
+        f"{BATCH}::test_a_batch_is_answered_when_every_holder_confirmed",
     ),
     Mutation(
         "batches of writes: nobody counts how many wait",
         "Commits._send_batches",
         assign("unconfirmed_count", "1"),
-        MEMORY,
+        f"{MEMORY}::test_batches_to_a_stopped_copy_do_not_pile_up[simulated]",
     ),
 )
