@@ -277,7 +277,7 @@ def _dumps(
     return Dumps(
         config=context.config,
         folder=dump_folder(context.config, context.environment, context.finder),
-        siblings=context.finder.stream_paths,
+        has_siblings=context.finder.stream_paths is not None,
         boot=host_label(),
         clock=context.environment.clock,
         membership=membership,

@@ -8,10 +8,12 @@ from tests.mutations.catalogue import Mutation
 from tests.mutations.faults import (
     always,
     instead,
-    never,
     skip,
 )
 
+ROUND_TEST: Final = (
+    "tests/unit/cluster/dumps/test_start.py::test_a_round_ends_in_the_first_phase_that_applies"
+)
 RULES_TESTS: Final = "tests/unit/cluster/dumps/test_rules.py"
 
 
@@ -21,10 +23,20 @@ def _restart(name: str) -> str:
 
 DUMP_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
+        "dumps: a backup's dump replaces its owner's",
+        "recovered",
+        instead(
+            "dumps",
+            "found = {n for one in members.values() for s in one.shares for n in s.dumps}",
+            at=(1, 2),
+        ),
+        ROUND_TEST,
+    ),
+    Mutation(
         "dumps: members serve while others load",
-        "may_open",
-        never("any"),
-        f"{RULES_TESTS}::test_members_wait_for_what_others_load",
+        "Start._next",
+        instead("next", "return next((p for applies, p in rules[1:] if applies), Phase.COMPLETE)"),
+        ROUND_TEST,
     ),
     Mutation(
         "dumps: one that the cluster outlived counts",

@@ -56,6 +56,7 @@ PURE: Final = (
     "cache.cluster.consistent.shared_state",
     "cache.cluster.consistent.state",
     "cache.cluster.dumps.rules",
+    "cache.cluster.dumps.start",
     "cache.cluster.hlc",
     "cache.cluster.agreed_time",
     "cache.cluster.ids",

@@ -29,6 +29,7 @@ import msgspec
 from xxhash import xxh3_64_digest
 
 from cache.clock import Clock
+from cache.cluster.dumps.messages import Share
 from cache.file_locks import HAS_FILE_LOCKS, lock_file
 
 MAGIC: Final = b"cachegrid dump "
@@ -106,10 +107,9 @@ class End(_Record, frozen=True, tag=3):
     """The last record. It shows that the dump is complete."""
 
     whole: list[int]
-    """Partitions that the writer held completely; all of them if there is no other host.
-
-    An empty list means that it handed everything over to other hosts.
-    """
+    """Partitions that need no other dump: all of them if there is no other host, otherwise none."""
+    shares: list[Share] = []
+    """Partitions that the writer held or handed over, if there are other hosts."""
 
 
 _FLAGS: Final = (

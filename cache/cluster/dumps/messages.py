@@ -2,7 +2,35 @@
 
 from __future__ import annotations
 
+import enum
+from typing import Final
+
+import msgspec
+
 from cache.cluster.wire.messages import SecondsRemaining, WireMessage
+
+UNSETTLED: Final = -1
+
+
+class Stage(enum.IntEnum):
+    """The part of its life that a member is in."""
+
+    STARTING = 0
+    SERVING = 1
+    MIGRATING = 2
+    """The member is leaving, and migrates its entries to the members that it knows."""
+    DUMPING = 3
+    """The member is leaving, and it or another leaver has taken entries to a dump."""
+
+
+class Share(msgspec.Struct, frozen=True, array_like=True):
+    """Partitions that a member held completely when it left, and the conditions for relying on them."""
+
+    partitions: list[int]
+    dumps: list[str] = []
+    """Dumps that must be loaded too, because their writers may have acknowledged later writes."""
+    heir: str | None = None
+    """The member that took the partitions. It has them while it starts; later it may pass them on."""
 
 
 class FetchProgress(WireMessage, frozen=True, tag=55):
@@ -12,12 +40,9 @@ class FetchProgress(WireMessage, frozen=True, tag=55):
 class StartProgress(WireMessage, frozen=True, tag=56):
     """A member's progress in starting, and how far back the cluster knows every delete."""
 
-    is_open: bool
-    """Whether the member holds data and serves its application."""
+    stage: Stage
     is_loading: bool
-    """Whether the member has dumps whose entries have not reached their owners yet."""
-    whole: list[int] | None
-    """Partitions that were complete in the member's dumps. None if it found no dump or already serves."""
+    """Whether the member has dumps whose entries have not reached their owners, or may write one."""
     lived: SecondsRemaining
     """Seconds since the cluster started after a full stop, or infinity if unknown."""
     before: SecondsRemaining
@@ -27,8 +52,11 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     describe the member's own dumps."""
     was_last: bool = False
     """Whether the writers of the member's dumps owned all partitions."""
-    is_dumping: bool = False
-    """Whether the member is leaving and has stopped serving to dump, or other leavers took entries along."""
-    is_leaving: bool = False
-    settled_version: int = -1
+    expects_dumps: bool = False
+    """Whether the member is starting, and knows that an earlier run left dumps."""
+    dumps: tuple[str, ...] = ()
+    """Names of the dumps that the member found at its start, including unusable ones."""
+    shares: tuple[Share, ...] = ()
+    """The shares of the dumps that the member has loaded."""
+    settled_version: int = UNSETTLED
     """Version of the member's table, if no replica is being copied and the member has no orphans."""

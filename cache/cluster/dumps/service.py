@@ -5,8 +5,8 @@ The steps, from start to shutdown:
 1. `prepare` locks the dumps in the folder before the node joins, so that others see at once that it has some.
 2. `load`: a node that forms the cluster fills its replicas before it owns anything, so that nobody reads a
    partition that is not loaded.
-3. `open`: every other node sends the entries of its dumps to their owners. All nodes then wait until loading
-   has finished. Until some member serves, the partitions also reject clients and other members.
+3. `open`: every other node sends the entries of its dumps to their owners. All nodes then wait as `start.py`
+   decides. Until some member serves, the partitions also reject clients and other members.
 4. A loaded dump is kept until this member serves and other members, if any, have replicas, or for
    `KEPT_SECONDS`. Serving members look for dumps whose reader or writer was killed.
 5. `write`: the last members stop serving and write their replicas. `note` records that others have the data.
@@ -27,8 +27,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, Final
 
-import msgspec
-
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.finder import Finder
@@ -48,28 +46,20 @@ from cache.cluster.dumps.file import (
     is_dump,
     records,
 )
-from cache.cluster.dumps.messages import FetchProgress, StartProgress
-from cache.cluster.dumps.rules import (
-    UNSETTLED,
-    DeleteHistory,
-    StartState,
-    is_merging,
-    knows_last_run,
-    may_open,
-    reach_at_start,
-)
+from cache.cluster.dumps.messages import UNSETTLED, FetchProgress, Share, Stage, StartProgress
+from cache.cluster.dumps.rules import DeleteHistory, reach_at_start
+from cache.cluster.dumps.start import Phase, Start, knows_last_run
 from cache.cluster.environment import Environment
-from cache.cluster.ids import GENERATION_SEPARATOR, Address
+from cache.cluster.ids import GENERATION_SEPARATOR, MemberId
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
-from cache.cluster.partitions.table import epoch_of
+from cache.cluster.partitions.table import Table, epoch_of
 from cache.cluster.replication.chunks import Cutter
 from cache.cluster.replication.entries import entries_of, for_each
 from cache.cluster.replication.messages import EntryRecord, OperationRecord
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
-from cache.cluster.transport.base import StreamPaths
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import NEVER
 from cache.cluster.wire.registry import Reply
@@ -116,8 +106,8 @@ class _Dump:
     header: Header
     written_at: float
     """The instant of writing, on this member's monotonic clock."""
-    whole: Sequence[int] = ()
-    """Partitions that the dump contains completely. Set when it has been read to its end."""
+    shares: Sequence[Share] = ()
+    """Set when the dump has been read to its end."""
 
     def blocks(self) -> Iterator[Block]:
         """Yield the blocks of the dump from its beginning."""
@@ -125,7 +115,7 @@ class _Dump:
             if isinstance(record, Block):
                 yield record
             elif isinstance(record, End):
-                self.whole = record.whole
+                self.shares = [Share(record.whole), *record.shares]
 
 
 def _read(path: Path, file: BinaryIO) -> Iterator[Header | Block | End]:
@@ -164,7 +154,7 @@ class Dumps:
 
     Args:
         folder: the folder of the dumps; None if this member has none.
-        siblings: identifies the worker processes on this host that share the folder; None without any.
+        has_siblings: whether the worker processes of this host find each other through a folder.
         boot: identifies the current boot of this machine.
         clock: the machine's clock, because the cluster's agreed time is unknown at the next start.
     """
@@ -174,7 +164,7 @@ class Dumps:
         *,
         config: ClusterConfig,
         folder: Path | None,
-        siblings: StreamPaths | None,
+        has_siblings: bool,
         boot: str,
         clock: Clock,
         membership: MembershipService,
@@ -185,8 +175,7 @@ class Dumps:
         self._config = config
         self._lifetime = config.dump_lifetime or 0.0
         self._folder = folder
-        self._siblings = siblings
-        self._is_only_host = siblings is not None and not config.peers
+        self._is_only_host = has_siblings and not config.peers
         self._boot = boot
         self._membership = membership
         self._replication = replication
@@ -198,16 +187,17 @@ class Dumps:
         """Files that this member cannot load. It examines each of them once."""
         self._read: list[tuple[float, Path, BinaryIO]] = []
         """Loaded dumps that are still kept, each with the instant of loading."""
-        self._whole: frozenset[int] | None = None
+        self._names: list[str] = []
+        self._shares: list[Share] = []
+        """The names and shares of the dumps that were found, until this member serves."""
         self._owned: set[int] = set()
         """Partitions that the writers of the dumps owned."""
-        self._is_open = self._is_dumping = False
+        self._stage = Stage.STARTING
+        self._start: Start | None = None
         self._leaving_since: float = math.inf
         """Version of the table at which this member began to leave."""
-        self._companions: set[Address] = set()
-        """Members that served when this one joined, and siblings. Others may have formed another cluster."""
-        self._saw_dumping = False
-        """Whether another member was writing its dump during this start."""
+        self._held: set[int] = set()
+        """Partitions that this member has held completely at some time since it began to leave."""
         self._loaded = metrics.counter("dumps.entries_loaded")
         self._written = metrics.counter("dumps.entries_written")
         replication.rpc.register(FetchProgress, self._on_fetch_progress)
@@ -233,6 +223,7 @@ class Dumps:
                     " this user may write to, or turn dumps off with dump_lifetime=None (in a URL: none)"
                 ) from error
         self._replication.set_awaiting_dumps(awaits=config.dump_lifetime is not None)
+        self._replication.partitions.expects_dumps = folder is not None
         self.find()
 
     def find(self) -> None:
@@ -264,7 +255,7 @@ class Dumps:
             return
         if not isinstance(header, Header):
             if is_dump(path, FIRST_LINE):  # Its entries may also be on other hosts.
-                self._whole = self._whole or frozenset()
+                self._names.append(path.stem)
                 self._remove(path, file)
                 return
             self._ignore(path, NO_DUMP)
@@ -272,6 +263,7 @@ class Dumps:
             theirs = f"cluster_name={header.cluster!r} and partition_count={header.partition_count}"
             self._ignore(path, f"it has {theirs}, this member has other settings")
         else:
+            self._names.append(path.stem)
             self._owned.update(header.owned)
             self._found.append(_Dump(path, file, header, self._clock.monotonic() - age))
             return
@@ -325,7 +317,6 @@ class Dumps:
                 *(dump.path, now - dump.written_at),
             )
             self._found.remove(dump)
-            self._whole = self._whole or frozenset()
             self._remove(dump.path, dump.file)
         return list(self._found)
 
@@ -375,7 +366,7 @@ class Dumps:
         """Keep a dump that was loaded until others have its entries."""
         self._found.remove(dump)
         self._loaded.add(count)
-        self._whole = (self._whole or frozenset()).union(dump.whole)
+        self._shares += dump.shares
         age = self._clock.monotonic() - dump.written_at
         logger.info("dumps.loaded path=%s entries=%d age=%.1f", dump.path, count, age)
         if self._history.began_stale(dump.written_at - dump.header.remembered):
@@ -395,45 +386,39 @@ class Dumps:
         A member with dumps turned off does not wait, because others may need it to find each other.
         """
         if self._config.dump_lifetime is None:
-            self._is_open = True
+            self._stage = Stage.SERVING
             return
         config, started_at = self._config, self._clock.monotonic()
-        self._companions = {member.address for member in self._others()}
+        late_at = started_at + config.join_timeout
+        start = self._start = Start(
+            self._replication.member,
+            known=[member.id for member in self._others()],
+            partition_count=config.partition_count,
+            is_only_host=self._is_only_host,
+            absent_deadline=late_at,
+            busy_deadline=late_at + config.leave_timeout,
+        )
         while True:
-            is_late = self._clock.monotonic() >= started_at + config.join_timeout
-            others = await self._ask_others(is_late=is_late)
+            await self._ask_others(is_late=self._clock.monotonic() >= late_at)
             self.find()  # After the requests, because members that are gone by now have dumped.
             await self._bring()
-            members = [self._progress(), *others]
-            is_moving = not self._is_only_host and is_merging(members)
-            is_complete = may_open(members, config.partition_count) and not self._misses_member(
-                members
-            )
-            if is_complete and not is_moving:
-                break
-            # Absent hosts may never start. A loading member will finish soon, so it gets more time.
-            is_loading = is_complete or any(one.is_loading for one in members)
-            patience = config.join_timeout + is_loading * config.leave_timeout
-            if self._clock.monotonic() >= started_at + patience:
-                logger.warning(
-                    "dumps.incomplete: entries of the last run may be missing, and no other host brought them"
-                    " within %.0f s; serving without them. Other hosts join at their first call, unless they"
-                    " use SyncCache.start() or `async with`",
-                    patience,
-                )
+            now, others = self._clock.monotonic(), [member.id for member in self._others()]
+            start.advance(self._progress(), now, others=others, is_folder_busy=self.others_load())
+            if start.is_over:
                 break
             await asyncio.sleep(PROGRESS_INTERVAL)
-        self._is_open = True
+        if start.phase is Phase.INCOMPLETE:
+            logger.warning(
+                "dumps.incomplete: entries of the last run may be missing, and no other host brought them"
+                " within %.0f s; serving without them. Other hosts join at their first call, unless they"
+                " use SyncCache.start() or `async with`",
+                now - started_at,
+            )
+        self._stage, self._start = Stage.SERVING, None
         self._replication.set_awaiting_dumps(awaits=False)
+        self._replication.partitions.expects_dumps = False
         if self._folder is not None:
             self._replication.scope.spawn(self._look(), name="dumps")
-
-    def _misses_member(self, answers: Sequence[StartState]) -> bool:
-        """Return whether nobody serves, and a process that has not responded may hold entries."""
-        if any(one.is_open for one in answers):
-            return False
-        is_silent = len(self._others()) >= len(answers)  # One answer is this member's own.
-        return is_silent or (all(one.whole is None for one in answers) and self.others_load())
 
     def _others(self) -> list[Member]:
         local = self._membership.local().id
@@ -487,31 +472,28 @@ class Dumps:
 
     # -- progress of the start ---------------------------------------------------------------
 
-    def _progress(self) -> StartState:
-        was_last = len(self._owned) >= self._config.partition_count
-        return StartState(
-            self._is_open, bool(self._found), self._whole, was_last, self._settled_version()
-        )
-
-    def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
-        mine = self._progress()
+    def _progress(self, *, knows_asker: bool = True) -> StartProgress:
         history = self._history_of_dumps() if self._history == DeleteHistory() else self._history
+        stage, is_leaving = self._stage, self._stage is Stage.MIGRATING
         # A leaving member migrates its entries to a joining member that it knows. Otherwise it may dump.
-        is_leaving = self._membership.local().leaving
-        is_known = peer.member is not None and self._membership.member(peer.member) is not None
-        may_dump = self._is_dumping or (is_leaving and not is_known)
+        may_dump = stage is Stage.DUMPING or (is_leaving and not knows_asker)
+        saw_dumping = self._start is not None and self._start.saw_dumping
         return StartProgress(
-            is_open=mine.is_open and not may_dump,
-            is_loading=mine.is_loading or may_dump,
-            is_dumping=self._is_dumping or (is_leaving and self._lost_since_leaving()),
-            settled_version=mine.settled_version,
-            is_leaving=is_leaving,
-            whole=None if mine.is_open or mine.whole is None else sorted(mine.whole),
+            stage=Stage.DUMPING if is_leaving and self._lost_since_leaving() else stage,
+            is_loading=bool(self._found) or may_dump,
             lived=self._clock.monotonic() - self._history.began_at,
             before=history.before,
             downtime=history.downtime,
-            was_last=mine.was_last,
+            was_last=len(self._owned) >= self._config.partition_count,
+            expects_dumps=stage is Stage.STARTING and (bool(self._names) or saw_dumping),
+            dumps=tuple(self._names),
+            shares=tuple(self._shares),
+            settled_version=self._settled_version(),
         )
+
+    def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
+        is_known = peer.member is not None and self._membership.member(peer.member) is not None
+        return self._progress(knows_asker=is_known)
 
     def _lost_since_leaving(self) -> bool:
         """Return whether members that left together with this one had all replicas of a partition."""
@@ -525,17 +507,13 @@ class Dumps:
         is_behind = any(one.id not in table.addresses for one in self._others())
         return UNSETTLED if is_moving or is_behind else epoch_of(table.id)
 
-    async def _ask_others(self, *, is_late: bool) -> list[StartState]:
+    async def _ask_others(self, *, is_late: bool) -> None:
         """Request the progress of all other data members, and learn the cluster's delete history.
 
         `is_late` means that absent hosts are no longer awaited.
         """
-        others = [member.address for member in self._others()]
-        answers = await asyncio.gather(*map(self._ask, others))
-        told = [answer for answer in answers if isinstance(answer, StartProgress)]
-        if any(one.is_dumping for one in told):  # Await its dump, whatever the others report.
-            self._saw_dumping, self._whole = True, self._whole or frozenset()
-        progress = [_progress_of(answer, trusts_leaver=not self._saw_dumping) for answer in told]
+        others = self._others()
+        told = [one for one in await asyncio.gather(*map(self._ask, others)) if one is not None]
         if self._history == DeleteHistory():
             now = self._clock.monotonic()
             if known := [answer for answer in told if answer.lived < math.inf]:
@@ -543,29 +521,23 @@ class Dumps:
                     now - known[0].lived, known[0].before, known[0].downtime
                 )
             elif len(told) == len(others) and (
-                is_late or knows_last_run([self._progress(), *progress])
+                is_late or knows_last_run([self._progress(), *told])
             ):
                 self._history = self._history_of_dumps([one for one in told if one.is_loading])
-        return progress
 
-    async def _ask(self, address: Address) -> Reply | None:
+    async def _ask(self, member: Member) -> StartProgress | None:
         try:
             answer = await self._replication.rpc.call(
-                address, FetchProgress(), timeout=PROGRESS_TIMEOUT
+                member.address, FetchProgress(), timeout=PROGRESS_TIMEOUT
             )
         except CacheError as error:
-            logger.debug("dumps.no_progress address=%s error=%s", address, error)
+            logger.debug("dumps.no_progress member=%s error=%s", member.id, error)
             return None
         assert isinstance(answer, StartProgress)
-        version = epoch_of(self._replication.partitions.table.id)
-        is_stranger = self._replication.awaits_dumps and address not in self._companions
-        if not answer.is_open:
-            (self._companions.add if self._is_only_host else self._companions.discard)(address)
-        elif is_stranger and answer.settled_version != version:
-            # That member formed its own cluster. The merge may promote an empty replica here.
-            return msgspec.structs.replace(answer, is_open=False, is_loading=True)
-        elif not answer.is_leaving:
-            self._replication.set_awaiting_dumps(awaits=False)  # This is an ordinary join.
+        if self._start is not None:
+            version = epoch_of(self._replication.partitions.table.id)
+            self._start.receive(member.id, answer, version=version)
+            self._replication.set_awaiting_dumps(awaits=not self._start.is_ordinary_join)
         return answer
 
     # -- while serving -----------------------------------------------------------------------
@@ -573,9 +545,10 @@ class Dumps:
     async def _look(self) -> None:
         """Remove dumps whose entries others have, and load those whose reader or writer was killed."""
         while True:
+            self._names, self._shares = [], []
             await asyncio.sleep(LOOK_INTERVAL)
             self.discard_copied()
-            if not self._membership.local().leaving:
+            if self._stage is Stage.SERVING:
                 self.find()
                 if self._found:
                     await self._ask_others(is_late=True)
@@ -618,7 +591,22 @@ class Dumps:
 
     def begin_leave(self) -> None:
         """Record that this member begins to leave: from now on other leavers may write dumps."""
-        self._leaving_since = self._replication.partitions.table.id.version
+        partitions = self._replication.partitions
+        self._stage, self._leaving_since = Stage.MIGRATING, partitions.table.id.version
+        if self._folder is not None:
+            partitions.expects_dumps = True
+            partitions.subscribe(lambda old, new: self._follow(new))
+            self._follow(partitions.table)
+
+    def _follow(self, table: Table) -> None:
+        """Record the replicas of this leaving member. Stop serving if one replaces a dumped partition."""
+        for partition, row in enumerate(table.rows):
+            if self._replication.member not in row.replicas:
+                continue
+            if row.lost > self._leaving_since:
+                self._replication.set_awaiting_dumps(awaits=True)
+            else:
+                self._held.add(partition)
 
     async def write(self) -> int | None:
         """Stop serving and dump all replicas; return the number of entries, or None if no dump was written.
@@ -627,47 +615,46 @@ class Dumps:
         """
         if self._folder is None:
             return None
-        self._is_dumping = True
+        self._stage = Stage.DUMPING
         self._replication.retire()
         until = self._clock.monotonic() + SETTLE_TIMEOUT
         while self._replication.unconfirmed and self._clock.monotonic() < until:  # noqa: ASYNC110
             await asyncio.sleep(PROGRESS_INTERVAL)
-        rows, member = self._replication.partitions.table.rows, self._replication.member
-        whole = [partition for partition, row in enumerate(rows) if member in row.replicas]
-        owned = [partition for partition in whole if rows[partition].owner == member]
-        if self._is_only_host:  # All dumps are in this folder, so the next start waits for nobody.
-            whole = owned = list(range(len(rows)))
-        return await self._write(self._folder, whole, owned, self._replication.copies)
+        return await self._write(self._folder, self._replication.copies)
 
     async def note(self) -> None:
-        """Record that other hosts have the entries, so that the next start on this host waits for them.
-
-        Nothing is written while worker processes that share this folder stay. Host labels cannot identify
-        those, because all containers of a machine have the same label. If several hosts leave together, an
-        empty dump records that the partitions here were empty.
-        """
+        """Write an empty dump, so that the next start on this host waits for the hosts with the entries."""
         others = self._others()
-        staying = [member.address for member in others if not member.leaving]
-        siblings = self._siblings
-        has_sibling = self._is_only_host or (
-            siblings is not None and any(map(siblings.of, staying))
-        )
-        if self._folder is not None and staying and not has_sibling:
-            await self._write(self._folder, [], [], {})
-        elif not staying and not self._is_only_host and (others or self._config.peers):
-            await self.write()
+        if self._folder is not None and not self._is_only_host:
+            if not all(member.leaving for member in others):
+                await self._write(self._folder, {})
+            elif others or self._config.peers:
+                await self.write()
         self.discard()
 
-    async def _write(
-        self,
-        folder: Path,
-        whole: list[int],
-        owned: list[int],
-        copies: Mapping[int, PartitionReplica],
-    ) -> int | None:
+    def _holdings(self) -> tuple[list[int], End]:
+        """Return the partitions that this host owns, and the last record of this member's dump."""
+        table, me = self._replication.partitions.table, self._replication.member
+        if self._is_only_host:  # All dumps are in this folder, so the next start waits for nobody.
+            everything = list(range(len(table.rows)))
+            return everything, End(everything)
+        owned = [partition for partition in table.owned_by(me) if partition in self._held]
+        shares: dict[tuple[tuple[str, ...], str | None], list[int]] = {}
+        for partition in sorted(self._held):
+            row = table.rows[partition]
+            if self._stage is Stage.DUMPING and me in row.replicas:
+                shares.setdefault((tuple(map(_name, row.replicas)), None), []).append(partition)
+            if row.owner not in (me, None):
+                shares.setdefault(((), row.owner), []).append(partition)
+        return owned, End(
+            [], [Share(held, list(dumps), heir) for (dumps, heir), held in shares.items()]
+        )
+
+    async def _write(self, folder: Path, copies: Mapping[int, PartitionReplica]) -> int | None:
         self.discard()  # Older dumps must go even if the new one cannot be written.
         now, count = self._clock.monotonic(), 0
-        name = self._replication.member.replace(GENERATION_SEPARATOR, ".")
+        name = _name(self._replication.member)
+        owned, end = self._holdings()
         header = Header(
             cluster=self._config.cluster_name,
             partition_count=self._config.partition_count,
@@ -685,7 +672,7 @@ class Dumps:
                         append(file, block)
                         count += len(block.keys)
                         await asyncio.sleep(0)
-                append(file, End(whole))
+                append(file, end)
         except OSError as error:
             with suppress(OSError):
                 (folder / f"{name}{WAITING}").unlink()
@@ -709,10 +696,9 @@ def _blocks(partition: int, replica: PartitionReplica, now: float) -> Iterator[B
         done = []
 
 
-def _progress_of(answer: StartProgress, *, trusts_leaver: bool) -> StartState:
-    whole = None if answer.whole is None else frozenset(answer.whole)
-    is_open = answer.is_open and (trusts_leaver or not answer.is_leaving)
-    return StartState(is_open, answer.is_loading, whole, answer.was_last, answer.settled_version)
+def _name(member: MemberId) -> str:
+    """Return the name of a member's dump, without the suffix."""
+    return member.replace(GENERATION_SEPARATOR, ".")
 
 
 def _names(block: Block) -> list[str]:

@@ -92,6 +92,8 @@ class PartitionService:
         )
         self.lost: dict[int, int] = {}
         """Partitions that this member saw lose all replicas, with the table version of the loss."""
+        self.expects_dumps = False
+        """Whether this member starts or leaves with dumps. Only the start can tell then what was lost."""
         self._listeners: list[TableListener] = []
         self._releaser: Releaser | None = None
         self._wake = asyncio.Event()
@@ -290,7 +292,7 @@ class PartitionService:
             # A member that left gracefully has logged the fate of its entries, which may be in a dump.
             holders = dict.fromkeys(holder for p in lost for holder in old.rows[p].replicas)
             have_left = all(map(self._leaves, holders))
-            level = logging.DEBUG if have_left else logging.WARNING
+            level = logging.DEBUG if have_left or self.expects_dumps else logging.WARNING
             known = filter(None, map(self._membership.member, holders))
             hint = WERE_LEAVING if all(one.leaving for one in known) else ""
             logger.log(

@@ -33,7 +33,7 @@ from cache.cluster import (
 from cache.cluster.dumps import file, service
 from cache.cluster.dumps.rules import DeleteHistory
 from cache.cluster.environment import Environment
-from cache.cluster.ids import Address
+from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.opened import ClusterCache
 from cache.cluster.partitions.table import Row
@@ -775,11 +775,11 @@ async def test_a_member_that_does_not_answer_in_time_costs_no_dump(
         await node.drain()
     asked, unanswered = service.Dumps._ask, list[str]()
 
-    async def ask(self: service.Dumps, address: Address) -> Reply | None:
+    async def ask(self: service.Dumps, member: Member) -> Reply | None:
         if not unanswered and self._history == DeleteHistory():
-            unanswered.append(address)
+            unanswered.append(member.id)
             return None
-        return await asked(self, address)
+        return await asked(self, member)
 
     monkeypatch.setattr(service.Dumps, "_ask", ask)
     environment = replace(system_environment(), clock=Later(HOUR))
@@ -932,6 +932,7 @@ async def test_a_host_with_a_copy_of_everything_waits_for_one_that_ran_later(
 
     await eventually(are_settled, within=20, what="two copies of everything")
     for node in hosts:
+        node._services.dumps.begin_leave()
         await node._services.dumps.write()
     await asyncio.gather(*(node.abort() for node in hosts))
     environment = replace(system_environment(), clock=Later(3 * HOUR))
@@ -986,6 +987,17 @@ async def test_a_load_ages_entries_renews_deletes_and_advances_the_clock(
         assert 2 == await shop.get("kept")
 
 
+async def test_a_restart_of_the_only_host_does_not_renew_tombstones(folder: Path) -> None:
+    """Otherwise frequent reloads would keep every tombstone."""
+    async with worker(folder, tombstone_lifetime=HOUR) as first:
+        await first.map("shop").set("key", 1)
+        await first.map("shop").delete("key")
+
+    async with worker(folder, tombstone_lifetime=5 * HOUR) as after:
+        copy = after._services.replication.copies[after.map("shop").partition_of("key")]
+        assert copy.entries("shop")[encode_key("key")].expires_at <= Later(HOUR).monotonic()
+
+
 async def test_a_fifo_is_no_dump(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
     """Opening it would block the start."""
     os.mkfifo(folder / "pipe.dump")
@@ -1003,6 +1015,7 @@ async def test_a_member_that_joins_one_that_is_dumping_waits_for_that_dump(
         {"dump_dir": str(folder)} if shares_folder else {}
     )  # Any: field values
     (last,) = await filled([host(folder, ports, 0, **settings)])
+    last._services.dumps.begin_leave()
     last._services.membership.announce_leaving()
     await last._services.dumps.write()
 

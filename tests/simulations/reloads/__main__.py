@@ -13,15 +13,17 @@ from pathlib import Path
 from random import Random
 
 import cache.cluster.opened  # noqa: F401  (workers start faster when the library is imported before the fork)
+from tests.simulations.reloads import simulated
 from tests.simulations.reloads.supervisor import LAYOUTS, SECRET_VARIABLE, Supervisor
 
 
 def main() -> int:
     """Run the seeds and layouts that the arguments name; return the exit code."""
     parser = argparse.ArgumentParser(
-        prog="./task reloads --", description="Random reloads of real workers."
+        prog="./task reloads --", description="Random reloads of workers."
     )
-    parser.add_argument("--layouts", nargs="+", choices=LAYOUTS, default=list(LAYOUTS))
+    layouts = [*LAYOUTS, "simulated"]
+    parser.add_argument("--layouts", nargs="+", choices=layouts, default=layouts)
     parser.add_argument("--seeds", type=int, default=3, help="runs for each layout")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--reloads", type=int, default=10, help="reloads in each run")
@@ -31,7 +33,11 @@ def main() -> int:
     for seed, name in product(range(options.first, options.first + options.seeds), options.layouts):
         folder = Path(tempfile.mkdtemp(prefix="reloads-"))
         os.environ["XDG_RUNTIME_DIR"] = str(folder)
-        if found := Supervisor(LAYOUTS[name], folder, Random(seed)).run(options.reloads):
+        if name == "simulated":
+            found = simulated.run(seed, folder, options.reloads)
+        else:
+            found = Supervisor(LAYOUTS[name], folder, Random(seed)).run(options.reloads)
+        if found:
             failed += 1
             print(
                 f"FAILED {name}, seed {seed}: see {folder / 'journal'}",

@@ -1,30 +1,13 @@
-"""Rules that decide which dumps are valid, and when a starting cluster may serve."""
+"""Rules that decide which dumps are valid."""
 
 from __future__ import annotations
 
 import math
-from dataclasses import replace
 
-import pytest
-
-from cache.cluster.dumps.rules import (
-    UNSETTLED,
-    DeleteHistory,
-    StartState,
-    is_merging,
-    may_open,
-    reach_at_start,
-)
+from cache.cluster.dumps.rules import DeleteHistory, reach_at_start
 
 HOUR = 3600.0
 LIFETIME = 600.0
-IDLE = StartState(is_open=False, is_loading=False, whole=None)
-OPEN = StartState(is_open=True, is_loading=False, whole=None)
-LOADING = StartState(is_open=False, is_loading=True, whole=None)
-
-
-def loaded(*partitions: int) -> StartState:
-    return StartState(is_open=False, is_loading=False, whole=frozenset(partitions))
 
 
 def test_a_cluster_that_began_with_nothing_forgot_nothing_until_deletes_expire() -> None:
@@ -60,36 +43,3 @@ def test_what_a_short_run_leaves_behind_does_not_outdate_what_it_loaded() -> Non
     remembered = DeleteHistory(began_at=0.0, before=before).reach(5.0, LIFETIME)
 
     assert 20 * HOUR + 5 + 1 <= reach_at_start([(1.0, remembered), (20 * HOUR + 6, LIFETIME)])
-
-
-@pytest.mark.parametrize(
-    ("members", "may"),
-    [
-        ([IDLE], True),
-        ([IDLE, IDLE], True),
-        ([IDLE, LOADING], False),
-        ([OPEN, LOADING], False),
-        ([replace(loaded(0, 1, 2, 3), was_last=True)], True),
-        ([loaded(0, 1, 2, 3)], False),
-        ([loaded(0, 1, 2, 3), IDLE], False),
-        ([loaded(0, 1)], False),
-        ([loaded(0, 1), IDLE], False),
-        ([loaded(0, 1), loaded(1, 2, 3)], True),
-        ([loaded()], False),
-        ([loaded(), loaded(0, 1, 2, 3)], True),
-        ([loaded(0, 1), OPEN], True),
-    ],
-)
-def test_members_wait_for_what_others_load(members: list[StartState], may: bool) -> None:
-    """And for hosts that have the rest, unless somebody serves already."""
-    assert may == may_open(members, partition_count=4)
-
-
-def test_nobody_serves_first_while_clusters_that_loaded_dumps_merge() -> None:
-    unsettled = replace(loaded(0), settled_version=UNSETTLED)
-
-    assert is_merging([unsettled, unsettled])
-    assert is_merging([loaded(0), replace(IDLE, settled_version=7)])
-    assert not is_merging([loaded(0), IDLE])
-    assert not is_merging([unsettled, OPEN])
-    assert not is_merging([replace(IDLE, settled_version=UNSETTLED)])

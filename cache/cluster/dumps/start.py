@@ -1,0 +1,149 @@
+"""Decides when a starting member may serve. Pure; `service.py` does the I/O.
+
+A start proceeds in rounds. The member requests the progress of all other data members, passes each response
+to `Start.receive`, loads the dumps that it has, and calls `Start.advance`. `Phase` lists the results in order
+of precedence. Any waiting phase can follow any other, because members come and go.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from cache.cluster.dumps.messages import UNSETTLED, Stage, StartProgress
+from cache.cluster.ids import MemberId
+
+
+class Phase(enum.Enum):
+    """The condition that a starting member waits for, or the result of its start."""
+
+    LOADING = enum.auto()
+    """A member is loading dumps, or may be writing one."""
+    AWAITING_MEMBER = enum.auto()
+    """A process that has not responded may hold entries."""
+    AWAITING_HOST = enum.auto()
+    """The latest entries of some partitions may be on a host that has not started."""
+    MERGING = enum.auto()
+    """Replicas are moving. A merge of clusters that formed together may promote an empty replica."""
+    COMPLETE = enum.auto()
+    """The member may serve. Final."""
+    INCOMPLETE = enum.auto()
+    """The member serves because a wait has timed out. Final."""
+
+
+class Start:
+    """The start of one member.
+
+    Args:
+        known: the other data members at the time of the join.
+        is_only_host: whether all members are siblings, which start in turn and so form a single cluster.
+        absent_deadline: the end of the wait for members and hosts that may never respond.
+        busy_deadline: the end of the wait for members that load or merge, and so will finish.
+    """
+
+    def __init__(
+        self,
+        me: MemberId,
+        *,
+        known: Iterable[MemberId],
+        partition_count: int,
+        is_only_host: bool,
+        absent_deadline: float,
+        busy_deadline: float,
+    ) -> None:
+        self.phase = Phase.LOADING
+        self.is_ordinary_join = False
+        """Whether a member of this cluster serves and stays, so that the partitions here may serve, too."""
+        self.saw_dumping = False
+        """Whether a member has dumped during this start. The other leavers then lack its entries."""
+        self._me = me
+        self._companions = set(known)
+        """Members that cannot have formed another cluster."""
+        self._partition_count = partition_count
+        self._is_only_host = is_only_host
+        self._deadlines = {
+            Phase.LOADING: busy_deadline,
+            Phase.AWAITING_MEMBER: absent_deadline,
+            Phase.AWAITING_HOST: absent_deadline,
+            Phase.MERGING: busy_deadline,
+        }
+        self._answers: dict[MemberId, StartProgress] = {}
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the phase is final."""
+        return self.phase not in self._deadlines
+
+    def receive(self, member: MemberId, answer: StartProgress, *, version: int) -> None:
+        """Record a response of this round. `version` is `epoch_of` the table of this member."""
+        is_stranger = not self.is_ordinary_join and member not in self._companions
+        if answer.stage is Stage.STARTING:
+            (self._companions.add if self._is_only_host else self._companions.discard)(member)
+        elif answer.stage is Stage.DUMPING:
+            self.saw_dumping = True
+        elif is_stranger and answer.settled_version != version:
+            answer = replace(answer, is_loading=True)  # Its entries arrive with the merge.
+        elif answer.stage is Stage.SERVING:
+            self.is_ordinary_join = True
+        self._answers[member] = answer
+
+    def advance(
+        self, mine: StartProgress, now: float, *, others: Iterable[MemberId], is_folder_busy: bool
+    ) -> Phase:
+        """End the round and return the next phase.
+
+        Args:
+            mine: the progress of this member.
+            now: the current instant.
+            others: the other live data members.
+            is_folder_busy: whether another process has locked a dump in this member's folder.
+        """
+        assert not self.is_over, "a member that serves does not start again"
+        members, self._answers = {**self._answers, self._me: mine}, {}
+        is_silent = any(other not in members for other in others)
+        self.phase = self._next(members, is_silent=is_silent, is_folder_busy=is_folder_busy)
+        if not self.is_over and now >= self._deadlines[self.phase]:
+            self.phase = Phase.INCOMPLETE
+        return self.phase
+
+    def _next(
+        self, members: Mapping[MemberId, StartProgress], *, is_silent: bool, is_folder_busy: bool
+    ) -> Phase:
+        stages = {one.stage for one in members.values()}
+        versions = {one.settled_version for one in members.values()}
+        is_restart = self.saw_dumping or any(one.expects_dumps for one in members.values())
+        is_moving = len(versions) > 1 or UNSETTLED in versions
+        rules = (
+            (any(one.is_loading for one in members.values()), Phase.LOADING),
+            (Stage.SERVING in stages, Phase.COMPLETE),
+            (is_silent, Phase.AWAITING_MEMBER),
+            (Stage.MIGRATING in stages and not self.saw_dumping, Phase.COMPLETE),
+            (not is_restart, Phase.AWAITING_MEMBER if is_folder_busy else Phase.COMPLETE),
+            (len(recovered(members)) < self._partition_count, Phase.AWAITING_HOST),
+            (is_moving and not self._is_only_host, Phase.MERGING),
+        )
+        return next((phase for applies, phase in rules if applies), Phase.COMPLETE)
+
+
+def recovered(members: Mapping[MemberId, StartProgress]) -> set[int]:
+    """Return the partitions whose latest entries the starting members have, see `Share`."""
+    starting = {member: one for member, one in members.items() if one.stage is Stage.STARTING}
+    found = {name for one in starting.values() for name in one.dumps}
+    return {
+        partition
+        for one in starting.values()
+        for share in one.shares
+        if found.issuperset(share.dumps) and (share.heir is None or share.heir in starting)
+        for partition in share.partitions
+    }
+
+
+def knows_last_run(members: Sequence[StartProgress]) -> bool:
+    """Return whether these members may decide which dumps are valid without waiting for another host.
+
+    A host that did not stop last cannot know whether another one has run since.
+    """
+    found = [one for one in members if one.is_loading or one.expects_dumps]
+    return len(found) != 1 or found[0].was_last

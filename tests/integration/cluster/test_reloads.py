@@ -1,0 +1,82 @@
+"""Orderly reloads of several simulated hosts lose nothing, and report no loss."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from cache.cluster.partitions.table import Row
+from cache.errors import CacheError
+from cache.testing import TestCluster, run_cluster
+from tests.integration.inside import node_of, run_on
+from tests.simulations.reloads import simulated
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(20))
+def test_random_reloads_keep_everything_without_an_alarm(seed: int, tmp_path: Path) -> None:
+    assert [] == simulated.run(seed, tmp_path, reload_count=2)
+
+
+async def add_hosts(cluster: TestCluster, folder: Path, count: int) -> None:
+    for index in range(count):
+        await cluster.add_member(dump_dir=str(folder / str(index)))
+    await cluster.wait_for_convergence()
+
+
+@pytest.fixture(autouse=True)
+def _boots(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Simulated processes share no monotonic clock, so each counts as another boot."""
+    boots = map(str, range(100))
+    monkeypatch.setattr("cache.cluster.services.host_label", lambda: next(boots))
+
+
+def test_two_hosts_with_every_partition_wait_for_the_last_write_of_the_third(
+    tmp_path: Path,
+) -> None:
+    """All stop together, and the owner acknowledges an increment after its backup has dumped."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 3)
+        owner = await cluster.owner_of(node_of(cluster, 0).map("shop").partition_of("n"))
+        others = [index for index in range(3) if index != owner]
+        peers = tuple(member.address for member in cluster.members)
+        for index in (*others, owner):
+            await cluster.member(owner).map("shop").incr("n")
+            dumps = node_of(cluster, index)._services.dumps
+            await run_on(cluster, index, dumps.begin_leave)
+            await run_on(cluster, index, dumps.write)
+        for index in range(3):
+            await cluster.kill(index)
+            cluster._configs[index] = cluster._configs[index].with_changes(peers=peers)
+
+        async def count(index: int) -> object:
+            await cluster.sleep(3.0 if index == owner else 0.0)
+            return await (await cluster.restart(index)).map("shop").incr("n")
+
+        assert {4, 5, 6} == set(await asyncio.gather(*map(count, range(3))))
+
+    run_cluster(scenario, world="simulated", size=0, partition_count=8)
+
+
+def test_a_leaving_member_does_not_serve_a_partition_that_went_to_a_dump(tmp_path: Path) -> None:
+    """The coordinator has promoted its incomplete replica, in which a counter would restart."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 1)
+        node = node_of(cluster, 0)
+        table = node.partition_table()
+        later = replace(table.id, version=table.id.version + 1)
+        rows = (Row(table.rows[0].epoch + 1, (node.id,), (), lost=later.version),)
+
+        await run_on(cluster, 0, node._services.dumps.begin_leave)
+        promoting = replace(table, id=later, rows=rows)
+        await run_on(cluster, 0, lambda: node._services.partitions._adopt(promoting))
+
+        with pytest.raises(CacheError):
+            await cluster.member(0).map("shop").incr("n")
+
+    run_cluster(scenario, world="simulated", size=0, partition_count=1)

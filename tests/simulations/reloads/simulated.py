@@ -1,0 +1,123 @@
+"""Reloads of several hosts in the simulator, where a seed also fixes the timing.
+
+Every worker has a fixed port, and the workers of a host share a real folder for their dumps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+from unittest.mock import patch
+
+from cache.cluster import ClusterConfig, Node
+from cache.errors import ClosedError
+from cache.testing.sim.world import SimProcess, World
+from tests.simulations.reloads import worker
+
+KEYS: Final = worker.KEYS[:20]
+
+SPREADS: Final = (0.0, 0.01, 0.03, 0.1, 0.3, 1.0)
+"""Seconds within which all workers get their signal, or within which a stopped worker is replaced."""
+
+
+def run(seed: int, folder: Path, reload_count: int) -> list[str]:
+    """Fill the cache and reload its workers `reload_count` times; return the broken promises."""
+    world, root = World(seed), logging.getLogger()
+    handler, level = logging.FileHandler(folder / "journal"), root.level
+
+    def format_line(record: logging.LogRecord) -> str:
+        process = getattr(asyncio._get_running_loop(), "lane", None)
+        return f"{world.now:.4f} {process and process.name} {record.getMessage()}"
+
+    root.addHandler(handler)
+    root.setLevel(logging.INFO)
+    try:
+        # Simulated processes share no monotonic clock, so each counts as another boot.
+        boots = patch("cache.cluster.services.host_label", side_effect=map(str, itertools.count()))
+        with boots, patch.object(handler, "format", format_line):
+            world.run(_Deployment(world, folder).run(reload_count))
+    finally:
+        root.setLevel(level)
+        root.removeHandler(handler)
+        handler.close()
+    return worker.violations(folder / "journal")
+
+
+class _Deployment:
+    """The workers of one run, by host and port."""
+
+    def __init__(self, world: World, folder: Path) -> None:
+        self._world, self._folder, self._rng = world, folder, world.rng
+        hosts = [f"127.0.1.{number + 1}" for number in range(self._rng.choice((2, 3)))]
+        self._places = list(itertools.product(hosts, (7400, 7401)[: self._rng.choice((1, 2))]))
+        self._config = ClusterConfig.local(
+            peers=tuple(f"{host}:{port}" for host, port in self._places),
+            partition_count=8,
+            replica_count=self._rng.choice((1, 2, 2)),
+        )
+        self._numbers = itertools.count()
+        self._running: dict[tuple[str, int], tuple[SimProcess, Node]] = {}
+
+    async def run(self, reload_count: int) -> None:
+        await asyncio.gather(*itertools.starmap(self._start, self._places))
+        await asyncio.sleep(1.0)
+        process, node = self._running[self._places[0]]
+
+        async def fill() -> None:
+            await worker.fill(node.map("shop"), KEYS)
+
+        await process.run(fill())
+        for _ in range(reload_count):
+            worker.journal.info("RELOAD")
+            signals, pauses = self._rng.choices(SPREADS, k=2)
+            count = self._rng.choice((1, 1, 2))  # A second reload overtakes the first.
+            await asyncio.gather(
+                *(self._replace(place, signals, pauses, count) for place in self._places)
+            )
+            await asyncio.sleep(self._rng.choice((0.0, 0.2, 1.5)))
+
+    async def _replace(
+        self, place: tuple[str, int], signals: float, pauses: float, count: int
+    ) -> None:
+        for _ in range(count):
+            await asyncio.sleep(self._rng.uniform(0, signals))
+            process, node = self._running[place]
+            await process.run(self._stop(node))
+            process.kill()
+            await asyncio.sleep(self._rng.uniform(0, pauses))
+            await self._start(*place)
+            process, node = self._running[place]
+            await process.run(self._use(node))
+
+    async def _start(self, host: str, port: int) -> None:
+        name = f"h{host[-1]}w{next(self._numbers)}"
+        process = self._world.process(name, host)
+        process.loop.lane.slowness = self._rng.choice((0.0, 0.0001, 0.001))
+        config = self._config.with_changes(
+            name=name, bind=f"{host}:{port}", host=host, dump_dir=str(self._folder / host)
+        )
+
+        async def start() -> Node:
+            worker.journal.info("STARTING")
+            node = Node(config, environment=process.environment())
+            await node.start()
+            return node
+
+        self._running[host, port] = process, await process.run(start())
+
+    async def _use(self, node: Node) -> None:
+        with suppress(ClosedError):
+            await worker.use(node.map("shop"), self._rng.choice(worker.COUNTERS[:3]), KEYS)
+
+    async def _stop(self, node: Node) -> None:
+        """Leave with calls under way."""
+        worker.journal.info("STOPPING")
+        async with asyncio.TaskGroup() as group:
+            closing = group.create_task(node.close())
+            while not closing.done():
+                group.create_task(self._use(node))
+                await asyncio.wait([closing], timeout=0.04)

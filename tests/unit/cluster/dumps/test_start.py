@@ -1,0 +1,119 @@
+"""The state machine that decides when a starting member may serve."""
+
+from __future__ import annotations
+
+import math
+from itertools import combinations_with_replacement
+from typing import Final
+
+import pytest
+from msgspec.structs import replace
+
+from cache.cluster.dumps.messages import UNSETTLED, Share, Stage, StartProgress
+from cache.cluster.dumps.start import Phase, Start
+from cache.cluster.ids import MemberId
+
+ME, OTHER, THIRD = map(MemberId, ("me", "other", "third"))
+VERSION, ABSENT, BUSY = 7, 5.0, 25.0
+EMPTY: Final = StartProgress(Stage.STARTING, False, math.inf, 0.0, settled_version=VERSION)
+
+
+def loaded(name: str, *shares: Share) -> StartProgress:
+    return replace(EMPTY, expects_dumps=True, dumps=(name,), shares=shares)
+
+
+MEMBERS: Final = {
+    "empty": EMPTY,
+    "note": loaded("n"),
+    "half": loaded("a", Share([0])),
+    "rest": loaded("b", Share([1])),
+    "all": loaded("c", Share([0, 1])),
+    "backup": loaded("d", Share([0, 1], dumps=["a"])),
+    "handed": loaded("e", Share([0]), Share([1], heir=OTHER)),
+    "moving": replace(EMPTY, settled_version=UNSETTLED),
+    "ahead": replace(EMPTY, settled_version=VERSION + 1),
+    "loading": replace(EMPTY, is_loading=True),
+    "serving": replace(EMPTY, stage=Stage.SERVING),
+    "migrating": replace(EMPTY, stage=Stage.MIGRATING),
+    "dumping": replace(EMPTY, stage=Stage.DUMPING),
+}
+
+
+def begin(*known: MemberId, is_only_host: bool = False) -> Start:
+    return Start(
+        ME,
+        known=known,
+        partition_count=2,
+        is_only_host=is_only_host,
+        absent_deadline=ABSENT,
+        busy_deadline=BUSY,
+    )
+
+
+def play(start: Start, members: str, now: float = 0.0, *, is_folder_busy: bool = False) -> Phase:
+    """Run one round. The first word describes the starting member, and the others respond or are silent."""
+    mine, *words = members.split()
+    others = dict(zip((OTHER, THIRD), words, strict=False))
+    for member, word in others.items():
+        if word != "silent":
+            start.receive(member, MEMBERS[word], version=VERSION)
+    return start.advance(MEMBERS[mine], now, others=others, is_folder_busy=is_folder_busy)
+
+
+ROUNDS: Final = {
+    Phase.LOADING: "loading, empty loading, empty serving loading",
+    Phase.AWAITING_MEMBER: "empty silent, all silent, empty migrating silent",
+    Phase.AWAITING_HOST: "note, half empty, empty half, backup rest, handed, handed dumping, empty dumping,"
+    " empty migrating dumping",
+    Phase.MERGING: "all moving, all ahead",
+    Phase.COMPLETE: "empty, empty moving, all, half rest, note all, backup half, handed empty, half serving,"
+    " note migrating, empty serving silent, all moving serving",
+}
+
+
+@pytest.mark.parametrize(
+    ("members", "phase"), [(one, phase) for phase in ROUNDS for one in ROUNDS[phase].split(", ")]
+)
+def test_a_round_ends_in_the_first_phase_that_applies(members: str, phase: Phase) -> None:
+    assert phase is play(begin(OTHER, THIRD), members)
+
+
+@pytest.mark.parametrize("mine", ["empty", "note", "half", "all", "backup", "loading"])
+def test_every_round_of_three_members_is_safe_and_ends(mine: str) -> None:
+    """The order of the responses has no effect, and only work under way extends the wait."""
+    for first, second in combinations_with_replacement([*MEMBERS, "silent"], 2):
+        words, members = {mine, first, second}, f"{mine} {first} {second}"
+        early, late, last = (play(begin(OTHER, THIRD), members, now) for now in (0, ABSENT, BUSY))
+
+        assert "handed" in words or early is play(begin(OTHER, THIRD), f"{mine} {second} {first}")
+        assert ("loading" in words) == (early is Phase.LOADING)
+        assert late is (Phase.INCOMPLETE if early.name.startswith("AWAITING") else early)
+        assert last is (early if early is Phase.COMPLETE else Phase.INCOMPLETE)
+        if early is Phase.COMPLETE and "serving" not in words:
+            assert "silent" not in words
+            assert "dumping" not in words or words & {"all", "half", "handed"}
+
+
+def test_a_dump_is_awaited_after_its_writer_has_gone() -> None:
+    start = begin(OTHER)
+    play(start, "empty dumping")
+
+    assert Phase.AWAITING_HOST is play(start, "empty migrating")
+    assert Phase.AWAITING_HOST is play(start, "empty")
+    assert Phase.COMPLETE is play(start, "empty all")
+
+
+def test_a_process_that_has_locked_the_dumps_is_awaited() -> None:
+    assert Phase.AWAITING_MEMBER is play(begin(), "empty", is_folder_busy=True)
+
+
+@pytest.mark.parametrize("is_only_host", [False, True])
+def test_a_member_that_may_serve_another_cluster_is_awaited(is_only_host: bool) -> None:
+    """Its table differs. Siblings start in turn, so they never form two clusters."""
+    start = begin(OTHER, is_only_host=is_only_host)
+    play(start, "note empty")
+
+    start.receive(OTHER, MEMBERS["serving"], version=VERSION + 1)
+    phase = start.advance(EMPTY, 0.0, others=[OTHER], is_folder_busy=False)
+
+    assert is_only_host == start.is_ordinary_join == (phase is Phase.COMPLETE)
