@@ -13,6 +13,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from types import ModuleType
 from typing import Final
 
 HANDLER_PATIENCE: Final = 2.0
@@ -23,17 +24,19 @@ hold a lock that the member needs to leave.
 
 def call_at_child_exit(leave: Callable[[], None]) -> None:
     """Call `leave` at the end of this process, if `multiprocessing` started it."""
-    util = sys.modules.get("multiprocessing.util")
-    if util is not None and util.process.parent_process() is not None:
+    if util := _child_utilities():
         util.Finalize(None, leave, exitpriority=0)
 
 
 def is_child_exiting() -> bool:
     """Return whether this is a child of `multiprocessing` that has run its finalizers."""
+    return (util := _child_utilities()) is not None and bool(util.is_exiting())
+
+
+def _child_utilities() -> ModuleType | None:
+    """Return `multiprocessing.util` if `multiprocessing` started this process."""
     util = sys.modules.get("multiprocessing.util")
-    return (
-        util is not None and util.process.parent_process() is not None and bool(util.is_exiting())
-    )
+    return util if util is not None and util.process.parent_process() is not None else None
 
 
 def call_at_sigterm(leave: Callable[[], None]) -> bool:
