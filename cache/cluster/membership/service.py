@@ -194,6 +194,8 @@ class MembershipService:
     def report_refused(self, address: Address) -> None:
         """Report a refused connection, which is evidence that the member at `address` is gone."""
         self._refused[address] = None
+        if len(self._refused) > self._config.limits.members_max + len(self._swim.peers):
+            del self._refused[next(iter(self._refused))]  # Joins and probes read only recent ones.
         if self._joined:
             self._driver.post(Refused(address))
 

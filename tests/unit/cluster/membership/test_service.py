@@ -274,3 +274,15 @@ async def test_what_needs_an_operator_is_a_warning(
 
     assert [level] == [record.levelno for record in caplog.records if event in record.message]
     assert 1 == metrics.snapshot()[event]
+
+
+async def test_only_recent_refusals_are_kept(net: Net) -> None:
+    """Each replaced worker leaves an address behind."""
+    a, _ = await net.start(A)
+    limit = a._config.limits.members_max + len(a._swim.peers)
+    addresses = [Address(f"gone:{port}") for port in range(limit + 1)]
+
+    for address in addresses:
+        a.report_refused(address)
+
+    assert addresses[1:] == list(a._refused)
