@@ -98,7 +98,7 @@ async def _ready(target: Target, wait: float) -> str:
     deadline = time.monotonic() + wait
     while True:
         try:
-            async with target.connect() as client:
+            async with target.connect(may_retry=time.monotonic() < deadline) as client:
                 status = await client.inspect("status")
         except (ClosedError, UnavailableError):  # The member is starting.
             if time.monotonic() >= deadline:

@@ -32,8 +32,12 @@ class Target:
     """Paths by field of `TlsConfig`."""
 
     @asynccontextmanager
-    async def connect(self) -> AsyncIterator[RemoteMember]:
-        """Connect to the member, or exit with an error message."""
+    async def connect(self, *, may_retry: bool = False) -> AsyncIterator[RemoteMember]:
+        """Connect to the member, or exit with an error message.
+
+        Raises:
+            UnavailableError: the member is unreachable, and the caller `may_retry`.
+        """
         from cache.cluster.client.client import member_at
         from cache.cluster.config import TlsConfig
         from cache.errors import IndeterminateError, JoinRefusedError, UnavailableError
@@ -49,6 +53,8 @@ class Target:
             try:
                 await client.inspect("status")
             except (UnavailableError, IndeterminateError, JoinRefusedError) as error:
+                if may_retry and isinstance(error, UnavailableError):
+                    raise
                 reason = str(error).removeprefix(f"{self.at}: ")
                 fail(f"cannot connect to {self.at}: {reason}", NO_CONNECTION)
             yield client

@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 from typing import Any, Self
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner, Result
@@ -491,3 +492,17 @@ def test_ready_says_what_is_unfinished(
 
     assert code == result.exit_code
     assert said in result.output
+
+
+@pytest.mark.parametrize("error", [ClosedError, UnavailableError])
+def test_ready_waits_for_a_member_that_is_starting(
+    fake: type[FakeClient], monkeypatch: pytest.MonkeyPatch, error: type[Exception]
+) -> None:
+    """A rolling restart calls it right after it has started the process."""
+    answers = [error("starting"), {"settled": True}, {"settled": True}]
+    monkeypatch.setattr(fake, "_answer", Mock(side_effect=answers))
+    monkeypatch.setattr("cache.cli.inspecting.READY_INTERVAL", 0.0)
+
+    result = CliRunner().invoke(cli, ["ready", "--wait", "60"])
+
+    assert (0, "ready\n") == (result.exit_code, result.output)
