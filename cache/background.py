@@ -17,7 +17,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakSet
 
-from cache.errors import ClosedError, WrongLoopError
+from cache.errors import ClosedError, ConfigError, WrongLoopError
 from cache.exits import call_at_child_exit
 from cache.forks import watch
 
@@ -64,9 +64,14 @@ class LoopThread:
         self._renew()
 
     def loop(self) -> asyncio.AbstractEventLoop:
-        """Return the loop, starting it if necessary."""
+        """Return the loop, starting it if necessary.
+
+        Raises:
+            ConfigError: threads are greenlets, so the loop would seem to run in every request.
+        """
         with self._lock:
             if self._loop is None or self._loop.is_closed():
+                _require_real_threads()
                 ready = threading.Event()
                 self._thread = threading.Thread(
                     target=self._run, args=(ready,), name="cache.loop", daemon=True
@@ -115,6 +120,15 @@ class LoopThread:
         thread.join(EXIT_TIMEOUT + STOP_MARGIN)
         with self._lock:
             self._loop = self._thread = self._stopping = None
+
+
+def _require_real_threads() -> None:
+    library = threading.get_ident.__module__.partition(".")[0]
+    if library in ("gevent", "eventlet"):
+        raise ConfigError(
+            f"{library} has patched `threading`, but this cache needs a real thread; use threads or"
+            " processes as workers (gunicorn: --worker-class gthread, Celery: --pool threads)"
+        )
 
 
 async def _close(cache: Closable) -> None:
