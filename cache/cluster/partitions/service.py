@@ -291,10 +291,12 @@ class PartitionService:
             self._partitions_lost.add(len(lost))
             # A member that left gracefully has logged the fate of its entries, which may be in a dump.
             holders = dict.fromkeys(holder for p in lost for holder in old.rows[p].replicas)
-            have_left = all(map(self._leaves, holders))
-            level = logging.DEBUG if have_left or self.expects_dumps else logging.WARNING
             known = filter(None, map(self._membership.member, holders))
             hint = WERE_LEAVING if all(one.leaving for one in known) else ""
+            is_quiet = self.expects_dumps or all(map(self._leaves, holders))
+            if not self._config.data:  # It cannot know of dumps, so the data members report.
+                is_quiet |= bool(hint) or any(one.holds_data for one in self._membership.members())
+            level = logging.DEBUG if is_quiet else logging.WARNING
             logger.log(
                 level, "partitions.lost count=%d partitions=%s%s", len(lost), lost[:16], hint
             )

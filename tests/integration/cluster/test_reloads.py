@@ -80,3 +80,23 @@ def test_a_leaving_member_does_not_serve_a_partition_that_went_to_a_dump(tmp_pat
             await cluster.member(0).map("shop").incr("n")
 
     run_cluster(scenario, world="simulated", size=0, partition_count=1)
+
+
+@pytest.mark.parametrize("was_leaving", [False, True])
+def test_a_member_without_data_warns_only_of_a_crash(
+    was_leaving: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A busy member can find the port of the last leaver closed before it reads the leave message."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.add_member(data=False)
+        if was_leaving:
+            await run_on(cluster, 0, node_of(cluster, 0)._services.membership.announce_leaving)
+        await cluster.sleep(1.0)
+        await cluster.kill(0)
+        await cluster.sleep(10.0)
+        assert node_of(cluster, 1).stats().readings["partitions.lost"]
+
+    run_cluster(scenario, world="simulated", size=1, partition_count=8)
+
+    assert was_leaving != ("partitions.lost" in caplog.text)
