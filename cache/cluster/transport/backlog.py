@@ -105,7 +105,7 @@ class Backlog:
     def admit(self, client: ClientConnection, size_bytes: int = 0) -> bool:
         """Return whether a client may receive more, or buffer a reply. If not, call `proceed` later."""
         received, unsent = client.held_bytes()
-        if received + unsent + size_bytes <= CLIENT_HIGH_WATER:
+        if received + unsent + size_bytes <= self._allowance():
             return True
         if self.size_bytes < self._bytes_max and (not self._waiting or client is self._woken):
             return True
@@ -125,6 +125,17 @@ class Backlog:
         self._waiting.pop(client, None)
         if client in self._accounts:
             self._release(client)
+
+    def _allowance(self) -> int:
+        """Return the bytes that a client may hold without waiting.
+
+        An equal share of half the reserve lets a modest client pass a crowd of stalled ones, which are found
+        out only one at a time.
+        """
+        half = self._bytes_max // 2
+        if self.size_bytes >= self._bytes_max + half:
+            return CLIENT_HIGH_WATER
+        return max(CLIENT_HIGH_WATER, half // (len(self._accounts) + 1))
 
     def _oldest(self) -> ClientConnection | None:
         return next(iter(self._accounts), None)

@@ -58,12 +58,12 @@ async def test_a_steady_reader_stays_and_a_client_that_only_pings_does_not() -> 
 
 
 async def test_a_full_budget_soon_drops_a_stalled_client_but_none_that_waits() -> None:
-    """A client with small replies does not wait at all."""
-    backlog, stalled, waiter = Backlog(LimitsConfig()), Client(unsent=256 * MIB), Client(MIB)
+    """A client with modest replies does not wait at all."""
+    backlog, stalled, waiter = Backlog(LimitsConfig()), Client(unsent=256 * MIB), Client(64 * MIB)
     backlog.count(stalled)
     backlog.count(waiter)
     assert not backlog.admit(waiter)
-    assert backlog.admit(Client(), 100 * KIB)
+    assert backlog.admit(Client(), 2 * MIB)
 
     for _ in range(int(FULL_TIMEOUT / CHECK_INTERVAL) + 2):
         backlog._check()
