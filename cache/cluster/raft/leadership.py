@@ -207,8 +207,11 @@ class Leadership:
         index = agreed(self._replica.members, self._match_of)
         if index <= self._log.commit or self._log.term_at(int(index)) != self.term:
             return False
+        # A new leader continues the latest change when it commits its own first entry.
+        is_changing = self._log.commit < max(self._replica.changes.index, self.first_index)
         self._log.commit_to(int(index))
-        self._members_committed()
+        if is_changing:
+            self._members_committed()
         return True
 
     def _match_of(self, replica: str) -> int:
