@@ -80,8 +80,8 @@ RAFT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     _of(
         "read-before-the-first-commit",
         "read at the commit index of before the election",
-        "Leadership.read",
-        assign("index", "self._log.commit"),
+        "Leadership.take_readable",
+        condition("first_index", "False"),
     ),
     _of("joint-needs-both", "let the new majority decide alone", "halves", drop("outgoing")),
     _of(
@@ -119,12 +119,6 @@ RAFT_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "answer every answer to a chunk",
         "Progress.chunk_arrived",
         condition("offset", "offset <= len(self.snapshot.data)"),
-    ),
-    _of(
-        "forward-to-a-former-leader",
-        "report a repeated command to a former leader as not applied",
-        "Consensus._on_forward",
-        assign("reason LOST", "Reason.NOT_LEADER"),
     ),
     Mutation(
         "raft: stay leader in a later term",

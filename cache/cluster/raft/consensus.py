@@ -2,7 +2,7 @@
 
 This module compares terms, changes roles and orders the outputs. The sub-protocols are in `election`,
 `leadership`, `following`, `changes` (configurations) and `log`. The machine starts from the stored state and
-learns everything else from its leader.
+learns everything else from its leader. Only a leader accepts requests, so callers have to find it.
 
 Safety depends on the order of outputs: a `Persist` precedes every output that relies on it. Only a leader's
 messages to its followers leave before the write (dissertation §10.2.1). That is safe because the leader
@@ -20,7 +20,7 @@ from cache.cluster.config.raft import RaftConfig
 from cache.cluster.raft.changes import Changes, VoteResult
 from cache.cluster.raft.election import Campaign, Election
 from cache.cluster.raft.following import Following
-from cache.cluster.raft.leadership import Leadership, PendingRead
+from cache.cluster.raft.leadership import Leadership
 from cache.cluster.raft.log import Log
 from cache.cluster.raft.messages import (
     AnyMessage,
@@ -28,16 +28,12 @@ from cache.cluster.raft.messages import (
     AppendReply,
     Chunk,
     ChunkReply,
-    Forward,
-    ForwardRefused,
     GroupId,
     Heartbeat,
     HeartbeatReply,
     LogEntry,
     PreVote,
     PreVoteReply,
-    ReadIndex,
-    ReadIndexReply,
     ReplicaId,
     TimeoutNow,
     Vote,
@@ -67,8 +63,6 @@ from cache.cluster.raft.replica import Replica
 from cache.cluster.raft.status import Status
 
 NOTHING: Final = Persist()
-REQUEST_BITS: Final = 32
-LIFE_BITS: Final = 30
 
 
 class Consensus:
@@ -96,11 +90,10 @@ class Consensus:
         self._campaign = Campaign(self._replica, self._election)
         self._following = Following(self._replica)
         self._leadership: Leadership | None = None
-        self._proposals = Waiting(rng, config.waiting_max)
-        self._reads = Waiting(rng, config.waiting_max)
-        self._readable: list[tuple[int, int]] = []
-        """(index, request): reads to be answered once that index is applied."""
-        self._results: list[ReadReady | Failed] = []
+        self._proposals: dict[int, None] = {}
+        self._reads: dict[int, None] = {}
+        """The requests that are neither answered nor cancelled."""
+        self._results: list[Failed] = []
         self._snapshot_asked_at = snapshot.index
         self._now = now
         self._told = self._role_now()
@@ -113,21 +106,16 @@ class Consensus:
         match event:
             case Received(message):
                 self._on_message(message, now)
-            case Propose():
-                self._on_propose(event, now)
-            case Read(request=request, lease=lease):
-                self._on_read(request, now, lease=lease)
-            case ChangeMembers():
-                self._on_change(event, now)
+            case Propose() | Read() | ChangeMembers():
+                self._on_request(event, now)
             case Transfer(target):
                 if self._leadership is not None:
                     self._leadership.transfer(target, now)
             case SnapshotMade(index, data):
                 self._replica.save(index, data)
             case Cancel(request):
-                self._proposals.cancel(request)
-                self._reads.cancel(request)
-                self._readable = [read for read in self._readable if read[1] != request]
+                self._proposals.pop(request, None)
+                self._reads.pop(request, None)
 
     def tick(self, now: float) -> None:
         """Send heartbeats, or campaign, when it is time."""
@@ -203,7 +191,7 @@ class Consensus:
     def _collect(self, outputs: list[Output]) -> None:
         leadership = self._leadership
         if leadership is not None:
-            self._confirm(leadership.flush(self._now))
+            leadership.flush(self._now)
         hard_state = self._election.take_hard_state()
         if leadership is not None and hard_state is None:
             self._replica.drain_outbox(outputs)
@@ -211,10 +199,10 @@ class Consensus:
         if persist != NOTHING:
             outputs.append(persist)
         if leadership is not None and leadership.wrote():
-            self._confirm(leadership.flush(self._now))
+            leadership.flush(self._now)
         self._replica.drain_outbox(outputs)
         self._take_applied(outputs)
-        if leadership is not None and leadership is self._leadership and leadership.is_removed:
+        if leadership is not None and leadership.is_removed:
             leadership.transfer(None, self._now)  # A remaining voter takes over at once.
             self._follow(None, self._now)
             self._replica.drain_outbox(outputs)
@@ -226,10 +214,11 @@ class Consensus:
             outputs.append(self._replica.take_restore())
         if entries := self._log.take_committed():
             outputs.append(Apply(entries, self._requests_of(entries)))
-        if self._readable:
-            ready = [read for read in self._readable if read[0] <= self._log.applied]
-            self._readable = [read for read in self._readable if read[0] > self._log.applied]
-            outputs += [ReadReady(request) for _, request in ready]
+        if self._leadership is not None:
+            for request in self._leadership.take_readable():
+                if request in self._reads:
+                    del self._reads[request]
+                    outputs.append(ReadReady(request))
         applied, interval = self._log.applied, self._replica.config.snapshot_interval
         if applied - max(self._snapshot_asked_at, self._replica.snapshot.index) >= interval:
             self._snapshot_asked_at = applied
@@ -237,90 +226,40 @@ class Consensus:
 
     def _requests_of(self, entries: tuple[LogEntry, ...]) -> Mapping[int, int]:
         requests: dict[int, int] = {}
-        for entry in entries:
-            if entry.origin == self._replica.me:
-                request = self._proposals.take(entry.request)
-                if request is not None:
+        if self._leadership is not None:
+            for entry in entries:
+                request = self._leadership.requests.pop(entry.index, None)
+                if request in self._proposals:
+                    del self._proposals[request]
                     requests[entry.index] = request
         return requests
 
     # -- requests of this replica ----------------------------------------------------------------
 
-    def _on_propose(self, event: Propose, now: float) -> None:
-        leader = self._election.leader
-        if leader is None:
-            return self._fail(event.request, Reason.NOT_LEADER)
-        name = self._proposals.add(event.request)
-        if name is None:
-            return self._fail(event.request, Reason.OVERLOADED)
-        entry = LogEntry(
-            index=0,
-            term=0,
-            kind=event.kind,
-            data=event.data,
-            session=event.session,
-            sequence=event.sequence,
-            answered=event.answered,
-            origin=self._replica.me,
-            request=name,
-        )
-        if self._leadership is None:
-            self._replica.send(leader, Forward(*self._head, entry))
-        elif reason := self._leadership.propose(entry, now):
-            self._proposals.cancel(event.request)
-            self._fail(event.request, reason)
-        return None
-
-    def _on_change(self, event: ChangeMembers, now: float) -> None:
-        if self._leadership is None:
-            return self._fail(event.request, Reason.NOT_LEADER)
-        name = self._proposals.add(event.request)
-        if name is None:
-            return self._fail(event.request, Reason.OVERLOADED)
-        if reason := self._leadership.change(name, event.voters, event.learners, now):
-            self._proposals.cancel(event.request)
-            self._fail(event.request, reason)
-        return None
-
-    def _on_read(self, request: int, now: float, *, lease: bool) -> None:
-        leader = self._election.leader
-        if leader is None:
-            return self._fail(request, Reason.NOT_LEADER)
-        if len(self._readable) >= self._replica.config.waiting_max:
-            return self._fail(request, Reason.OVERLOADED)
-        name = self._reads.add(request)
-        if name is None:
-            return self._fail(request, Reason.OVERLOADED)
-        if self._leadership is None:
-            self._replica.send(leader, ReadIndex(*self._head, name, lease))
+    def _on_request(self, event: Propose | Read | ChangeMembers, now: float) -> None:
+        leadership, request = self._leadership, event.request
+        pending = self._reads if isinstance(event, Read) else self._proposals
+        reason: Reason | None = None
+        if leadership is None:
+            reason = Reason.NOT_LEADER
+        elif len(pending) >= self._replica.config.waiting_max:
+            reason = Reason.OVERLOADED
+        elif isinstance(event, Read):
+            leadership.read(request, now, lease=event.lease)
+        elif isinstance(event, ChangeMembers):
+            reason = leadership.change(request, event.voters, event.learners, now)
         else:
-            self._serve_read(self._leadership, self._replica.me, name, now, lease=lease)
-        return None
+            entry = LogEntry(
+                0, 0, 0.0, event.kind, event.data, event.session, event.sequence, event.answered
+            )
+            reason = leadership.propose(entry, now, request)
+        if reason is None:
+            pending[request] = None
+        else:
+            self._fail(request, reason)
 
     def _fail(self, request: int, reason: Reason) -> None:
         self._results.append(Failed(request, reason, self._election.leader))
-
-    # -- reads -----------------------------------------------------------------------------------
-
-    def _serve_read(
-        self, leadership: Leadership, origin: ReplicaId, name: int, now: float, *, lease: bool
-    ) -> None:
-        index = leadership.read(origin, name, now, lease=lease)
-        if index is not None:
-            self._confirm([PendingRead(index, origin, name)])
-
-    def _confirm(self, reads: list[PendingRead]) -> None:
-        for read in reads:
-            if read.origin == self._replica.me:
-                self._await_applied(read.request, read.index)
-            else:
-                reply = ReadIndexReply(*self._head, read.request, read.index)
-                self._replica.send(read.origin, reply)
-
-    def _await_applied(self, name: int, index: int) -> None:
-        request = self._reads.take(name)
-        if request is not None:
-            self._readable.append((index, request))
 
     # -- messages --------------------------------------------------------------------------------
 
@@ -362,7 +301,7 @@ class Consensus:
                 self._hear_leader(message, now)
             case AppendReply() | HeartbeatReply() | ChunkReply():
                 if self._leadership is not None:
-                    self._confirm(self._leadership.on_reply(message, now))
+                    self._leadership.on_reply(message, now)
             case Vote():
                 self._campaign.answer_vote(message, now)
             case VoteReply() | PreVoteReply():
@@ -370,16 +309,6 @@ class Consensus:
             case TimeoutNow():
                 if message.sender == self._election.leader and self._campaign.votes:
                     self._stand(now, transfer=True)
-            case Forward():
-                self._on_forward(message, now)
-            case ForwardRefused():
-                request = self._proposals.take(message.request)
-                if request is not None:
-                    self._fail(request, Reason(message.reason))
-            case ReadIndex():
-                self._on_read_index(message, now)
-            case ReadIndexReply():
-                self._on_read_index_reply(message)
             case PreVote():
                 raise AssertionError("answered before terms are compared")
 
@@ -390,30 +319,6 @@ class Consensus:
             self._follow(message.sender, now)
         self._election.hear(now)
         self._following.hear(message)
-
-    def _on_forward(self, message: Forward, now: float) -> None:
-        # This replica led this term, even if it has restarted since, and may have appended a duplicate of the
-        # proposal. So it must not report the proposal as not applied.
-        reason: Reason | None = Reason.LOST
-        if self._leadership is not None:
-            reason = self._leadership.propose_forwarded(message, now)
-        if reason is not None:
-            reply = ForwardRefused(*self._head, message.entry.request, reason)
-            self._replica.send(message.sender, reply)
-
-    def _on_read_index(self, message: ReadIndex, now: float) -> None:
-        leadership = self._leadership
-        if leadership is None or len(leadership.reads) >= self._replica.config.waiting_max:
-            reply = ReadIndexReply(*self._head, message.request, 0, refused=True)
-            self._replica.send(message.sender, reply)
-        else:
-            self._serve_read(leadership, message.sender, message.request, now, lease=message.lease)
-
-    def _on_read_index_reply(self, message: ReadIndexReply) -> None:
-        if not message.refused:
-            self._await_applied(message.request, message.index)
-        elif (request := self._reads.take(message.request)) is not None:
-            self._fail(request, Reason.NOT_LEADER)
 
     # -- roles -----------------------------------------------------------------------------------
 
@@ -431,10 +336,11 @@ class Consensus:
             self._election.note_majority(self._leadership.heard_at(now))
         self._leadership = None
         self._election.clear_leader()
-        for request in self._proposals.take_all():
+        for request in self._proposals:
             self._fail(request, Reason.LOST)
-        for request in self._reads.take_all():
+        for request in self._reads:
             self._fail(request, Reason.NOT_LEADER)
+        self._proposals, self._reads = {}, {}
 
     def _lead_on(self, leadership: Leadership, now: float) -> None:
         """Send heartbeats, or step down if no majority responds (dissertation §6.2)."""
@@ -473,42 +379,3 @@ class Consensus:
             self._election.win(self._replica.me)
             self._leadership = Leadership(self._replica, self._election.term, now)
             self._leadership.heartbeat(now)
-
-
-class Waiting:
-    """The pending requests of one replica, and their unique ids on the wire.
-
-    The shell's ids restart with its process, but an entry from before the restart may still be applied.
-    Wire ids therefore have a random prefix for each instance.
-    """
-
-    def __init__(self, rng: Random, limit: int) -> None:
-        self._base = rng.getrandbits(LIFE_BITS) << REQUEST_BITS
-        self._limit = limit
-        self._requests: dict[int, None] = {}
-
-    def add(self, request: int) -> int | None:
-        """Add a request; return its wire id, or None if too many are pending."""
-        if len(self._requests) >= self._limit:
-            return None
-        assert 0 < request < 1 << REQUEST_BITS, "a request is a number from 1 to 2**32 - 1"
-        self._requests[request] = None
-        return self._base + request
-
-    def take(self, name: int) -> int | None:
-        """Remove and return the request with the wire id `name`; None if it is not pending here."""
-        request = name - self._base
-        if request not in self._requests:
-            return None
-        del self._requests[request]
-        return request
-
-    def cancel(self, request: int) -> None:
-        """Remove `request` if it is pending."""
-        self._requests.pop(request, None)
-
-    def take_all(self) -> list[int]:
-        """Remove and return all requests, oldest first."""
-        requests = list(self._requests)
-        self._requests.clear()
-        return requests

@@ -8,10 +8,8 @@ Source: Ongaro & Ousterhout 2014, §5.3, §5.4.2, §6, §8; dissertation §3.10,
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Final
 
 import msgspec
 
@@ -21,7 +19,6 @@ from cache.cluster.raft.messages import (
     AppendReply,
     Chunk,
     ChunkReply,
-    Forward,
     GroupId,
     Heartbeat,
     HeartbeatReply,
@@ -36,11 +33,6 @@ from cache.cluster.raft.outputs import Reason
 from cache.cluster.raft.progress import Followers, Progress, State
 from cache.cluster.raft.replica import Replica
 
-FORWARDS_KNOWN_MAX: Final = 4096
-"""Number of forwarded proposals remembered to drop network duplicates. Only a session guarantees that a
-command takes effect once.
-"""
-
 
 class Leadership:
     """The leader of one term."""
@@ -50,6 +42,8 @@ class Leadership:
         self.reads = ReadRounds(replica.config.lease_duration)
         self.transfer_to: ReplicaId | None = None
         self.heartbeat_at = now
+        self.requests: dict[int, int] = {}
+        """The requests that wait for their entries to be applied, by index."""
         self._replica = replica
         self._log = replica.log
         self._now = now
@@ -59,8 +53,7 @@ class Leadership:
         self._transfer_ends_at = 0.0
         self._farewell_ends_at: float | None = None
         """Until then, removed replicas still get messages, so they learn that the change committed."""
-        self._change_request: tuple[str, int] = ("", 0)
-        self._forwards: OrderedDict[tuple[str, int], None] = OrderedDict()
+        self._change_request: int | None = None
         self._made: dict[int, Append] = {}
         """Messages of the current flush, by the index of their first entry."""
         self._followers = Followers(replica.me)
@@ -70,11 +63,13 @@ class Leadership:
 
     # -- proposals -------------------------------------------------------------------------------
 
-    def append(self, entry: LogEntry, now: float) -> int:
+    def append(self, entry: LogEntry, now: float, request: int | None = None) -> int:
         """Append `entry` with the next index, this term and the group's time; return its index."""
         place = self._log.last_index + 1
         time = self._time_at(now)
         self._replica.append(msgspec.structs.replace(entry, index=place, term=self.term, time=time))
+        if request is not None:
+            self.requests[place] = request
         return place
 
     def _time_at(self, now: float) -> float:
@@ -85,30 +80,15 @@ class Leadership:
         if self._log.last_time < due_at <= self._time_at(now):
             self.propose(LogEntry(0, 0, kind=Kind.NOOP), now)
 
-    def propose(self, entry: LogEntry, now: float) -> Reason | None:
+    def propose(self, entry: LogEntry, now: float, request: int | None = None) -> Reason | None:
         """Append a proposal, or return the reason for rejecting it."""
         if self.transfer_to is not None:
             return Reason.TRANSFERRING
-        if self._log.uncommitted_bytes + len(entry.data) > self._limit(entry):
+        size, limit = len(entry.data), self._replica.config.uncommitted_bytes_max
+        if self._log.uncommitted_bytes + size > max(limit, size):  # A lone entry may be larger.
             return Reason.OVERLOADED
-        self.append(entry, now)
+        self.append(entry, now, request)
         return None
-
-    def _limit(self, entry: LogEntry) -> int:
-        """Return the bytes that may be uncommitted; a single entry may be larger than that."""
-        return max(self._replica.config.uncommitted_bytes_max, len(entry.data))
-
-    def propose_forwarded(self, message: Forward, now: float) -> Reason | None:
-        """Append a follower's proposal, or return the reason for rejecting it. Duplicates are ignored."""
-        key = (message.entry.origin, message.entry.request)
-        if key in self._forwards:
-            return None
-        self._forwards[key] = None
-        if len(self._forwards) > FORWARDS_KNOWN_MAX:
-            self._forwards.popitem(last=False)
-        if message.entry.kind in (Kind.NOOP, Kind.MEMBERS):
-            return Reason.BAD_MEMBERS
-        return self.propose(message.entry, now)
 
     # -- members ---------------------------------------------------------------------------------
 
@@ -127,7 +107,7 @@ class Leadership:
         if self.transfer_to is not None:
             return Reason.TRANSFERRING
         step = joint(members, voters, learners)
-        self._change_request = (self._replica.me, request)
+        self._change_request = request
         self._append_members(step, now, last=not step.outgoing)
         return None
 
@@ -138,11 +118,8 @@ class Leadership:
         return progress is not None and progress.match + lag_max >= self._log.last_index
 
     def _append_members(self, members: Members, now: float, *, last: bool) -> None:
-        origin, request = self._change_request if last else ("", 0)
-        entry = LogEntry(
-            0, 0, kind=Kind.MEMBERS, data=encode(members), origin=origin, request=request
-        )
-        self.append(entry, now)
+        entry = LogEntry(0, 0, kind=Kind.MEMBERS, data=encode(members))
+        self.append(entry, now, self._change_request if last else None)
         self._followers.include(members, self._log.last_index, now)
 
     def _members_committed(self) -> None:
@@ -170,13 +147,11 @@ class Leadership:
 
     # -- replies of followers --------------------------------------------------------------------
 
-    def on_reply(
-        self, message: AppendReply | HeartbeatReply | ChunkReply, now: float
-    ) -> list[PendingRead]:
-        """Handle a follower's reply; return the reads that it confirms."""
+    def on_reply(self, message: AppendReply | HeartbeatReply | ChunkReply, now: float) -> None:
+        """Handle a follower's reply."""
         progress = self._followers.get(message.sender)
         if progress is None:
-            return []
+            return
         progress.heard_at = self._now = now
         match message:
             case AppendReply(accepted=True):
@@ -191,8 +166,6 @@ class Leadership:
             case HeartbeatReply():
                 patience = self._replica.config.election_timeout_min
                 progress.answered_heartbeat(min(message.round, self.reads.round), now, patience)
-                return self.reads.take_confirmed(self._replica.members, self._round_of)
-        return []
 
     def wrote(self) -> bool:
         """Count the leader's own log as durable for later outputs; return whether that commits entries."""
@@ -233,16 +206,21 @@ class Leadership:
 
     # -- reads -----------------------------------------------------------------------------------
 
-    def read(self, origin: ReplicaId, request: int, now: float, *, lease: bool) -> int | None:
-        """Return the read index if the lease allows it; otherwise queue the read and return None.
-
-        All entries that earlier leaders acknowledged lie below this leader's first entry.
-        """
-        index = max(self._log.commit, self.first_index)
+    def read(self, request: int, now: float, *, lease: bool) -> None:
+        """Queue a read. With `lease`, it needs no round of heartbeats while the lease lasts."""
         if lease and self.reads.has_lease(self._replica.members, self._round_of, now):
-            return index
-        self.reads.add(PendingRead(index, origin, request))
-        return None
+            self.reads.add_confirmed(request)
+        else:
+            self.reads.add(request)
+
+    def take_readable(self) -> list[int]:
+        """Return the reads that may be answered once all committed entries are applied.
+
+        They wait for this leader's first entry, because the writes of earlier leaders commit with it.
+        """
+        if self._log.commit < self.first_index:
+            return []
+        return self.reads.take_confirmed(self._replica.members, self._round_of)
 
     # -- leaving ---------------------------------------------------------------------------------
 
@@ -297,15 +275,14 @@ class Leadership:
     def _head(self) -> tuple[GroupId, ReplicaId, int]:
         return self._replica.group, self._replica.me, self.term
 
-    def flush(self, now: float) -> list[PendingRead]:
-        """Create the messages that are due; return the reads that a single voter confirms by itself."""
+    def flush(self, now: float) -> None:
+        """Create the messages that are due."""
         self._now = now
         if self.reads.round_wanted:
             self._begin_round()  # Not `heartbeat`, because reads must not postpone its timer.
         self._made.clear()
         for replica, progress in self._followers:
             self._send_entries(replica, progress)
-        return self.reads.take_confirmed(self._replica.members, self._round_of)
 
     def _send_entries(self, to: ReplicaId, progress: Progress) -> None:
         if progress.state is not State.SNAPSHOT and progress.next <= self._log.base_index:
@@ -357,20 +334,11 @@ class Leadership:
         self._replica.send(to, Chunk(*self._head, bare, size, progress.offset, part))
 
 
-@dataclass(frozen=True, slots=True)
-class PendingRead:
-    """A read that waits for its round."""
-
-    index: int
-    origin: ReplicaId
-    request: int
-
-
 class ReadRounds:
     """Confirms a leader's reads, by a round of heartbeats or by its lease.
 
-    A read must see every write that was acknowledged before it. The leader notes an index that covers those,
-    confirms that it still led *after* the read arrived, and answers once that index is applied.
+    A read must see every write that was acknowledged before it. The leader confirms that it still led *after*
+    the read arrived, and answers from a state with all committed entries.
 
     * *Round*: a majority replied to a heartbeat that was sent after the read arrived. This needs no clock.
     * *Lease*: a majority replied to a heartbeat sent less than `lease_duration` ago, so it cannot elect
@@ -387,20 +355,21 @@ class ReadRounds:
         self.lease_broken = False
         self._lease_duration = lease_duration
         self._began_at: dict[int, float] = {}
-        self._new: list[PendingRead] = []
-        self._waiting: deque[tuple[int, PendingRead]] = deque()
-
-    def __len__(self) -> int:
-        return len(self._new) + len(self._waiting)
+        self._new: list[int] = []
+        self._waiting: deque[tuple[int, int]] = deque()
 
     @property
     def round_wanted(self) -> bool:
         """Whether any read is waiting for a round to begin."""
         return bool(self._new)
 
-    def add(self, read: PendingRead) -> None:
+    def add(self, read: int) -> None:
         """Queue a read for the next round, because the current round began before the read."""
         self._new.append(read)
+
+    def add_confirmed(self, read: int) -> None:
+        """Queue a read that needs no round."""
+        self._waiting.appendleft((0, read))
 
     def begin_round(self, now: float) -> int:
         """Begin a round of heartbeats, at `now`, for all reads that came before."""
@@ -413,9 +382,9 @@ class ReadRounds:
         self._new.clear()
         return self.round
 
-    def take_confirmed(self, members: Members, round_of: Callable[[str], int]) -> list[PendingRead]:
+    def take_confirmed(self, members: Members, round_of: Callable[[str], int]) -> list[int]:
         """Return the reads whose round a majority has answered."""
-        confirmed: list[PendingRead] = []
+        confirmed: list[int] = []
         answered = agreed(members, round_of) if self._waiting else 0
         while self._waiting and self._waiting[0][0] <= answered:
             confirmed.append(self._waiting.popleft()[1])

@@ -61,10 +61,6 @@ class LogEntry(_Value, frozen=True):
     """Number of a command in its session, from 1; a retry has the same."""
     answered: int = 0
     """The client needs no responses up to this sequence number, so the session may discard them."""
-    origin: str = ""
-    """The replica that received the request. It resolves the request when it applies this entry."""
-    request: int = 0
-    """The request's id at `origin`."""
 
 
 class Members(_Value, frozen=True):
@@ -186,36 +182,6 @@ class TimeoutNow(Message, frozen=True, tag=170):
     """Makes the receiver start an election at once, to transfer leadership (dissertation §3.10)."""
 
 
-class Forward(Message, frozen=True, tag=171):
-    """A proposal that a follower passes to its leader."""
-
-    entry: LogEntry
-    """The proposed entry. The leader fills in index, term and time."""
-
-
-class ForwardRefused(Message, frozen=True, tag=172):
-    """The proposal was not appended now; `reason` says whether it may be in the log nevertheless."""
-
-    request: int
-    reason: int
-    """A `Reason`."""
-
-
-class ReadIndex(Message, frozen=True, tag=173):
-    """A follower's request for the index that it must apply before it answers a read."""
-
-    request: int
-    lease: bool
-
-
-class ReadIndexReply(Message, frozen=True, tag=174):
-    """Everything acknowledged before the `ReadIndex` was sent is at or below `index`."""
-
-    request: int
-    index: int
-    refused: bool = False
-
-
 AnyMessage = (
     PreVote
     | PreVoteReply
@@ -228,10 +194,6 @@ AnyMessage = (
     | Chunk
     | ChunkReply
     | TimeoutNow
-    | Forward
-    | ForwardRefused
-    | ReadIndex
-    | ReadIndexReply
 )
 
 _ENCODER: Final = msgspec.msgpack.Encoder()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from enum import Enum, IntEnum
+from enum import Enum
 
 from cache.cluster.raft.messages import AnyMessage, Kind, LogEntry, ReplicaId, Snapshot
 
@@ -23,11 +23,11 @@ class Role(Enum):
     LEADER = "leader"
 
 
-class Reason(IntEnum):
-    """The reason why a request failed. The numbers are on the wire."""
+class Reason(Enum):
+    """The reason why a request failed."""
 
     NOT_LEADER = 1
-    """Not applied: no leader is known, or only a leader handles this request."""
+    """Not applied: only a leader handles requests."""
     LOST = 2
     """Indeterminate, unlike all other reasons: leadership was lost during the request."""
     OVERLOADED = 3
@@ -52,10 +52,10 @@ class Received:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Propose:
-    """Append a command to the log. A follower forwards it to the leader."""
+    """Append a command to the log. Leader only."""
 
     request: int
-    """The shell's id of the request: 0 < request < 2**32, unique for this machine instance."""
+    """The shell's id of the request, unique for this machine instance."""
     data: bytes = b""
     kind: Kind = Kind.COMMAND
     session: int = 0
@@ -65,7 +65,7 @@ class Propose:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Read:
-    """Request a `ReadReady` once every write acknowledged before this event is applied."""
+    """Request a `ReadReady` once every write acknowledged before this event is applied. Leader only."""
 
     request: int
     lease: bool = False

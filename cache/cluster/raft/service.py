@@ -8,6 +8,7 @@ acknowledgements remain valid, even if the disk is full or broken.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from collections import deque
 from collections.abc import Callable
@@ -61,8 +62,6 @@ logger = logging.getLogger(__name__)
 INBOX_MAX: Final = 65_536
 """Limit of events queued for one iteration of the event loop. Further messages are dropped."""
 
-REQUESTS_MAX: Final = (1 << 32) - 1
-
 
 class LogStorage(Protocol):
     """Stores the terms, votes, entries and snapshots of replicas."""
@@ -113,7 +112,7 @@ class RaftGroup:
         self._on_applied = on_applied
         self._scope = scope
         self._requests: dict[int, asyncio.Future[Applied]] = {}
-        self._request = 0
+        self._ids = itertools.count(1)
         self._queue: deque[Output] = deque()
         self._writing = False
         self._write_task: asyncio.Task[None] | None = None
@@ -174,26 +173,25 @@ class RaftGroup:
         sequence: int = 0,
         answered: int = 0,
     ) -> Applied:
-        """Commit an entry; return the result of applying it on this replica.
+        """Commit an entry; return the result of applying it. Leader only.
 
         Raises:
             NotLeaderError, OverloadedError: the entry was not applied.
             OperationTimeoutError, IndeterminateError: the entry may be applied, now or later.
             ClosedError: this replica was closed or halted before the call.
         """
-        request, future = self._ask()
         event = Propose(
-            request=request,
+            request=next(self._ids),
             data=data,
             kind=kind,
             session=session,
             sequence=sequence,
             answered=answered,
         )
-        return await self._await(event, request, future, timeout, OperationTimeoutError)
+        return await self._await(event, timeout, OperationTimeoutError)
 
     async def read(self, *, timeout: float, lease: bool = False) -> None:
-        """Wait until the applied state contains every write acknowledged before this call.
+        """Wait until the applied state contains every write acknowledged before this call. Leader only.
 
         The caller then reads the state without an await in between.
 
@@ -201,9 +199,8 @@ class RaftGroup:
             NotLeaderError, NoQuorumError, OverloadedError: the read failed and may be retried.
             ClosedError: this replica was closed or halted.
         """
-        request, future = self._ask()
-        event = Read(request=request, lease=lease)
-        await self._await(event, request, future, timeout, NoQuorumError)
+        event = Read(request=next(self._ids), lease=lease)
+        await self._await(event, timeout, NoQuorumError)
 
     async def change_members(
         self, voters: tuple[str, ...], learners: tuple[str, ...] = (), *, timeout: float
@@ -214,30 +211,22 @@ class RaftGroup:
             NotLeaderError, RejectedError: nothing was changed.
             OperationTimeoutError, IndeterminateError: the change may take effect, now or later.
         """
-        request, future = self._ask()
-        event = ChangeMembers(request=request, voters=voters, learners=learners)
-        await self._await(event, request, future, timeout, OperationTimeoutError)
+        event = ChangeMembers(request=next(self._ids), voters=voters, learners=learners)
+        await self._await(event, timeout, OperationTimeoutError)
 
     def transfer(self, target: ReplicaId | None = None) -> None:
         """Start a leadership transfer if this replica leads. `on_role` reports its completion."""
         self._driver.post(Transfer(target))
 
-    def _ask(self) -> tuple[int, asyncio.Future[Applied]]:
+    async def _await(
+        self, event: Propose | Read | ChangeMembers, timeout: float, timed_out: type[CacheError]
+    ) -> Applied:
         if self.halted is not None:
             raise ClosedError(f"group {self.group}: this replica stopped: {self.halted}")
-        self._request = self._request % REQUESTS_MAX + 1
+        request = event.request
         future: asyncio.Future[Applied] = asyncio.get_running_loop().create_future()
-        self._requests[self._request] = future
-        return self._request, future
+        self._requests[request] = future
 
-    async def _await(
-        self,
-        event: Event,
-        request: int,
-        future: asyncio.Future[Applied],
-        timeout: float,
-        timed_out: type[CacheError],
-    ) -> Applied:
         # A plain timer, because `asyncio.wait` and `asyncio.timeout` cost several times as much.
         def expire() -> None:
             text = f"group {self.group}: no majority answered within {timeout} s"

@@ -43,7 +43,7 @@ class Client:
         up = [host for host in self._world.hosts.values() if host.up]
         host = self._rng.choice(up) if up else None
         leaders = [one for one in up if one.machine.role is Role.LEADER]
-        if leaders and self._rng.random() < 0.6:
+        if leaders and self._rng.random() < 0.9:
             host = self._rng.choice(leaders)  # Possibly a deposed leader that has not noticed.
         if host is None:
             self._wait()

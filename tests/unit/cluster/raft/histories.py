@@ -57,8 +57,7 @@ class History:
                 data=b"%d of %d" % (index, self.term) * (index % 4),
                 session=size,
                 sequence=index,
-                origin=f"m{size}/log",
-                request=7,
+                answered=7,
             )
             for index in range(self.last + 1, self.last + 1 + size)
         )

@@ -27,7 +27,7 @@ def test_tags_are_unique_and_in_their_range() -> None:
     """Tags never change. Raft owns 160 to 189."""
     tags = [message.__struct_config__.tag for message in get_args(AnyMessage)]
 
-    assert list(range(160, 175)) == sorted(tags)
+    assert list(range(160, 171)) == sorted(tags)
 
 
 @given(

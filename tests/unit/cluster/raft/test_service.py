@@ -143,13 +143,12 @@ def play(scene: Callable[[Trio], Awaitable[None]]) -> None:
 
 
 def test_a_command_is_answered_when_it_is_applied() -> None:
-    """Through the leader, and through a follower, which forwards it."""
+    """The response is that of the state machine."""
 
     async def scene(trio: Trio) -> None:
         leader = await trio.leader()
         first = await leader.propose(b"x=1", timeout=1.0)
-        follower = next(group for group in trio.groups.values() if group is not leader)
-        second = await follower.propose(b"x=2", timeout=1.0)
+        second = await leader.propose(b"x=2", timeout=1.0)
         assert (Effect.APPLIED, b"") == (first.effect, first.answer)
         assert (Effect.APPLIED, b"1") == (second.effect, second.answer)
 
@@ -157,14 +156,14 @@ def test_a_command_is_answered_when_it_is_applied() -> None:
 
 
 def test_a_read_waits_until_the_state_is_fresh() -> None:
-    """On every replica."""
+    """By a round of heartbeats, and by the lease."""
 
     async def scene(trio: Trio) -> None:
-        await (await trio.leader()).propose(b"x=1", timeout=1.0)
-        for name, group in trio.groups.items():
-            await group.read(timeout=1.0)
-            assert "1" == trio.registers[name].values["x"]
-            await group.read(timeout=1.0, lease=True)
+        leader = await trio.leader()
+        await leader.propose(b"x=1", timeout=1.0)
+        for lease in (False, True):
+            await leader.read(timeout=1.0, lease=lease)
+            assert "1" == trio.registers[leader.status().replica].values["x"]
 
     play(scene)
 
