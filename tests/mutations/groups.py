@@ -38,7 +38,7 @@ GROUP_MUTATIONS: Final[tuple[Mutation, ...]] = (
         instead(
             "group target",
             "named = replica_member(notice.target) == self.directory.my_name\n"
-            "group = next((one for one in self._all() if named), None)",
+            "group = next((one for one in self.groups.values() if named), None)",
         ),
         f"{GIVING_UP}::test_a_lost_group_is_given_up_and_an_empty_one_founded[simulated]",
     ),

@@ -96,19 +96,15 @@ class Changes:
             if place + 1 == len(self._history) or self._history[place + 1][0] > index:
                 yield members
 
-    def take(self, entry: LogEntry) -> bool:
-        """Record an appended entry; return whether it is a configuration."""
-        if entry.kind is not Kind.MEMBERS:
-            return False
-        self._history.append((entry.index, decode_members(entry.data)))
-        return True
+    def take(self, entry: LogEntry) -> None:
+        """Record an appended entry if it is a configuration."""
+        if entry.kind is Kind.MEMBERS:
+            self._history.append((entry.index, decode_members(entry.data)))
 
-    def truncate(self, last: int) -> bool:
-        """Roll back the configurations above `last`; return whether there were any."""
-        before = len(self._history)
+    def truncate(self, last: int) -> None:
+        """Roll back the configurations above `last`."""
         while self._history[-1][0] > last and len(self._history) > 1:
             self._history.pop()
-        return len(self._history) < before
 
     def compact(self, through: int) -> None:
         """Discard the configurations that precede the one at `through`."""

@@ -141,8 +141,10 @@ class RaftHost:
         """Number of this node's long polls in progress at leaders."""
         self._gone_told = metrics.counter("raft.gone_told")
         self._unreachable = metrics.counter("raft.unreachable")
-        metrics.gauge("raft.replicas", lambda: sum(h.status() is not None for h in self._all()))
-        metrics.gauge("raft.leads", lambda: sum(group.leads for group in self._all()))
+        metrics.gauge(
+            "raft.replicas", lambda: sum(h.status() is not None for h in self.groups.values())
+        )
+        metrics.gauge("raft.leads", lambda: sum(group.leads for group in self.groups.values()))
 
     async def load(self) -> None:
         """Resume the logs that an earlier process of this member stored.
@@ -156,7 +158,7 @@ class RaftHost:
         """
         if self._logs is None:
             return
-        for group in self._all():
+        for group in self.groups.values():
             try:
                 kept = await self._logs.load(group.name)
             except CorruptStorageError as error:
@@ -177,7 +179,7 @@ class RaftHost:
             else:
                 group.resume(kept, self._logs)
                 self._membership.resume_store(replica_store(group.me))
-        for group in self._all():
+        for group in self.groups.values():
             if group.replica is None and self._membership.local().resumed_store:
                 group.renew_id()
 
@@ -205,11 +207,8 @@ class RaftHost:
     def close(self) -> None:
         """Stop all replicas."""
         self._closed = True
-        for group in self._all():
+        for group in self.groups.values():
             group.close()
-
-    def _all(self) -> list[GroupReplica]:
-        return list(self.groups.values())
 
     # -- requests --------------------------------------------------------------------------------
 
@@ -373,19 +372,15 @@ class RaftHost:
         address = self.directory.address_of(to)
         if address is None or self._closed:
             self._unreachable.add()
-        else:
-            self._rpc.notify(address, RaftNotice(uuid, to, self._encoded(message)))
-
-    def _encoded(self, message: AnyMessage) -> bytes:
-        """Encode `message`, once for consecutive sends to several replicas."""
-        if self._last[0] is not message:
+            return
+        if self._last[0] is not message:  # Followers at the same index share one encoding.
             self._last = message, encode(message)
-        return self._last[1]
+        self._rpc.notify(address, RaftNotice(uuid, to, self._last[1]))
 
     def _on_notice(self, notice: RaftNotice, peer: Peer) -> None:
         if peer.member is None or self._closed:
             return
-        group = next((one for one in self._all() if one.me == notice.target), None)
+        group = next((one for one in self.groups.values() if one.me == notice.target), None)
         if group is None or group.witness.known not in (NO_GROUP, notice.uuid):
             self._tell_gone(notice, peer)
             return
@@ -448,7 +443,7 @@ class RaftHost:
             self.directory.disown(peer.member, replica)
             self._wake_all()
             return
-        for group in self._all():
+        for group in self.groups.values():
             status = group.status()
             if status is None or group.witness.known != notice.uuid or replica in group.gone:
                 continue
@@ -487,7 +482,7 @@ class RaftHost:
             " Restart both, and give one of them an empty data_dir",
             *(other.name, other.address),
         )
-        for group in self._all():
+        for group in self.groups.values():
             group.close()
 
     # -- maintenance -----------------------------------------------------------------------------
@@ -585,7 +580,7 @@ class RaftHost:
         """
         return [
             group.name
-            for group in self._all()
+            for group in self.groups.values()
             if (status := group.status()) is not None
             and is_voter(status.members, group.me)
             and not group.is_lost

@@ -13,13 +13,12 @@ from collections.abc import Callable
 
 import msgspec
 
-from cache.cluster.raft.changes import agreed, is_voter, joint, settled
+from cache.cluster.raft.changes import agreed, everyone, is_voter, joint, settled
 from cache.cluster.raft.messages import (
     Append,
     AppendReply,
     Chunk,
     ChunkReply,
-    GroupId,
     Heartbeat,
     HeartbeatReply,
     Kind,
@@ -30,7 +29,7 @@ from cache.cluster.raft.messages import (
     encode,
 )
 from cache.cluster.raft.outputs import Reason
-from cache.cluster.raft.progress import Followers, Progress, State
+from cache.cluster.raft.progress import Progress, State
 from cache.cluster.raft.replica import Replica
 
 
@@ -46,6 +45,7 @@ class Leadership:
         """The requests that wait for their entries to be applied, by index."""
         self._replica = replica
         self._log = replica.log
+        self._head = replica.group, replica.me, term
         self._now = now
         self._began_at = now
         self._clock_base = replica.time
@@ -56,8 +56,8 @@ class Leadership:
         self._change_request: int | None = None
         self._made: dict[int, Append] = {}
         """Messages of the current flush, by the index of their first entry."""
-        self._followers = Followers(replica.me)
-        self._followers.include(replica.members, replica.log.last_index + 1, now)
+        self._followers: dict[str, Progress] = {}
+        self._add_followers(replica.log.last_index + 1, now)
         self.first_index = self.append(LogEntry(0, 0, kind=Kind.NOOP), now)
         """Index of this term's first entry. Committing it commits all earlier entries (§8)."""
 
@@ -120,7 +120,12 @@ class Leadership:
     def _append_members(self, members: Members, now: float, *, last: bool) -> None:
         entry = LogEntry(0, 0, kind=Kind.MEMBERS, data=encode(members))
         self.append(entry, now, self._change_request if last else None)
-        self._followers.include(members, self._log.last_index, now)
+        self._add_followers(self._log.last_index, now)
+
+    def _add_followers(self, next_index: int, now: float) -> None:
+        for replica in everyone(self._replica.members):
+            if replica != self._replica.me:
+                self._followers.setdefault(replica, Progress(next_index, now, now))
 
     def _members_committed(self) -> None:
         """Continue a committed configuration change, even one that an earlier leader began."""
@@ -135,7 +140,10 @@ class Leadership:
     def _forget_who_left(self) -> None:
         ends_at, committed = self._farewell_ends_at, self._replica.changes.index <= self._log.commit
         if ends_at is not None and self._now >= ends_at and committed:
-            self._followers.keep_only(self._replica.members)
+            named = everyone(self._replica.members)
+            self._followers = {
+                one: progress for one, progress in self._followers.items() if one in named
+            }
             self._farewell_ends_at = None
 
     @property
@@ -196,7 +204,7 @@ class Leadership:
     def lag(self) -> dict[str, int]:
         """Return how many entries of the log each other replica is not known to hold, by replica."""
         last = self._log.last_index
-        return {replica: last - progress.match for replica, progress in self._followers}
+        return {replica: last - progress.match for replica, progress in self._followers.items()}
 
     def _round_of(self, replica: str) -> int:
         if replica == self._replica.me:
@@ -265,15 +273,11 @@ class Leadership:
 
     def _begin_round(self) -> None:
         round_, time = self.reads.begin_round(self._now), self._time_at(self._now)
-        for replica, progress in self._followers:
+        for replica, progress in self._followers.items():
             commit = min(progress.match, self._log.commit)
-            self._replica.send(replica, Heartbeat(*self._head, commit, round_, time))
+            self._replica.send(ReplicaId(replica), Heartbeat(*self._head, commit, round_, time))
 
     # -- sending ---------------------------------------------------------------------------------
-
-    @property
-    def _head(self) -> tuple[GroupId, ReplicaId, int]:
-        return self._replica.group, self._replica.me, self.term
 
     def flush(self, now: float) -> None:
         """Create the messages that are due."""
@@ -281,8 +285,8 @@ class Leadership:
         if self.reads.round_wanted:
             self._begin_round()  # Not `heartbeat`, because reads must not postpone its timer.
         self._made.clear()
-        for replica, progress in self._followers:
-            self._send_entries(replica, progress)
+        for replica, progress in self._followers.items():
+            self._send_entries(ReplicaId(replica), progress)
 
     def _send_entries(self, to: ReplicaId, progress: Progress) -> None:
         if progress.state is not State.SNAPSHOT and progress.next <= self._log.base_index:

@@ -44,7 +44,7 @@ class Log:
         assert self.last_index >= snapshot.index, "the log ends below its snapshot"
         self.commit = self.applied = snapshot.index
         self._base_time = snapshot.time
-        self._stable = self.last_index
+        self.stable = self.last_index
         self._delete_below: int | None = None
         self._delete_above: int | None = None
         self.uncommitted_bytes = sum(size_of(e) for e in self._after(self.commit))
@@ -144,8 +144,8 @@ class Log:
         assert last >= self.commit, "a committed entry would be overwritten"
         self.uncommitted_bytes -= sum(size_of(entry) for entry in self._after(last))
         del self._entries[last - self.base_index :]
-        if last < self._stable:
-            self._stable = self._delete_above = last
+        if last < self.stable:
+            self.stable = self._delete_above = last
 
     def commit_to(self, index: int) -> None:
         """Raise the commit index to `index`. A lower index has no effect."""
@@ -171,7 +171,7 @@ class Log:
         last = self.entry_at(through)
         del self._entries[: through - self.base_index]
         self.base_index, self.base_term, self._base_time = through, last.term, last.time
-        self._stable = max(self._stable, through)
+        self.stable = max(self.stable, through)
         self._delete_below = through  # The base stays on disk, because its term is needed.
 
     def restore(self, snapshot: Snapshot) -> None:
@@ -180,19 +180,14 @@ class Log:
         self._entries.clear()
         self.base_index, self.base_term = snapshot.index, snapshot.term
         self._base_time = snapshot.time
-        self.commit = self.applied = self._stable = snapshot.index
+        self.commit = self.applied = self.stable = snapshot.index
         self.uncommitted_bytes = 0
         self._delete_below, self._delete_above = snapshot.index + 1, snapshot.index
 
     def take_unstable(self) -> tuple[int | None, int | None, tuple[LogEntry, ...]]:
         """Return (delete below, delete above, entries to write), and mark all entries as stable."""
         below, above = self._delete_below, self._delete_above
-        entries = tuple(self._after(self._stable))
+        entries = tuple(self._after(self.stable))
         self._delete_below = self._delete_above = None
-        self._stable = self.last_index
+        self.stable = self.last_index
         return below, above, entries
-
-    @property
-    def stable(self) -> int:
-        """Index of the last entry that was handed out to be persisted."""
-        return self._stable

@@ -12,13 +12,11 @@ Source: Ongaro's dissertation, 2014, §10.2.1 (pipelining); the three states are
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from enum import Enum
 
-from cache.cluster.raft.changes import everyone
 from cache.cluster.raft.log import Log
-from cache.cluster.raft.messages import AppendReply, Members, ReplicaId, Snapshot
+from cache.cluster.raft.messages import AppendReply, Snapshot
 
 
 class State(Enum):
@@ -73,9 +71,8 @@ class Progress:
         self.inflight.append(last)
         self.next = last + 1
 
-    def accept(self, index: int, log: Log, now: float) -> bool:
-        """Record that the follower's log matches up to `index`; return whether `match` rose."""
-        news = index > self.match
+    def accept(self, index: int, log: Log, now: float) -> None:
+        """Record that the follower's log matches up to `index`."""
         self.match = max(self.match, index)
         self.next = max(self.next, self.match + 1)
         self.acked_at = now
@@ -84,7 +81,6 @@ class Progress:
         if self.state is State.PROBE or self._is_past_snapshot(log):
             self.probe()
             self.state = State.REPLICATE
-        return news
 
     def _is_past_snapshot(self, log: Log) -> bool:
         """Return whether the snapshot being sent is no longer needed. A newer one may have to follow."""
@@ -127,29 +123,3 @@ class Progress:
             self.acked_at = now
         elif self.state is State.REPLICATE and self.inflight and late:
             self.probe()
-
-
-class Followers:
-    """The progress of every replica but the leader."""
-
-    def __init__(self, me: ReplicaId) -> None:
-        self._me = me
-        self._all: dict[ReplicaId, Progress] = {}
-
-    def __iter__(self) -> Iterator[tuple[ReplicaId, Progress]]:
-        return iter(tuple(self._all.items()))
-
-    def get(self, replica: str) -> Progress | None:
-        """Return the progress of `replica`; None if it is not a follower."""
-        return self._all.get(ReplicaId(replica))
-
-    def include(self, members: Members, next_index: int, now: float) -> None:
-        """Add new followers. Removed ones stay until `keep_only`, so that they learn of their removal."""
-        for replica in everyone(members):
-            if replica != self._me and replica not in self._all:
-                self._all[replica] = Progress(next_index, now, now)
-
-    def keep_only(self, members: Members) -> None:
-        """Remove the followers that are not in `members`."""
-        named = everyone(members)
-        self._all = {replica: one for replica, one in self._all.items() if replica in named}
