@@ -268,16 +268,6 @@ class Storage(Protocol):
         """
         ...
 
-    async def scan(
-        self, namespace: str, *, prefix: bytes = b"", after: bytes | None = None, limit: int = 1000
-    ) -> list[tuple[bytes, bytes]]:
-        """Return up to `limit` key-value pairs, in order, whose keys have `prefix` and follow `after`.
-
-        Raises:
-            CorruptStorageError: a record is damaged.
-        """
-        ...
-
     async def verify(self) -> list[str]:
         """Read everything; return the names of the records that are damaged or missing."""
         ...

@@ -205,18 +205,6 @@ class RecordedStorage(ABC):
         sealed = await self._read(lambda reader: reader.find(position))
         return None if sealed is None else records.unseal(position, sealed)
 
-    async def scan(
-        self, namespace: str, *, prefix: bytes = b"", after: bytes | None = None, limit: int = 1000
-    ) -> list[tuple[bytes, bytes]]:
-        """See `Storage.scan`."""
-        self._check()
-        first, end = records.key_range(namespace, prefix, after)
-        skipped = len(records.key_position(namespace, b""))
-        found = await self._read(lambda reader: reader.find_from(first, end, limit))
-        return [
-            (position[skipped:], records.unseal(position, sealed)) for position, sealed in found
-        ]
-
     async def verify(self) -> list[str]:
         """See `Storage.verify`."""
         self._check()

@@ -51,9 +51,6 @@ COUNT_POSITION: Final = b"n"
 GROUPS: Final = (b"g", b"h")
 """The range of positions that holds the states of groups."""
 
-LAST: Final = b"\xff"
-"""Sorts above every name, because this byte does not occur in UTF-8."""
-
 
 @dataclass(frozen=True, slots=True)
 class Record:
@@ -172,16 +169,6 @@ def chunk_position(group: str, index: int, term: int, number: int) -> bytes:
 def key_position(namespace: str, key: bytes) -> bytes:
     """Return the position of a value."""
     return _owner(b"k", namespace) + key
-
-
-def key_range(namespace: str, prefix: bytes, after: bytes | None) -> tuple[bytes, bytes]:
-    """Return the range of positions that a scan reads."""
-    owner = _owner(b"k", namespace)
-    first = owner + prefix if after is None else max(owner + prefix, owner + after + b"\0")
-    stripped = prefix.rstrip(LAST)
-    if not stripped:
-        return first, owner[:-1] + b"\x01"
-    return first, owner + stripped[:-1] + bytes([stripped[-1] + 1])
 
 
 def _all_of(kind: bytes, group: str) -> Cut:

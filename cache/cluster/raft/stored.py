@@ -74,13 +74,6 @@ class StoredLogs:
 
     # -- whole logs ------------------------------------------------------------------------------
 
-    async def groups(self) -> list[GroupId]:
-        """Return the groups that have a log here, sorted, damaged ones included."""
-        names = set(self._storage.groups())
-        with suppress(CorruptStorageError):  # `load` names the damaged group.
-            names |= {key.decode() for key, _ in await self._storage.scan(NAMESPACE)}
-        return [GroupId(name) for name in sorted(names)]
-
     async def load(self, group: GroupId) -> StoredLog | None:
         """Return a group's log with every acknowledged write; None if there is no log.
 

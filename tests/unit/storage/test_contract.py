@@ -167,22 +167,6 @@ async def test_groups_and_namespaces_do_not_touch_each_other(make: Make) -> None
 
 
 @contract
-async def test_a_scan_gives_the_keys_of_a_prefix_in_order_and_goes_on_where_it_ended(
-    make: Make,
-) -> None:
-    """Keys are bytes of any kind, the highest included."""
-    storage = await opened(make)
-    keys = [b"", b"\0", b"a", b"a\0", b"ab", b"b", b"\xff", b"\xff\xff"]
-    await storage.commit(*(Put("n", key, b"v" + key) for key in reversed(keys)))
-    await storage.commit(Put("m", b"a", b""), Put("o", b"a", b""))
-
-    assert [(key, b"v" + key) for key in keys] == await storage.scan("n")
-    assert [b"a", b"a\0", b"ab"] == [key for key, _ in await storage.scan("n", prefix=b"a")]
-    assert keys[6:] == [key for key, _ in await storage.scan("n", prefix=b"\xff")]
-    assert keys[2:4] == [key for key, _ in await storage.scan("n", after=b"\0", limit=2)]
-
-
-@contract
 async def test_entries_come_in_parts_when_they_are_large(make: Make) -> None:
     """At least one, and no more than fit."""
     storage = await opened(make)
@@ -254,8 +238,6 @@ async def test_a_damaged_record_is_named_and_not_returned(make: Make) -> None:
     assert "entry 3 of group 'g'" == caught.value.record
     with pytest.raises(CorruptStorageError, match="key b'k' of namespace 'n' is damaged"):
         await storage.get("n", b"k")
-    with pytest.raises(CorruptStorageError, match="key b'k' of namespace 'n' is damaged"):
-        await storage.scan("n")
     with pytest.raises(CorruptStorageError, match="chunk 0 of snapshot 2 of group 'g' is damaged"):
         await storage.chunk("g", 0)
     assert 3 == len(await storage.verify())

@@ -128,7 +128,7 @@ async def test_which_log_it_is_comes_back(tmp_path: Path) -> None:
     await storage.open()
     logs = StoredLogs(storage)
 
-    assert [MAIN, OTHER] == await logs.groups()
+    assert [MAIN, OTHER] == logs._storage.groups()
     expected = StoredLog(uuid=UUID, log_id="abc", persisted=founded)
     assert expected == await logs.load(MAIN)
     assert StoredLog(uuid=b"v", log_id="ghi", persisted=Persisted()) == await logs.load(OTHER)
@@ -136,7 +136,7 @@ async def test_which_log_it_is_comes_back(tmp_path: Path) -> None:
         await logs.create(MAIN, Persisted(), uuid=UUID, log_id="new")
     await logs.forget(MAIN)
     assert await logs.load(MAIN) is None
-    assert [OTHER] == await logs.groups()
+    assert [OTHER] == logs._storage.groups()
     with pytest.raises(ValueError, match="has no log"):
         await logs.write(MAIN, Persist(hard_state=HardState(9, "")))
     await storage.close()
@@ -223,9 +223,7 @@ class Run:
         """Return what is there after the crash."""
         storage = SimStorage(self.disk, IDENTITY)
         await storage.open()
-        found = {
-            group: await loaded(storage, group) for group in await StoredLogs(storage).groups()
-        }
+        found = {group: await loaded(storage, group) for group in map(GroupId, storage.groups())}
         await storage.close()
         return found
 
@@ -361,7 +359,6 @@ async def test_each_missing_record_is_noticed(position: bytes) -> None:
     with pytest.raises(CorruptStorageError, match="missing"):
         await logs.load(MAIN)
 
-    assert [MAIN] == await logs.groups()
     with pytest.raises(ValueError, match="has no log"):
         await logs.write(MAIN, Persist(hard_state=HardState(9, "")))
     await logs.forget(MAIN)
