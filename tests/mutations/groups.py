@@ -24,11 +24,8 @@ GROUP_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     Mutation(
         "groups: a command that is sent again is a new one",
-        "GroupCaller._command",
-        returns(
-            "CallGroup(self.name, session.group, Kind.COMMAND, data, session.number, "
-            "session.begin(), 0, remaining)"
-        ),
+        "GroupCaller._commit",
+        instead("numbers answered", "numbers = session.number, session.begin(), 0"),
         CONSISTENT_LOAD,
         first=3,
     ),

@@ -9,15 +9,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
-from functools import partial
 from random import Random
 from typing import Final
 
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.consistent.group import EVERY_SESSION
-from cache.cluster.consistent.session import Session, SessionKeeper
+from cache.cluster.consistent.session import GroupCall, Session, SessionKeeper
 from cache.cluster.raft.calls import Outcome
 from cache.cluster.raft.founding import NO_GROUP
 from cache.cluster.raft.group_replica import GroupReplica
@@ -66,18 +64,10 @@ MakeRequest = Callable[[bytes, float], CallGroup | QueryGroup]
 """Builds the request of one attempt from the group's uuid and the attempt's timeout in seconds."""
 
 
-@dataclass(slots=True)
-class _Call:
-    """The state of one call across its attempts."""
-
-    deadline: float
-    count: int = 0
-    maybe_applied: bool = False
-    """Whether the outcome of an earlier attempt is unknown."""
-
-
 class GroupCaller(SessionKeeper):
     """A `Group` that sends its calls to the Raft leader."""
+
+    _unavailable = NoQuorumError
 
     def __init__(
         self,
@@ -98,7 +88,7 @@ class GroupCaller(SessionKeeper):
             scope=scope,
         )
         self._group: GroupReplica = host.group(name)
-        self._group.on_given_up = self._living
+        self._group.on_given_up = self._lose_current
         self._host = host
         self._rpc = rpc
         self._config = config
@@ -121,32 +111,9 @@ class GroupCaller(SessionKeeper):
         else:
             await self._slots.acquire()  # A slot is free, so no timer is needed.
         try:
-            while True:
-                session = await self._open(call)
-                sequence, sent_at = session.begin(), self._clock.monotonic()
-                make_request = partial(self._command, session, sequence, data)
-                try:
-                    answer = await self._call(make_request, call, session)
-                finally:
-                    session.end(sequence)
-                if answer.outcome != Outcome.SESSION_UNKNOWN:
-                    break
-                self._lose(session)
-                if call.maybe_applied:
-                    raise IndeterminateError(
-                        f"group {self.name}: the session ended before the command was answered"
-                    )
-                if session.is_needed:
-                    raise self._session_lost(session)
-                # The command was not applied and nothing depended on the session: retry in a new one.
+            return await self._command(data, call)
         finally:
             self._slots.release()
-        if answer.outcome != Outcome.DONE:
-            raise IndeterminateError(f"group {self.name}: the command's response was discarded")
-        if session.group != self._group.witness.known:
-            raise IndeterminateError(f"group {self.name}: it was given up, with all its data")
-        session.confirm(sent_at)
-        return answer.data
 
     async def query(
         self,
@@ -183,7 +150,8 @@ class GroupCaller(SessionKeeper):
 
     async def session(self) -> int:
         """See `Group`."""
-        return self._keep(await self._open(self._begin(None)))
+        call = self._begin(None)
+        return self._keep(self._living() or await self._open(call))
 
     async def close(self, timeout: float) -> None:
         """Try to close the session within `timeout` seconds, then stop."""
@@ -192,119 +160,59 @@ class GroupCaller(SessionKeeper):
             if session is not None:
                 self._lose(session)
                 if session.is_kept and timeout > 0:
-                    await self._close_session(session, timeout)
-        finally:
-            self.stop()
-
-    async def _close_session(self, session: Session, timeout: float) -> None:
-        def make_request(uuid: bytes, remaining: float) -> CallGroup:
-            return self._entry(session.group, Kind.CLOSE_SESSION, b"", session.number, remaining)
-
-        try:
-            await self._call(make_request, _Call(self._clock.monotonic() + timeout))
+                    call = GroupCall(self._clock.monotonic() + timeout)
+                    await self._commit(Kind.CLOSE_SESSION, b"", call, session)
         except CacheError as error:
             logger.info("session.not_closed group=%s error=%s", self.name, error)
+        finally:
+            self.stop()
 
     def stop(self) -> None:
         """Prevent further attempts and report the session as lost."""
         self._closed = True
-        if self._session is not None:
-            self._lose(self._session)
+        self._lose_current()
 
-    def _begin(self, deadline: float | None) -> _Call:
+    def _begin(self, deadline: float | None) -> GroupCall:
         if self._rpc.guard is not None:
             self._rpc.guard.check()
         if self._closed:
             raise ClosedError(f"group {self.name}: this node is closed")
         now = self._clock.monotonic()
-        return _Call(now + self._config.operation_timeout if deadline is None else deadline)
-
-    def _command(
-        self, session: Session, sequence: int, data: bytes, uuid: bytes, remaining: float
-    ) -> CallGroup:
-        return CallGroup(
-            self.name,
-            session.group,
-            Kind.COMMAND,
-            data,
-            session.number,
-            sequence,
-            session.answered,
-            remaining,
-        )
-
-    def _entry(
-        self, uuid: bytes, kind: Kind, data: bytes, session: int, remaining: float
-    ) -> CallGroup:
-        return CallGroup(self.name, uuid, kind, data, session, 0, 0, remaining)
+        return GroupCall(now + self._config.operation_timeout if deadline is None else deadline)
 
     # -- the session -----------------------------------------------------------------------------
 
-    async def _open(self, call: _Call) -> Session:
-        """Return the session; open a new one unless the current one is certainly alive."""
-        session = self._living()
-        if session is not None:
-            return session
-        await self._acquire(self._opening.acquire(), call)
-        try:
-            session = self._living()
+    async def _commit(
+        self, kind: Kind, data: bytes, call: GroupCall, session: Session | None, sequence: int = 0
+    ) -> GroupAnswer:
+        def make_request(uuid: bytes, remaining: float) -> CallGroup:
             if session is None:
-                session = self._session = await self._open_another(call)
-            return session
-        finally:
-            self._opening.release()
+                return CallGroup(self.name, uuid, kind, data, 0, 0, 0, remaining)
+            numbers = session.number, sequence, session.answered
+            return CallGroup(self.name, session.group, kind, data, *numbers, remaining)
 
-    async def _open_another(self, call: _Call) -> Session:
-        lifetime = str(self._ttl).encode()
-        opening = _Call(call.deadline)  # A duplicate session is harmless, because it expires.
-        while True:
-            sent_at = self._clock.monotonic()
-            asked: list[bytes] = []
+        # Only closing continues after the session was reported as lost.
+        answer = await self._call(
+            make_request, call, None if kind is Kind.CLOSE_SESSION else session
+        )
+        if answer.outcome == Outcome.DONE and call.group != self._group.witness.known:
+            raise IndeterminateError(f"group {self.name}: it was given up, with all its data")
+        return answer
 
-            def make_request(
-                uuid: bytes, remaining: float, asked: list[bytes] = asked
-            ) -> CallGroup:
-                asked.append(uuid)
-                return self._entry(uuid, Kind.OPEN_SESSION, lifetime, 0, remaining)
-
-            try:
-                answer = await self._call(make_request, opening)
-            except IndeterminateError as error:
-                raise NoQuorumError(str(error)) from error
-            if answer.outcome == Outcome.TOO_MANY_SESSIONS:
-                raise OverloadedError(f"group {self.name}: no further session can be opened")
-            number = int(answer.data) if answer.data.isdigit() else 0
-            session = Session(number, sent_at, group=asked[-1])
-            if number and self._clock.monotonic() < self._ends_at(session):
-                self._note_group(session.group)
-                return session
-
-    def _note_group(self, uuid: bytes) -> None:
-        """Notify the hooks that session numbers restart, if the previous group was given up."""
-        if self._last_group not in (NO_GROUP, uuid):
+    async def _open_another(self, call: GroupCall) -> Session:
+        session = await super()._open_another(call)
+        if self._last_group not in (NO_GROUP, session.group):  # Session numbers restart.
             for hook in list(self._lost_hooks):
                 hook(EVERY_SESSION)
-        self._last_group = uuid
-
-    def _living(self) -> Session | None:
-        session = self._session
-        if session is not None and session.group != self._group.witness.known:
-            self._lose(session)  # An operator gave up its group.
-        return super()._living()
-
-    async def _send_keep_alive(self, session: Session) -> bool:
-        def make_request(uuid: bytes, remaining: float) -> CallGroup:
-            return self._entry(session.group, Kind.KEEP_SESSION, b"", session.number, remaining)
-
-        answer = await self._call(make_request, _Call(self._ends_at(session)), session)
-        return answer.outcome == Outcome.DONE
+        self._last_group = session.group
+        return session
 
     # -- one call --------------------------------------------------------------------------------
 
     async def _call(
         self,
         make_request: MakeRequest,
-        call: _Call,
+        call: GroupCall,
         session: Session | None = None,
         *,
         hold: float = 0.0,
@@ -326,7 +234,7 @@ class GroupCaller(SessionKeeper):
                 await self._find(self._next_timeout(call))
             leader, uuid, timeout = group.leader, group.witness.known, self._next_timeout(call)
             if leader is not None and uuid != NO_GROUP and timeout > 0:
-                request = make_request(uuid, timeout)
+                request, call.group = make_request(uuid, timeout), uuid
                 try:
                     reply = await self._send(leader, request, timeout + hold)
                 except (IndeterminateError, ClosedError) as error:
@@ -355,7 +263,7 @@ class GroupCaller(SessionKeeper):
                 raise self._closed_error(call)
             await self._pause(call)
 
-    def _next_timeout(self, call: _Call) -> float:
+    def _next_timeout(self, call: GroupCall) -> float:
         """Return the timeout of the next request, in seconds."""
         return min(call.deadline - self._clock.monotonic(), self._attempt_timeout)
 
@@ -407,14 +315,14 @@ class GroupCaller(SessionKeeper):
                 if not future.cancel():
                     future.exception()
 
-    async def _pause(self, call: _Call) -> None:
+    async def _pause(self, call: GroupCall) -> None:
         """Back off before the next attempt; return early when a leader of a later term becomes known."""
         longest = min(PAUSE * 2 ** min(call.count, 10), PAUSE_MAX)
         call.count += 1
         left = max(0.0, call.deadline - self._clock.monotonic())
         await self._group.await_leader(min(left, longest * self._rng.uniform(0.5, 1.0)))
 
-    async def _acquire(self, acquiring: Awaitable[bool], call: _Call) -> None:
+    async def _acquire(self, acquiring: Awaitable[bool], call: GroupCall) -> None:
         try:
             async with asyncio.timeout(max(0.0, call.deadline - self._clock.monotonic())):
                 await acquiring
@@ -423,10 +331,10 @@ class GroupCaller(SessionKeeper):
 
     # -- errors ----------------------------------------------------------------------------------
 
-    def _timeout_error(self, call: _Call) -> CacheError:
+    def _timeout_error(self, call: GroupCall) -> CacheError:
         text = f"group {self.name} did not answer in time: {why_not(self._host, self.name)}"
         return OperationTimeoutError(text) if call.maybe_applied else NoQuorumError(text)
 
-    def _closed_error(self, call: _Call) -> CacheError:
+    def _closed_error(self, call: GroupCall) -> CacheError:
         text = f"group {self.name}: this node was closed"
         return IndeterminateError(text) if call.maybe_applied else ClosedError(text)

@@ -10,19 +10,39 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final
+from typing import ClassVar, Final
 
 from cache.clock import Clock
+from cache.cluster.raft.calls import Outcome
+from cache.cluster.raft.messages import GroupAnswer, Kind
 from cache.cluster.scope import Scope
-from cache.errors import CacheError, SessionLostError
+from cache.errors import (
+    CacheError,
+    IndeterminateError,
+    OverloadedError,
+    RejectedError,
+    SessionLostError,
+)
 
 logger = logging.getLogger(__name__)
 
 KEEP_ALIVES: Final = 3
 """Number of keep-alives per time to live of a session."""
+
+
+@dataclass(slots=True)
+class GroupCall:
+    """The state of one call across its attempts."""
+
+    deadline: float
+    count: int = 0
+    maybe_applied: bool = False
+    """Whether the outcome of an earlier attempt is unknown."""
+    group: bytes = b""
+    """The uuid of the Raft group that got the last attempt."""
 
 
 @dataclass(slots=True)
@@ -72,13 +92,16 @@ class Session:
 
 
 class SessionKeeper(ABC):
-    """Base of both kinds of `Group`: keeps this node's session alive and reports its loss.
+    """Base of both kinds of `Group`: opens this node's session, runs commands in it and reports its loss.
 
     Args:
         name: the group's name.
         ttl: seconds for which a session lives without a command or keep-alive.
         retry_interval: seconds until a failed keep-alive is retried.
     """
+
+    _unavailable: ClassVar[type[RejectedError]]
+    """The error for a session that could not be opened."""
 
     def __init__(
         self, name: str, *, ttl: float, retry_interval: float, clock: Clock, scope: Scope
@@ -104,8 +127,57 @@ class SessionKeeper(ABC):
         return lambda: self._lost_hooks.pop(hook, None)
 
     @abstractmethod
-    async def _send_keep_alive(self, session: Session) -> bool:
-        """Send one keep-alive; return whether the group still has the session."""
+    async def _commit(
+        self, kind: Kind, data: bytes, call: GroupCall, session: Session | None, sequence: int = 0
+    ) -> GroupAnswer:
+        """Append one entry to the group's log; return the outcome of applying it."""
+
+    async def _acquire(self, acquiring: Awaitable[bool], call: GroupCall) -> None:
+        """Wait for a lock. A group whose calls have deadlines limits the wait."""
+        await acquiring
+
+    async def _command(self, data: bytes, call: GroupCall) -> bytes:
+        while True:
+            session = self._living() or await self._open(call)
+            sequence, sent_at = session.begin(), self._clock.monotonic()
+            try:
+                answer = await self._commit(Kind.COMMAND, data, call, session, sequence)
+            finally:
+                session.end(sequence)
+            if answer.outcome == Outcome.DONE:
+                session.confirm(sent_at)
+                return answer.data
+            if answer.outcome != Outcome.SESSION_UNKNOWN:
+                raise IndeterminateError(f"group {self.name}: the command's response was discarded")
+            self._lose(session)
+            if call.maybe_applied:
+                raise IndeterminateError(
+                    f"group {self.name}: the session ended before the command was answered"
+                )
+            if session.is_needed:
+                raise self._session_lost(session)
+            # The command was not applied and nothing depended on the session: retry in a new one.
+
+    async def _open(self, call: GroupCall) -> Session:
+        """Open a session, unless a concurrent call does."""
+        await self._acquire(self._opening.acquire(), call)
+        try:
+            self._session = self._living() or await self._open_another(GroupCall(call.deadline))
+            return self._session
+        finally:
+            self._opening.release()
+
+    async def _open_another(self, call: GroupCall) -> Session:
+        while True:
+            sent_at = self._clock.monotonic()
+            try:
+                answer = await self._commit(Kind.OPEN_SESSION, str(self._ttl).encode(), call, None)
+            except IndeterminateError as error:  # An unused session is harmless: it expires.
+                raise self._unavailable(str(error)) from error
+            if answer.outcome == Outcome.TOO_MANY_SESSIONS:
+                raise OverloadedError(f"group {self.name}: no further session can be opened")
+            if answer.data.isdigit() and self._clock.monotonic() < sent_at + self._ttl:
+                return Session(int(answer.data), sent_at, group=call.group)
 
     def _keep(self, session: Session) -> int:
         """Keep `session` alive while it is needed; return its number."""
@@ -134,6 +206,10 @@ class SessionKeeper(ABC):
         for hook in list(self._lost_hooks):
             hook(session.number)
 
+    def _lose_current(self) -> None:
+        if self._session is not None:
+            self._lose(self._session)
+
     def _session_lost(self, session: Session) -> SessionLostError:
         return SessionLostError(
             f"group {self.name}: session {session.number} is over: no keep-alive was confirmed for "
@@ -153,12 +229,14 @@ class SessionKeeper(ABC):
 
     async def _renew(self, session: Session, now: float) -> None:
         try:
-            is_alive = await self._send_keep_alive(session)
+            answer = await self._commit(
+                Kind.KEEP_SESSION, b"", GroupCall(self._ends_at(session)), session
+            )
         except CacheError as error:
             logger.debug("session.no_sign group=%s error=%s", self.name, error)
             await asyncio.sleep(self._retry_interval)
             return
-        if is_alive:
+        if answer.outcome == Outcome.DONE:
             session.confirm(now)
         else:
             self._lose(session)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -21,19 +22,17 @@ from xxhash import xxh3_64_intdigest
 from cache.clock import Clock
 from cache.cluster.consistent.folder_changes import FolderChanges
 from cache.cluster.consistent.lives import SUFFIX, Lives
-from cache.cluster.consistent.session import Session, SessionKeeper
+from cache.cluster.consistent.session import GroupCall, Session, SessionKeeper
 from cache.cluster.consistent.shared_replica import CARE_INTERVAL, SharedReplica
 from cache.cluster.consistent.shared_state import Operation
 from cache.cluster.loop_guard import LoopGuard
-from cache.cluster.raft.messages import Kind
-from cache.cluster.raft.sessions import Effect
+from cache.cluster.raft.calls import OUTCOMES
+from cache.cluster.raft.messages import GroupAnswer, Kind
 from cache.cluster.raft.status import GroupInfo
 from cache.cluster.scope import Scope
 from cache.errors import (
     CacheError,
     ClosedError,
-    IndeterminateError,
-    OverloadedError,
     UnavailableError,
 )
 from cache.forks import watch
@@ -63,6 +62,8 @@ class SharedGroup(SessionKeeper):
         scope: owns the tasks.
         guard: checks the event loop of each call; None allows any.
     """
+
+    _unavailable = UnavailableError
 
     def __init__(
         self,
@@ -97,23 +98,9 @@ class SharedGroup(SessionKeeper):
     async def command(self, data: bytes, *, deadline: float | None = None) -> bytes:
         """See `Group`. `deadline` is ignored, because no other process has to respond."""
         self._check()
-        while True:
-            session = self._living() or await self._open_session()
-            sequence, sent_at = session.begin(), self._clock.monotonic()
-            operation = Operation(Kind.COMMAND, data, session.number, sequence, session.answered)
-            try:
-                done = await self._replica.enter(operation)
-            finally:
-                session.end(sequence)
-            if done.effect in (Effect.APPLIED, Effect.REPEATED):
-                session.confirm(sent_at)
-                self._replica.flush_soon()
-                return done.answer
-            if done.effect is Effect.FORGOTTEN:
-                raise IndeterminateError(f"group {self.name}: the command's response was discarded")
-            self._lose(session)
-            if session.is_needed:
-                raise self._session_lost(session)
+        answer = await self._command(data, GroupCall(math.inf))
+        self._replica.flush_soon()
+        return answer
 
     async def query(
         self,
@@ -140,7 +127,7 @@ class SharedGroup(SessionKeeper):
     async def session(self) -> int:
         """See `Group`."""
         self._check()
-        session = self._living() or await self._open_session()
+        session = self._living() or await self._open(GroupCall(math.inf))
         if not session.is_kept:
             with suppress(OSError):  # Without its file the session still expires.
                 self._lives.begin(session.number)
@@ -167,8 +154,7 @@ class SharedGroup(SessionKeeper):
         if self._closed:
             return
         self._closed = True
-        if self._session is not None:
-            self._lose(self._session)
+        self._lose_current()
         self._replica.close()
         self._wake(list(self._held))
 
@@ -316,25 +302,14 @@ class SharedGroup(SessionKeeper):
         if self._replica.now() >= self._replica.state.due_at:
             await self._replica.enter(Operation(Kind.NOOP))
 
-    async def _open_session(self) -> Session:
-        async with self._opening:
-            while (session := self._living()) is None:
-                sent_at = self._clock.monotonic()
-                opening = Operation(Kind.OPEN_SESSION, str(self._ttl).encode())
-                try:
-                    done = await self._replica.enter(opening)
-                except IndeterminateError as error:  # An unused session is harmless: it expires.
-                    raise UnavailableError(str(error)) from error
-                if done.effect is Effect.TOO_MANY_SESSIONS:
-                    raise OverloadedError(f"group {self.name}: no further session can be opened")
-                self._session = Session(int(done.answer), sent_at)
-            return session
+    async def _commit(
+        self, kind: Kind, data: bytes, call: GroupCall, session: Session | None, sequence: int = 0
+    ) -> GroupAnswer:
+        numbers = (0, 0, 0) if session is None else (session.number, sequence, session.answered)
+        done = await self._replica.enter(Operation(kind, data, *numbers))
+        return GroupAnswer(OUTCOMES[done.effect], done.answer)
 
     def _lose(self, session: Session) -> None:
         if self._session is session:
             self._lives.end()  # Other processes close the session if it is still open.
         super()._lose(session)
-
-    async def _send_keep_alive(self, session: Session) -> bool:
-        done = await self._replica.enter(Operation(Kind.KEEP_SESSION, session=session.number))
-        return done.effect is Effect.APPLIED
