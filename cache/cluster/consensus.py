@@ -2,82 +2,41 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import Any
 
-from cache.cluster.config import ClusterConfig
 from cache.cluster.consistent.caller import GroupCaller
 from cache.cluster.consistent.group import Group
 from cache.cluster.consistent.shared_group import SharedGroup
-from cache.cluster.discovery.siblings import host_label
-from cache.cluster.environment import Environment
 from cache.cluster.membership.service import MembershipService
-from cache.cluster.raft.calls import QueryMachine
 from cache.cluster.raft.giving_up import GivingUp
 from cache.cluster.raft.host import RaftHost, group_of
 from cache.cluster.raft.reports import digests, info, members
 from cache.cluster.raft.status import GroupInfo
-from cache.cluster.scope import Scope
-from cache.cluster.transport.rpc import RpcEndpoint
-from cache.metrics import Metrics
-
-if TYPE_CHECKING:
-    from cache.cluster.raft.stored import StoredLogs
-    from cache.storage.base import Storage
 
 
 class ConsensusService:
     """Hosts and calls the groups of one node.
 
-    Raft replicates the groups, unless all members are processes of this host. Those share a log in
-    `log_folder`.
+    Raft replicates the groups, unless all members are processes of this host. Those share a log, and their
+    `callers` are `SharedGroup`s.
     """
 
     def __init__(
         self,
         *,
-        config: ClusterConfig,
-        environment: Environment,
-        storage: Storage | None,
+        host: RaftHost,
+        giving_up: GivingUp,
+        callers: Mapping[str, GroupCaller | SharedGroup],
         membership: MembershipService,
-        rpc: RpcEndpoint,
-        metrics: Metrics,
-        scope: Scope,
-        make_machine: Callable[[], QueryMachine],
-        log_folder: Path | None = None,
     ) -> None:
-        clock, rng = environment.clock, environment.seed("raft")
-        self.host = RaftHost(
-            config=config.consistent,
-            membership=membership,
-            rpc=rpc,
-            clock=clock,
-            rng=rng,
-            metrics=metrics,
-            scope=scope,
-            make_machine=make_machine,
-            logs=None if storage is None else _stored_logs(storage),
-        )
-        self._giving_up = GivingUp(self.host, rpc)
+        self.host = host
+        self._giving_up = giving_up
+        self._callers = callers
         self._membership = membership
-        self._own_host = config.host
-        self._shared: dict[str, SharedGroup] = {}
-        if log_folder is not None:
+        self._shared = {name: one for name, one in callers.items() if isinstance(one, SharedGroup)}
+        if self._shared:
             membership.subscribe(self._look_for_other_hosts)
-            ttl, boot = config.consistent.session_ttl, host_label()
-            self._shared = {
-                name: SharedGroup(
-                    name, log_folder, ttl=ttl, boot=boot, clock=clock, scope=scope, guard=rpc.guard
-                )
-                for name in self.host.groups
-            }
-        self._callers: Mapping[str, GroupCaller | SharedGroup] = self._shared or {
-            name: GroupCaller(
-                name, host=self.host, rpc=rpc, config=config, clock=clock, rng=rng, scope=scope
-            )
-            for name in self.host.groups
-        }
 
     async def open(self) -> None:
         """Load the stored logs and start handling requests.
@@ -106,8 +65,8 @@ class ConsensusService:
 
     def _look_for_other_hosts(self) -> None:
         """Reject calls while another host has members, because those cannot see the log or its locks."""
-        members = self._membership.members()
-        others = (one.name for one in members if one.holds_data and one.host != self._own_host)
+        members, own = self._membership.members(), self._membership.local().host
+        others = (one.name for one in members if one.holds_data and one.host != own)
         remote = next(others, None)
         for group in self._shared.values():
             group.reject_calls(
@@ -153,9 +112,3 @@ class ConsensusService:
         """Return `[replica, voters, outgoing]` of each local replica, by group."""
         # Any: a name, and two lists of names
         return members(self.host)
-
-
-def _stored_logs(storage: Storage) -> StoredLogs:
-    from cache.cluster.raft.stored import StoredLogs  # noqa: PLC0415  a node in memory needs none of it
-
-    return StoredLogs(storage)

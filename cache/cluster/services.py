@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from cache.clock import Clock
@@ -12,8 +12,10 @@ from cache.cluster.client.gateway import Gateway
 from cache.cluster.cluster_events import ClusterEventSource
 from cache.cluster.config import ClusterConfig
 from cache.cluster.consensus import ConsensusService
+from cache.cluster.consistent.caller import GroupCaller
 from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.consistent.machine import ConsistentMachine
+from cache.cluster.consistent.shared_group import SharedGroup
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.discovery.siblings import host_label
 from cache.cluster.dumps.service import Dumps, dump_folder
@@ -37,6 +39,8 @@ from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.processors import Processors
 from cache.cluster.partitions.service import PartitionService
 from cache.cluster.queries.owner import QueryService
+from cache.cluster.raft.giving_up import GivingUp
+from cache.cluster.raft.host import RaftHost
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.handover import Handover
 from cache.cluster.replication.holder import Holder
@@ -131,17 +135,7 @@ def build_services(context: NodeContext) -> Services:
     timekeeping = _timekeeping(context, agreed, membership, partitions)
     replicating = _replicating(context, partitions, agreed)
     replication, repair = replicating.service, replicating.repair
-    consensus = ConsensusService(
-        config=config,
-        environment=replace(context.environment, clock=agreed),  # For fencing tokens.
-        storage=context.storage,
-        membership=membership,
-        rpc=rpc,
-        metrics=metrics,
-        scope=scope,
-        make_machine=ConsistentMachine,
-        log_folder=None if config.peers else context.finder.log_folder,
-    )
+    consensus = _consensus(context, membership, agreed)
     inspection = Inspection(
         config=config,
         membership=membership,
@@ -315,6 +309,47 @@ def _serve_clients(
         map_of=context.map_of,
         inspect=context.inspect,
         drain=context.drain,
+    )
+
+
+def _consensus(
+    context: NodeContext, membership: MembershipService, clock: AgreedClock
+) -> ConsensusService:
+    """Construct the groups. They use the agreed time, because fencing tokens start from it."""
+    config, rpc, scope = context.config, context.rpc, context.scope
+    rng, logs = context.environment.seed("raft"), None
+    if context.storage is not None:
+        from cache.cluster.raft.stored import StoredLogs  # noqa: PLC0415  a node in memory needs none of it
+
+        logs = StoredLogs(context.storage)
+    host = RaftHost(
+        config=config.consistent,
+        membership=membership,
+        rpc=rpc,
+        clock=clock,
+        rng=rng,
+        metrics=context.metrics,
+        scope=scope,
+        make_machine=ConsistentMachine,
+        logs=logs,
+    )
+    folder = None if config.peers else context.finder.log_folder
+
+    def caller(name: str) -> GroupCaller | SharedGroup:
+        if folder is None:
+            return GroupCaller(
+                name, host=host, rpc=rpc, config=config, clock=clock, rng=rng, scope=scope
+            )
+        ttl, boot = config.consistent.session_ttl, host_label()
+        return SharedGroup(
+            name, folder, ttl=ttl, boot=boot, clock=clock, scope=scope, guard=rpc.guard
+        )
+
+    return ConsensusService(
+        host=host,
+        giving_up=GivingUp(host, rpc),
+        callers={name: caller(name) for name in host.groups},
+        membership=membership,
     )
 
 
