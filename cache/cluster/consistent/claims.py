@@ -156,8 +156,11 @@ class Claims:
                 raise
 
     def _of_this_task(self) -> Hold | None:
-        task = asyncio.current_task()
-        return next((hold for hold in self._holds.values() if hold.task is task), None)
+        try:
+            task = asyncio.current_task()
+        except RuntimeError:  # A thread may read `lost`.
+            return None
+        return next((hold for hold in reversed(self._holds.values()) if hold.task is task), None)
 
     def _reenter(self, hold: Hold) -> LockToken:
         if not self._reentrant:
@@ -252,7 +255,7 @@ class Claims:
 
     @property
     def lost(self) -> asyncio.Event:
-        """The `lost` event of the latest hold; already set if there is no hold."""
+        """The `lost` event of this task's hold, or else of the latest one; already set without a hold."""
         if self._holds:
             return self._find(None).token.lost
         nothing = asyncio.Event()
@@ -330,6 +333,9 @@ class Claims:
         return None
 
     def _held_by(self, token: LockToken | None) -> Hold | None:
+        # If this task has lost its hold, the latest one may belong to another task.
+        if token is None and (own := self._of_this_task()) is not None:
+            return own
         holds = reversed(self._holds.values())
         return next((hold for hold in holds if token is None or hold.token is token), None)
 

@@ -76,7 +76,7 @@ class ConsistentLock:
 
     @property
     def lost(self) -> asyncio.Event:
-        """An event that is set when this handle's latest hold is lost; already set if it holds nothing."""
+        """The `token.lost` of the hold that `release()` would release; already set if there is none."""
         return self._claims.lost
 
     async def acquire(self, *, wait: Wait | None = None) -> LockToken:
@@ -104,7 +104,9 @@ class ConsistentLock:
         return self._claims.held(wait=self._wait if wait is None else wait)
 
     async def release(self, token: LockToken | None = None) -> None:
-        """Release this handle's latest hold, or that of `token`. Call it once for each `acquire`.
+        """Release the hold of `token`. Call it once for each `acquire`.
+
+        The default is the calling task's hold, or else this handle's latest one.
 
         Raises:
             SessionLostError: this node's session was lost, so another node may have held the lock.

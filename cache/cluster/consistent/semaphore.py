@@ -68,7 +68,7 @@ class ConsistentSemaphore:
         return self._claims.held(wait=wait, permits=permits)
 
     async def release(self, token: LockToken | None = None) -> None:
-        """Release the permits that this handle acquired last, or those of `token`.
+        """Release the permits of `token`; by default the latest of this task, or else of this handle.
 
         Raises:
             SessionLostError: this node's session was lost.

@@ -577,3 +577,20 @@ def test_a_block_that_lost_the_lock_does_not_release_the_hold_of_another_task() 
             assert await lock.locked()
 
     play(scene)
+
+
+def test_a_task_whose_lease_expired_does_not_use_the_hold_of_another_task() -> None:
+    """Both share a handle. A release would let a third caller in while the second one holds the lock."""
+
+    async def scene(replicas: Ground) -> None:
+        lock = consistent(replicas, replicas.client()).lock("x", lease=2.0)
+        await lock.acquire()
+        await asyncio.ensure_future(lock.acquire())
+
+        assert lock.lost.is_set()
+        for use in (lock.renew, lock.release):
+            with pytest.raises(LockLostError, match="lease expired"):
+                await use()
+        assert await lock.locked()
+
+    play(scene)
