@@ -331,6 +331,7 @@ class Node:
             )
         )
         self._rpc.on_refused = services.membership.report_refused
+        self._rpc.detours.members = services.membership.other_addresses
         self._rpc.on_lost = services.membership.report_lost
         services.membership.subscribe(self._on_members)
         services.partitions.subscribe(lambda old, new: self._fail_calls_to_dead())

@@ -228,7 +228,7 @@ class LinkTarget(StreamTarget):
         handshake = Handshake(Side.INITIATOR, seeds.a_hello(seeds.LOCAL_ID), self._key)
         ended: list[Link] = []
         address = Address(seeds.ADDRESSES[0])
-        link = Link(self._context, handshake, address, ended.append, lambda refused: None)
+        link = Link(self._context, handshake, address, ended.append)
         stream = Stream(link)
         link.connection_made(stream)
         link.flush()

@@ -18,6 +18,12 @@ def node_of(cluster: TestCluster, index: int) -> Node:
     return node
 
 
+def forbid_tunnels(cluster: TestCluster) -> None:
+    """Keep the running members from routing around a cut or slow link, for a test that relies on it."""
+    for member in cluster.members:
+        node_of(cluster, member.index)._rpc.detours.members = tuple
+
+
 async def run_on(cluster: TestCluster, index: int, call: Callable[[], Any]) -> Any:
     """Run something on a member's own event loop and return what it gives, awaited."""
     world: Any = cluster._world  # Any: the simulated world

@@ -9,10 +9,13 @@ from tests.mutations.faults import (
     always,
     assign,
     condition,
+    skip,
 )
 
 SILENT_OWNER: Final = "tests/integration/cluster/test_silent_owner.py"
 LOAD_TESTS: Final = "tests/integration/structures/test_loads.py"
+TUNNELS: Final = "tests/unit/cluster/transport/test_tunnel.py"
+DETOURS: Final = "tests/integration/cluster/test_detours.py"
 
 CALL_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
@@ -38,5 +41,23 @@ CALL_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "LoadService._on_end",
         assign("is_overtaken", "True"),
         f"{LOAD_TESTS}::test_a_value_loaded_anew_while_its_owner_changes_replaces_the_old_one[simulated]",
+    ),
+    Mutation(
+        "detours: a backup is removed for a change of route",
+        "Sender._missed",
+        condition("ReroutedError", "True"),
+        f"{DETOURS}::test_a_broken_link_costs_no_backup",
+    ),
+    Mutation(
+        "detours: a replaced connection is still served",
+        "RpcEndpoint._end_replaced",
+        skip("end"),
+        f"{DETOURS}::test_a_relayed_write_that_was_repeated_elsewhere_takes_no_effect_later",
+    ),
+    Mutation(
+        "detours: a tunnel leads to any address",
+        "RpcEndpoint._relay",
+        condition("members", "False"),
+        f"{TUNNELS}::test_a_tunnel_leads_only_to_a_member",
     ),
 )

@@ -37,16 +37,6 @@ class Call(WireMessage, frozen=True, tag=80):
     """MessagePack map of keyword arguments."""
 
 
-class ForwardRequest(WireMessage, frozen=True, tag=123):
-    """Forward a map request to a member that the caller cannot reach, and return that member's reply."""
-
-    to: str
-    """Id of the member."""
-    timeout: Seconds
-    """Seconds to wait for the member's reply."""
-    request: bytes
-
-
 class Called(WireMessage, frozen=True, tag=81):
     """MessagePack of the result."""
 

@@ -86,6 +86,7 @@ class ClientSite:
     ) -> None:
         self.member = MemberId("")
         self.rpc = rpc
+        rpc.detours.members = lambda: list(self.table.addresses.values())
         self.scope = scope
         self.table = empty_table(0)
         self.serving: list[PartitionReplica | None] = []

@@ -56,7 +56,6 @@ from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
-from cache.cluster.routing.forwarding import serve_forwarding
 from cache.cluster.stores.behind import WriteBehind
 from cache.cluster.stores.loading import Loading
 from cache.cluster.stores.stores import Stores
@@ -137,13 +136,6 @@ class MapOwner:
         self._handlers = read_committed(replication, self._uncommitted)
         for message_type, handler in self._handlers.items():
             replication.rpc.register(message_type, handler)
-        serve_forwarding(
-            replication.rpc,
-            replication.address_of,
-            self._handlers,
-            replication.check_current,
-            replication.config.limits.in_flight_max,
-        )
 
     def start(self) -> None:
         """Start the background tasks that write to stores."""

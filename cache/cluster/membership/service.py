@@ -164,6 +164,10 @@ class MembershipService:
         """Return the addresses of all known members, including dead ones."""
         return dict.fromkeys(member.address for member in self._swim.view.members.all())
 
+    def other_addresses(self) -> list[Address]:
+        """Return the addresses of the other live members."""
+        return [member.address for member in self._swim.view.members.others()]
+
     def subscribe(self, callback: Callable[[], None]) -> None:
         """Call `callback` after each change of the live members or their leaving flags."""
         self._subscribers.append(callback)

@@ -13,7 +13,6 @@ Every member has a `Coordinator`, but only the member chosen by `elect` publishe
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
@@ -59,12 +58,6 @@ class Coordinator:
         self._struck: dict[tuple[int, MemberId], None] = {}
         self._released: dict[int, MemberId] = {}
         self._renewed: dict[int, None] = {}
-        self._stuck_owners: dict[int, MemberId] = {}
-        """Per partition: an owner that cannot reach its successor. If it leaves, a backup takes over."""
-        self._stand_ins: dict[int, MemberId] = {}
-        """Per partition: a temporary backup, while the owner cannot reach the planned one."""
-        self._unreachable: dict[int, Counter[MemberId]] = {}
-        """Per partition that needs a temporary backup: how often its owner failed to reach each member."""
         self._merged: list[TableVersion] = []
         self._reported: dict[int, None] = {}
         """Partitions with a report since the last table was computed."""
@@ -146,26 +139,6 @@ class Coordinator:
             self._struck[partition, replica] = None
             self._reported[partition] = None
             self._caught_up.pop((partition, replica), None)
-            row = self.table.rows[partition]
-            if replica not in row.joining:
-                continue
-            self._stuck_owners[partition] = row.replicas[0]
-            if self._stand_ins.get(partition, replica) == replica:
-                self._choose_stand_in(partition, replica)
-
-    def _choose_stand_in(self, partition: int, unreachable: MemberId) -> None:
-        """Choose a temporary backup: on a third host, else on an unreachable one, else beside the owner."""
-        row = self.table.rows[partition]
-        failures = self._unreachable.setdefault(partition, Counter())
-        failures[unreachable] += 1
-        used = [one.host for one in self._candidates if one.host and one.id in row.replicas]
-        cut = [one.host for one in self._candidates if one.host and failures[one.id]]
-        free = [one for one in self._candidates if one.id not in row.holders and one.weight]
-        if free:
-            chosen = min(
-                free, key=lambda one: (failures[one.id], one.host in used, one.host in cut)
-            )
-            self._stand_ins[partition] = chosen.id
 
     def advance(self, members: Sequence[Member]) -> Plan:
         """Compute the next plan from the live `members` and the reports so far."""
@@ -275,19 +248,12 @@ class Coordinator:
             replicas = partial[:1] or list(target)
         if self._merged:  # After a fork, backups may have diverged and must catch up again.
             del replicas[1:]
-        is_stuck = len(replicas) > 1 and self._stuck_owners.get(partition) == replicas[0]
-        if is_stuck and live[replicas[0]].leaving:
-            target = (*replicas[1:], replicas[0])
-        else:
-            self._stuck_owners.pop(partition, None)
         missing = tuple(member for member in target if member not in replicas)
-        missing += self._stand_in(partition, replicas, missing, live)
         if target and not missing:
             owner, serving = replicas[0], row.owner
             if owner in (target[0], self._released.get(partition)) or owner != serving:
                 spare = [member for member in replicas if member not in target]
                 replicas = [*target, *spare[: self._replica_count - len(target)]]
-                missing = tuple(one for one in self._targets[partition] if one not in replicas)
             else:
                 releasing = owner
         if not replicas:
@@ -296,24 +262,6 @@ class Coordinator:
         same = replicas[0] == row.owner and not self._merged and partition not in self._renewed
         epoch = row.epoch if same else epoch_of(TableVersion(version, self._me))
         return Row(epoch, tuple(replicas), missing, lost_at), releasing
-
-    def _stand_in(
-        self,
-        partition: int,
-        replicas: list[MemberId],
-        missing: tuple[MemberId, ...],
-        live: dict[MemberId, Member],
-    ) -> tuple[MemberId, ...]:
-        """Return the temporary backup that is to join; discard one that is no longer needed."""
-        member = self._stand_ins.get(partition)
-        is_short = (
-            bool(missing) and sum(not live[one].leaving for one in replicas) < self._replica_count
-        )
-        if is_short and member in live and member not in (*replicas, *missing):
-            return (member,)
-        self._stand_ins.pop(partition, None)
-        self._unreachable.pop(partition, None)
-        return ()
 
     def _complete_copies(
         self, partition: int, row: Row, live: dict[MemberId, Member]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cache.cluster.wire.messages import Seconds, WireMessage
+from cache.cluster.wire.messages import WireMessage
 
 
 class TableId(WireMessage, frozen=True):
@@ -103,12 +103,3 @@ class Fenced(WireMessage, frozen=True, tag=38):
 
     id: TableId
     partitions: list[int]
-
-
-class RelayRequest(WireMessage, frozen=True, tag=39):
-    """Carries a request about tables through a third member. The reply is that of member `to`."""
-
-    sender: str
-    to: str
-    timeout: Seconds
-    request: bytes

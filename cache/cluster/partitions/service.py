@@ -32,7 +32,6 @@ from cache.cluster.partitions.messages import (
     TableId,
     Unreachable,
 )
-from cache.cluster.partitions.relay import TableRelay
 from cache.cluster.partitions.table import Table, TableVersion
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
@@ -83,6 +82,7 @@ class PartitionService:
     ) -> None:
         self._config = config
         self._membership = membership
+        self._rpc = rpc
         self._scope = scope
         self._me = membership.local().id
         self._coordinator = Coordinator(
@@ -107,20 +107,14 @@ class PartitionService:
         self._tables_adopted = metrics.counter("partitions.tables_adopted")
         self._partitions_lost = metrics.counter("partitions.lost")
         self._forks_merged = metrics.counter("partitions.forks_merged")
-        self._relay = TableRelay(
-            rpc,
-            membership,
-            {
-                PushTable: self._on_push,
-                TableChanges: self._on_push,
-                FetchTable: self._on_fetch,
-                CaughtUp: self._on_caught_up,
-                Unreachable: self._on_unreachable,
-                ReleasePartitions: self._on_release,
-                CheckTable: self._on_check,
-                Fenced: self._on_fenced,
-            },
-        )
+        rpc.register(PushTable, self._on_push)
+        rpc.register(TableChanges, self._on_push)
+        rpc.register(FetchTable, self._on_fetch)
+        rpc.register(CaughtUp, self._on_caught_up)
+        rpc.register(Unreachable, self._on_unreachable)
+        rpc.register(ReleasePartitions, self._on_release)
+        rpc.register(CheckTable, self._on_check)
+        rpc.register(Fenced, self._on_fenced)
 
     @property
     def table(self) -> Table:
@@ -192,7 +186,7 @@ class PartitionService:
             handler(message, Peer(self._me, None))
         elif member is not None:
             try:
-                await self._relay.call(member, message, CALL_TIMEOUT)
+                await self._rpc.call(member.address, message, timeout=CALL_TIMEOUT)
             except CacheError as error:
                 logger.debug("partitions.report_failed coordinator=%s error=%s", member.id, error)
 
@@ -341,7 +335,7 @@ class PartitionService:
         try:
             async with asyncio.timeout(timeout):
                 question = CheckTable(id=self._table_id())
-                answer = await self._relay.call(member, question, timeout)
+                answer = await self._rpc.call(member.address, question, timeout=timeout)
                 assert isinstance(answer, TableAnswer)
                 if answer.id.coordinator != member.id:
                     return False  # A new coordinator, which does not know all tables yet.
@@ -354,7 +348,7 @@ class PartitionService:
 
     async def _fetch(self, member: Member, timeout: float = CALL_TIMEOUT) -> Table | None:
         try:
-            answer = await self._relay.call(member, FetchTable(), timeout)
+            answer = await self._rpc.call(member.address, FetchTable(), timeout=timeout)
             assert isinstance(answer, TableAnswer)
             if answer.table is None:
                 return None
@@ -407,7 +401,7 @@ class PartitionService:
         if member is not None and member.id != self._me:
             try:
                 question = CheckTable(id=self._table_id())
-                await self._relay.call(member, question, CALL_TIMEOUT)
+                await self._rpc.call(member.address, question, timeout=CALL_TIMEOUT)
             except CacheError as error:
                 logger.debug("partitions.check_failed coordinator=%s error=%s", member.id, error)
 
@@ -514,7 +508,7 @@ class PartitionService:
         table, base = self.table, self._confirmed.get(member.id)
         message = self._updates.message(table, base)
         try:
-            answer = await self._relay.call(member, message, CALL_TIMEOUT)
+            answer = await self._rpc.call(member.address, message, timeout=CALL_TIMEOUT)
         except CacheError as error:
             logger.debug("partitions.push_failed member=%s error=%s", member.id, error)
             return False
@@ -551,7 +545,7 @@ class PartitionService:
         if self._confirmed.get(owner) is not self.table and not await self._push_once(member):
             return []
         message = ReleasePartitions(id=self._table_id(), partitions=partitions)
-        answer = await self._relay.call(member, message, 2 * CALL_TIMEOUT)
+        answer = await self._rpc.call(member.address, message, timeout=2 * CALL_TIMEOUT)
         assert isinstance(answer, Released)
         return answer.partitions
 

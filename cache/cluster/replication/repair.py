@@ -64,9 +64,6 @@ REPORT_INTERVAL: Final = 0.3
 OFFER_INTERVAL: Final = 1.0
 """Maximum seconds between two checks for orphaned data."""
 
-STAND_IN_DELAY: Final = 3.0
-"""Seconds after which an owner that cannot reach a planned backup requests a temporary one."""
-
 OFFERS_AT_ONCE: Final = 16
 """Partitions that are offered concurrently. Each takes two round trips, and a leaving member has hundreds."""
 
@@ -149,11 +146,8 @@ class Repair:
     # -- bring-up ----------------------------------------------------------------------------
 
     async def _bring_up(self, holder: MemberId) -> None:
-        stuck_at = self._clock.monotonic() + STAND_IN_DELAY
         try:
             while todo := self._joining(holder):
-                if self._clock.monotonic() >= stuck_at:
-                    await self._request_stand_ins(holder, todo)
                 fresh = [owned for owned in todo if holder not in owned.joined]
                 self._table_changed.clear()
                 for start in range(0, len(fresh), DIGEST_BATCH):
@@ -163,13 +157,6 @@ class Repair:
                 await _event_or_timeout(self._table_changed, interval)
         finally:
             self._bringing_up.pop(holder, None)
-
-    async def _request_stand_ins(self, holder: MemberId, joining: Sequence[Ownership]) -> None:
-        """Report the partitions that cannot be copied because this member has no link to `holder`."""
-        address = self._replication.address_of(holder)
-        if address is not None and not self._rpc.is_connected(address):
-            partitions = [one.partition for one in joining]
-            await self._replication.partitions.report_unreachable(holder, partitions)
 
     def _joining(self, holder: MemberId) -> list[Ownership]:
         """Return the owned partitions that `holder` is joining, those with the fewest replicas first."""

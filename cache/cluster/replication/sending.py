@@ -34,6 +34,7 @@ from cache.cluster.replication.ownership import (
 )
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.failures import failure_to_exception
+from cache.cluster.transport.link import ReroutedError
 from cache.cluster.wire.registry import Reply
 from cache.errors import (
     CodecError,
@@ -381,7 +382,7 @@ class Sender:
         """Handle a missing confirmation: drop a joining holder, or resend to a backup.
 
         A backup that does not respond is reported to the coordinator. It is not reported if the message was
-        invalid, or if either member is overloaded.
+        invalid, if either member is overloaded, or if only the route to it failed.
         """
         ownership = pending.ownership
         if holder not in pending.waiting:
@@ -399,7 +400,7 @@ class Sender:
             self._replication.needs_repair[ownership.partition] = None
             self._replication.on_repair_needed()
             return
-        if not isinstance(error, OverloadedError):
+        if not isinstance(error, (OverloadedError, ReroutedError)):
             self._report_unreachable(holder)
         self._send_later(holder, pending)
 

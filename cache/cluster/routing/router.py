@@ -14,7 +14,6 @@ from typing import Any, Final, TypeVar, cast
 import msgspec
 
 from cache.clock import Clock
-from cache.cluster.client.messages import ForwardRequest
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.maps import Policies
 from cache.cluster.ids import Address, MemberId
@@ -23,18 +22,15 @@ from cache.cluster.near.messages import GetNear
 from cache.cluster.owner.answers import Answer, confirmed, outcome
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.operations import LOWEST_INTERVAL, OperationIds
-from cache.cluster.routing.forwarding import Detours
 from cache.cluster.routing.gather import Reads, Sets
 from cache.cluster.routing.outcomes import gave_up
 from cache.cluster.routing.routes import Route, routes_of
 from cache.cluster.routing.site import Site, TableSource
-from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
 from cache.errors import (
     CacheError,
     ClosedError,
-    CodecError,
     IndeterminateError,
     NotOwnerError,
     OverloadedError,
@@ -88,7 +84,6 @@ class Router:
         self._dispatch = dispatch
         self.operations = operations
         self._retries = metrics.counter("router.retries")
-        self._forwarded = metrics.counter("router.forwarded")
         self._backup_reads = metrics.counter("router.backup_reads")
         self._reads = Reads(site.rpc, timeout=min(READ_PATIENCE, config.operation_timeout))
         self._sets = Sets(site.rpc, operations, timeout=config.operation_timeout)
@@ -97,8 +92,6 @@ class Router:
 
         The near cache sets this hook to invalidate the keys that this process writes.
         """
-        self._detours = Detours(site.rpc, clock, self._forget_routes)
-        self._detours.follow(tables.table.addresses)
         self._next_table: asyncio.Future[None] | None = None
         site.on_table(self._on_table)
         self._closed = False
@@ -145,8 +138,7 @@ class Router:
         return self._next_table
 
     def _on_table(self, old: Table, new: Table) -> None:
-        self._detours.follow(new.addresses)
-        self._forget_routes()
+        self._routes = None
         if self._next_table is not None and not self._next_table.done():
             self._next_table.set_result(None)
 
@@ -259,16 +251,9 @@ class Router:
         return await self._read_patiently(request, deadline, attempt=attempt)
 
     def _find_routes(self) -> Sequence[Route | None]:
-        routes = routes_of(self._tables.table, self.site.member, self._direct_address)
+        routes = routes_of(self._tables.table, self.site.member, self.site.address_of)
         self._routes = routes
         return routes
-
-    def _forget_routes(self) -> None:
-        self._routes = None
-
-    def _direct_address(self, member: MemberId) -> Address | None:
-        address = self.site.address_of(member)
-        return None if address is None or self._detours.needed(address) else address
 
     async def _read_patiently(self, request: Get, deadline: float, *, attempt: int) -> bytes | None:
         """Alternate between the owner and its backups. `attempt` counts the attempts already made."""
@@ -432,31 +417,18 @@ class Router:
             except CacheError as error:
                 return error
         address = self._address(member)
-        if member is None or address is None:
+        if address is None:
             return self._no_owner()
-        return self._call(member, address, request, timeout)
+        return self.site.rpc.call(address, request, timeout=timeout)
 
     def _ask(self, member: MemberId | None, request: Any, remaining: float) -> Awaitable[Reply]:
         # Any: a map request.
         if member == self.site.member:
             return confirmed(self._dispatch(request), remaining)
         address = self._address(member)
-        if member is None or address is None:
+        if address is None:
             raise self._no_owner()
-        return self._call(member, address, request, remaining)
-
-    def _call(
-        self, member: MemberId, address: Address, request: Any, timeout: float
-    ) -> asyncio.Future[Reply]:
-        """Send a request to another member, through a third one if this one cannot reach it."""
-        # Any: a map request.
-        forwarder = self._detours.forwarder(address, self.site.member)
-        if forwarder is not None:
-            with suppress(CodecError):  # The call below reports this error.
-                request = ForwardRequest(member, timeout, encode_message(request))
-                address = forwarder
-                self._forwarded.add()
-        return self.site.rpc.call(address, request, timeout=timeout)
+        return self.site.rpc.call(address, request, timeout=remaining)
 
     async def _until_answered(
         self,

@@ -15,6 +15,7 @@ from typing import Final, cast
 
 from cache.clock import Clock
 from cache.cluster.config import LimitsConfig
+from cache.cluster.ids import Address
 from cache.cluster.scope import Scope
 from cache.cluster.transport.handshake import Handshake, HandshakeState, quote
 from cache.cluster.transport.in_place import InPlace
@@ -164,6 +165,10 @@ class Connection(asyncio.Protocol):
         """Called once, when the handshake is done."""
 
     @abstractmethod
+    def enter_tunnel(self, to: Address) -> None:
+        """Called instead of `established` after a handshake that requests a tunnel to `to`."""
+
+    @abstractmethod
     def receive(self, kind: int, request_id: int, body: bytes) -> None:
         """Handle a frame after the handshake. Raising `RemoteProtocolError` closes the connection."""
 
@@ -187,7 +192,12 @@ class Connection(asyncio.Protocol):
         self._is_private = is_tls or (sock is not None and is_of_same_user(sock))
         if sock is not None and not is_tls:
             self._in_place = InPlace(stream, self._parser, on_progress=self._note_progress)
-        for greeting in self._handshake.start():
+        self.begin(self._handshake)
+
+    def begin(self, handshake: Handshake) -> None:
+        """Start a handshake on the open stream."""
+        self._handshake = handshake
+        for greeting in handshake.start():
             self.send(frames.GREETING, 0, greeting)
 
     def data_received(self, data: bytes) -> None:
@@ -351,9 +361,15 @@ class Connection(asyncio.Protocol):
             self._end_refused()
         elif self._handshake.state is HandshakeState.DONE:
             assert self._handshake.peer is not None
+            initiator = self._handshake.initiator
+            if initiator.tunnel_to:
+                self.enter_tunnel(Address(initiator.tunnel_to))
+                return
             self._parser.limit = self.context.limits.frame_bytes_max
             self._dispatch = self.receive
-            if not self._is_private and (keys := self._handshake.stream_keys()) is not None:
+            # Each end of a tunnel sees only one of its streams, and the other may not be private.
+            is_private = self._is_private and not initiator.is_tunnelled
+            if not is_private and (keys := self._handshake.stream_keys()) is not None:
                 self._seal(*keys)
             self.established(self._handshake.peer)
 

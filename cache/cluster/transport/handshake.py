@@ -109,6 +109,12 @@ class Handshake:
         """The secret key that both sides have."""
         self._keys = (key,) if isinstance(key, bytes) else key or ()
 
+    @property
+    def initiator(self) -> Hello:
+        """The initiator's hello, once both hellos are known."""
+        assert self.peer is not None
+        return self._hello if self._role is Side.INITIATOR else self.peer
+
     def start(self) -> list[bytes]:
         """Return the greetings to send as soon as the stream is open."""
         return [self._hello_body] if self._role is Side.INITIATOR else []

@@ -98,6 +98,13 @@ class InboundConnection(Connection):
         self._notice_handlers = notice_handlers
         self._on_ended = on_ended
         self._peer = Peer(None, None)
+        self.series = ""
+        """The caller's `Hello.series`, once the handshake is complete."""
+        self.on_first_use: Callable[[], None] = lambda: None
+        """Called before the first frame after the handshake is handled."""
+        self.on_tunnel: Callable[[Address], None] = lambda to: self.end(Ending("not a relay"))
+        """Called with the paused stream's destination if the caller requests a tunnel."""
+        self._is_unused = False
         self._waiting_count = 0
         self._is_client = False
         self._is_reading = True
@@ -119,11 +126,19 @@ class InboundConnection(Connection):
     def established(self, peer: Hello) -> None:
         """Record the caller, and lower the buffer limit for a client."""
         self._stop_timer()
+        self.series, self._is_unused = peer.series, bool(peer.series)
         self._peer = Peer(MemberId(peer.member) or None, Address(peer.address) or None, peer.nonce)
         if not peer.member and self.stream is not None:
             self._is_client = True
             self._reply_bytes_max = min(self._reply_bytes_max, CLIENT_HIGH_WATER)
             self.stream.set_write_buffer_limits(high=self._reply_bytes_max)
+
+    def enter_tunnel(self, to: Address) -> None:
+        """Stop reading, because the rest of the stream is for another member."""
+        assert self.stream is not None
+        self._stop_timer()
+        self.stream.pause_reading()
+        self.on_tunnel(to)
 
     def receive(self, kind: int, request_id: int, body: bytes) -> None:
         """Handle a request, a one-way message or a ping."""
@@ -183,6 +198,9 @@ class InboundConnection(Connection):
 
     def handle(self, received: list[frames.Frame]) -> None:
         """Handle frames in order until the replies fill the buffer; the rest waits for it to drain."""
+        if self._is_unused:
+            self._is_unused = False
+            self.on_first_use()
         if self._held or self._deferred:
             self._held += received
             return

@@ -30,6 +30,7 @@ from cache.cluster.wire.registry import Notice, Reply, Request
 from cache.errors import (
     CacheError,
     CodecError,
+    ConnectionLostError,
     OperationTimeoutError,
     OverloadedError,
     RemoteProtocolError,
@@ -42,6 +43,11 @@ SILENCE_BEFORE_PING: Final = 0.5
 SILENCE_AFTER_PING: Final = 3.0
 """Seconds without data after a ping before the link is closed."""
 
+SILENCE_BEFORE_SEARCH: Final = 0.1
+"""Seconds, beyond the round trip, for which a ping or a new link waits before other routes are tried. A
+tunnel must open before an owner reports its backup, which it does after one second.
+"""
+
 CONNECT_TIMEOUT: Final = 2.0
 """Seconds for the stream to open. The kernel retransmits a lost SYN after 1, 3, 7 … s, so after an outage a
 new attempt succeeds much sooner than an old one.
@@ -53,12 +59,16 @@ CONGESTION_BYTES: Final = 1024 * 1024
 """Size below which the transport's write buffer is not measured for each call."""
 
 
+class ReroutedError(ConnectionLostError):
+    """The route of a link was lost or replaced. This is no evidence against the peer."""
+
+
 class Link(Connection):
     """One outgoing stream and the calls that wait on it.
 
     Args:
         on_ended: called with this link when it has ended.
-        on_refused: called with the address when the operating system there refuses the connection.
+        tunnel: the address of a relay and the handshake with it; None for a direct link.
     """
 
     def __init__(
@@ -67,17 +77,28 @@ class Link(Connection):
         handshake: Handshake,
         address: Address,
         on_ended: Callable[[Link], None],
-        on_refused: Callable[[Address], None],
+        tunnel: tuple[Address, Handshake] | None = None,
     ) -> None:
         limits = context.limits
         high_water = min(CONGESTION_BYTES, limits.send_buffer_bytes_max)
-        super().__init__(context, handshake, high_water)
+        self.relay: Address | None
+        self.relay, first = tunnel or (None, handshake)
+        super().__init__(context, first, high_water)
+        self._peer_handshake = handshake
+        self.on_open: Callable[[], None] = lambda: None
+        self.opening_time = 0.0
+        """Seconds that the stream and the handshakes took."""
+        self._round_trip = 0.0
+        self._started_at = context.clock.monotonic()
+        self._search_at = self._started_at + SILENCE_BEFORE_SEARCH
         self.address = address
         self._body_bytes_max = limits.frame_bytes_max - frames.ENVELOPE_BYTES
         self._in_flight_max = limits.in_flight_max
         self._buffer_bytes_max = limits.send_buffer_bytes_max
         self._on_ended = on_ended
-        self._on_refused = on_refused
+        self.was_refused = False
+        """Whether the peer's operating system refused the stream. Set before the link ends."""
+        self.has_failed_to_open = False
         self._open = False
         self._is_elsewhere = False
         """Whether the member that responds at this address advertises a different one."""
@@ -95,8 +116,6 @@ class Link(Connection):
         self._heard_at = 0.0
         self._pinged_at: float | None = None
         self._unwritten_bytes = 0
-        self.was_unreachable = False
-        """Whether the stream failed to open or the peer stopped responding. Set before the link ends."""
         self._overdue = False
         """Whether nothing has arrived since a call timed out. New calls then do not reset `_heard_at`."""
 
@@ -116,17 +135,15 @@ class Link(Connection):
         try:
             async with asyncio.timeout(self.context.limits.handshake_timeout):
                 async with asyncio.timeout(CONNECT_TIMEOUT):
-                    await transport.connect(self.address, lambda: self)
+                    await transport.connect(self.relay or self.address, lambda: self)
+                self._round_trip = self.context.clock.monotonic() - self._started_at
                 await self._opened
         except ConnectionRefusedError as error:
-            self.was_unreachable = True
-            self.end(Ending(f"connection refused ({error})"))
-            self._on_refused(self.address)
+            self.was_refused = True
+            ending = Ending(f"connection refused ({error})")
         except TimeoutError:
-            self.was_unreachable = True
             ending = Ending("the connection or its handshake timed out")
         except (OSError, ValueError) as error:
-            self.was_unreachable = True
             ending = Ending(f"cannot connect: {error}")
         finally:
             if not self._open:
@@ -193,6 +210,8 @@ class Link(Connection):
 
     def _admit(self, size: int, waiting: int, now: float) -> None:
         """Check a message against the limits. On an idle link, start to measure the peer's silence."""
+        if self.ended:
+            raise self._error(ReroutedError, "the route is changing")
         if size > self._body_bytes_max:
             raise CodecError(
                 f"message of {size} bytes is over limits.frame_bytes_max ({self._body_bytes_max})"
@@ -214,12 +233,24 @@ class Link(Connection):
             self._heard_at = now
             self._pinged_at = None
 
+    def enter_tunnel(self, to: Address) -> None:
+        """Start the handshake with the peer, now that the relay passes it on."""
+        self.begin(self._peer_handshake)
+
     def established(self, peer: Hello) -> None:
         """Send the calls and one-way messages that waited for the handshake."""
         self._open = True
         self._is_elsewhere = bool(peer.address) and peer.address != self.address
         self.context.links_opened.add()
         self._heard_at = self.context.clock.monotonic()
+        self.opening_time = self._heard_at - self._started_at
+        # A lost packet may have delayed the stream, and a stalled peer the handshake.
+        self._round_trip = min(self._round_trip, self.opening_time - self._round_trip)
+        self._send_unsent()
+        self._wake_connect()
+        self.on_open()
+
+    def _send_unsent(self) -> None:
         for request_id, (body, detached, anybody) in self._unsent.items():
             if self._is_elsewhere and not anybody:
                 future, _ = self._pending.pop(request_id)
@@ -234,7 +265,6 @@ class Link(Connection):
         self._unsent.clear()
         self._unsent_notices.clear()
         self._unsent_bytes = 0
-        self._wake_connect()
 
     def receive(self, kind: int, request_id: int, body: bytes) -> None:
         """Settle the call that this reply answers."""
@@ -305,10 +335,10 @@ class Link(Connection):
         elif self._pinged_at is None:
             if now - self._heard_at >= SILENCE_BEFORE_PING:
                 self._pinged_at = now
+                self._search_at = now + self._round_trip + SILENCE_BEFORE_SEARCH
                 self.send(frames.PING, self._notice_count, b"")
         elif now - self._pinged_at >= SILENCE_AFTER_PING:
             self.context.links_silent.add()
-            self.was_unreachable = True
             self.end(Ending(f"not responding for {now - self._heard_at:.1f} s"))
         self._unwritten_bytes = unwritten
 
@@ -317,12 +347,44 @@ class Link(Connection):
         """Whether the handshake was completed and the link has not ended."""
         return self._open
 
+    # -- routes ------------------------------------------------------------------------------------
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether the peer has yet to respond to the handshake or to a ping."""
+        return not self._open or (self._pinged_at is not None and not self.heard)
+
+    def is_search_due(self, now: float) -> bool:
+        """Return whether to try other routes now. Returns True repeatedly while the peer is silent."""
+        if now < self._search_at or not self.is_silent:
+            return False
+        self._search_at = now + SILENCE_BEFORE_PING
+        return True
+
+    def hand_over(self, new: Link) -> None:
+        """End this link, which never opened, and send its messages on the unused link `new`."""
+        new._pending, self._pending = self._pending, {}
+        new._unsent, self._unsent = self._unsent, {}
+        new._unsent_notices, self._unsent_notices = self._unsent_notices, []
+        new._last_id, new._notice_count = self._last_id, self._notice_count
+        new._send_unsent()
+        self.abandon()
+
+    def abandon(self) -> None:
+        """End this link in favour of another route. It does not count as lost."""
+        self._open = False
+        self.end(Ending("the route has changed", sent=ReroutedError))
+
     # -- closing -----------------------------------------------------------------------------------
 
     def on_end(self, ending: Ending) -> None:
         """Fail every call that waits."""
         if self._open:
             self.context.links_lost.add()
+        else:
+            self.has_failed_to_open = ending.sent is not ReroutedError
+        if self.relay is not None and ending.sent is ConnectionLostError:
+            ending = Ending(f"{ending.text} (through {self.relay})", sent=ReroutedError)
         self._on_ended(self)
         pending, self._pending = self._pending, {}
         for request_id, (future, _) in pending.items():

@@ -17,6 +17,12 @@ class Hello(WireMessage, frozen=True, tag=1):
     """Advertised address of the calling member, or ""."""
     nonce: bytes
     """16 random bytes that the proofs cover."""
+    series: str = ""
+    """Common to all links of one caller to one address. The acceptor serves one of them at a time."""
+    tunnel_to: str = ""
+    """Address of a member. The acceptor is to relay the rest of the stream to it."""
+    is_tunnelled: bool = False
+    """Whether this handshake passes through a relay."""
 
 
 class Proof(WireMessage, frozen=True, tag=2):

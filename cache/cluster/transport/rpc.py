@@ -23,10 +23,12 @@ from cache.cluster.scope import Scope
 from cache.cluster.transport.backlog import Backlog, within_descriptors
 from cache.cluster.transport.base import Transport
 from cache.cluster.transport.connection import Connection, ConnectionContext, Ending
+from cache.cluster.transport.detours import Detours
 from cache.cluster.transport.handshake import NONCE_BYTES, Handshake, Side, derive_key, new_hello
 from cache.cluster.transport.inbound import Handler, InboundConnection, NoticeHandler, Peer
 from cache.cluster.transport.link import Link
 from cache.cluster.transport.messages import Hello
+from cache.cluster.transport.tunnel import relay
 from cache.cluster.wire.registry import Notice, Reply, Request
 from cache.errors import CacheError, ClosedError, UnavailableError
 from cache.metrics import Metrics
@@ -73,8 +75,6 @@ class RpcEndpoint:
         """Called with an address when a connection to it is refused by the operating system."""
         self.on_lost: Callable[[Address], None] | None = None
         """Called with the address when an open link to it broke: a hint, not a proof."""
-        self.on_unreachable: Callable[[Address], None] | None = None
-        """Called with an address to which no link opened, or whose peer stopped responding."""
         self._transport = transport
         self._config = config
         self._member = member
@@ -86,6 +86,10 @@ class RpcEndpoint:
         self._handlers: dict[type, Handler] = {}
         self._notice_handlers: dict[type, NoticeHandler] = {}
         self._links: dict[Address, Link] = {}
+        self.detours = Detours(self._context, self._links, self._dial, rng)
+        self._series = f"{member or rng.randbytes(NONCE_BYTES).hex()} "
+        self._relayed: dict[InboundConnection, None] = {}
+        """Inbound streams that are tunnels. Each takes a second descriptor, out of the clients' share."""
         self._dead: dict[Address, None] = {}
         """Addresses of dead members, see `set_dead`."""
         self._inbound: dict[InboundConnection, None] = {}
@@ -98,6 +102,7 @@ class RpcEndpoint:
         self._sweep_was_late = False
         metrics.gauge("rpc.client_bytes", lambda: self.backlog.size_bytes)
         metrics.gauge("rpc.links", lambda: len(self._links))
+        metrics.gauge("rpc.tunnels", lambda: sum(bool(one.relay) for one in self._links.values()))
         metrics.gauge("rpc.inbound_connections", lambda: len(self._inbound))
 
     # -- serving -----------------------------------------------------------------------------------
@@ -130,6 +135,8 @@ class RpcEndpoint:
             self.backlog,
         )
         handshake.admit = partial(self._admit, connection)
+        connection.on_first_use = partial(self._end_replaced, connection)
+        connection.on_tunnel = partial(self._relay, connection)
         if self._closed:
             connection.end(Ending("this member is closed"))
             return connection
@@ -150,7 +157,7 @@ class RpcEndpoint:
         if caller.member:
             if len(self._inbound) - len(self._newcomers) - len(self._clients) >= limits.members_max:
                 return f"{limits.members_max} members are connected (limits.members_max)"
-        elif len(self._clients) >= within_descriptors(limits.connections_max):
+        elif len(self._clients) + len(self._relayed) >= within_descriptors(limits.connections_max):
             return (
                 f"{len(self._clients)} clients are connected (limits.connections_max, or a quarter of the"
                 " member's ulimit -n)"
@@ -159,6 +166,26 @@ class RpcEndpoint:
             self._clients[connection] = None
         del self._newcomers[connection]
         return None
+
+    def _end_replaced(self, connection: InboundConnection) -> None:
+        """End the connections that the caller has replaced.
+
+        Otherwise a write could take effect twice:
+
+        1. A request waits in a paused relay, or on a slow link.
+        2. Its caller retries on another route and gets a response. The owner discards the result.
+        3. The first request arrives.
+        """
+        for other in list(self._inbound):
+            if other.series == connection.series and other is not connection:
+                other.end(Ending("the caller uses another connection"))
+
+    def _relay(self, connection: InboundConnection, to: Address) -> None:
+        if to not in self.detours.members():
+            connection.end(Ending("tunnels lead only to members"))
+            return
+        self._relayed[connection] = None
+        self._context.scope.spawn_if_open(relay(connection, self._transport, to), name="rpc.relay")
 
     # -- calling -----------------------------------------------------------------------------------
 
@@ -232,16 +259,6 @@ class RpcEndpoint:
         self._arm_sweep(now, now + SWEEP_INTERVAL)
         return True
 
-    def is_connected(self, to: Address) -> bool:
-        """Return whether a link to the member at `to` is open."""
-        link = self._links.get(to)
-        return link is not None and link.is_open
-
-    def connect(self, to: Address) -> None:
-        """Begin to open a link, unless there is one; nothing waits for it."""
-        if to not in self._links and not self._closed:
-            self._connect(to)
-
     def disconnect(self, to: Address) -> None:
         """End the link to a peer that is known to be dead; its calls fail at once."""
         link = self._links.get(to)
@@ -262,6 +279,7 @@ class RpcEndpoint:
     async def close(self) -> None:
         """Fail every call with `ClosedError`, flush finished replies and close every stream. Idempotent."""
         self._closed = True
+        self.detours.members = tuple
         self._stop_sweep()
         connections: list[Connection] = [*self._links.values(), *self._inbound]
         ending = Ending("this endpoint was closed", sent=ClosedError, unsent=ClosedError)
@@ -274,18 +292,23 @@ class RpcEndpoint:
                 connection.stream.abort()
 
     def _connect(self, to: Address) -> Link:
+        link = self._links[to] = self._dial(to, None)
+        return link
+
+    def _dial(self, to: Address, via: Address | None) -> Link:
         if self._closed:
             raise ClosedError("this endpoint was closed")
-        handshake = self._handshake(Side.INITIATOR)
-        link = Link(self._context, handshake, to, self._forget_link, self._refused)
+        side = Side.INITIATOR
+        handshake = self._handshake(side, series=self._series + to, is_tunnelled=via is not None)
+        tunnel = None if via is None else (via, self._handshake(side, tunnel_to=to))
+        link = Link(self._context, handshake, to, self._forget_link, tunnel)
         try:
             link.start(self._transport)
         except RuntimeError as error:
             raise ClosedError("this endpoint's scope was closed") from error
-        self._links[to] = link
         return link
 
-    def _handshake(self, role: Side) -> Handshake:
+    def _handshake(self, role: Side, **route: str | bool) -> Handshake:
         hello = new_hello(
             cluster_name=self._config.cluster_name,
             partition_count=self._config.partition_count,
@@ -293,25 +316,24 @@ class RpcEndpoint:
             address=self.address or "",
             nonce=self._rng.randbytes(NONCE_BYTES),
         )
-        return Handshake(role, hello, self._key)
+        return Handshake(role, msgspec.structs.replace(hello, **route), self._key)
 
     def _forget_inbound(self, connection: InboundConnection) -> None:
-        for held in (self._inbound, self._newcomers, self._clients):
+        for held in (self._inbound, self._newcomers, self._clients, self._relayed):
             held.pop(connection, None)
 
     def _forget_link(self, link: Link) -> None:
-        if self._links.get(link.address) is link:
-            del self._links[link.address]
+        if self._links.get(link.address) is not link:
+            return
+        del self._links[link.address]
         if self._closed:
             return
         if link.is_open and self.on_lost is not None:
             self.on_lost(link.address)
-        if link.was_unreachable and self.on_unreachable is not None:
-            self.on_unreachable(link.address)
-
-    def _refused(self, address: Address) -> None:
-        if self.on_refused is not None and not self._closed:
-            self.on_refused(address)
+        if link.was_refused and self.on_refused is not None:
+            self.on_refused(link.address)
+        if link.has_failed_to_open:
+            self.detours.search(link)
 
     # -- deadlines ---------------------------------------------------------------------------------
 
@@ -352,5 +374,7 @@ class RpcEndpoint:
         soonest = math.inf
         for link in list(self._links.values()):
             soonest = min(soonest, link.sweep(now))
+            if link.is_search_due(now):
+                self.detours.search(link)
         if soonest < math.inf:
             self._arm_sweep(now, soonest)

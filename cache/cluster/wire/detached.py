@@ -13,7 +13,6 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from cache.cluster.client.messages import ForwardRequest
 from cache.cluster.loads.messages import EndLoad, LoadTurn
 from cache.cluster.maps.messages import (
     Found,
@@ -62,7 +61,6 @@ _FIELDS: Final[Mapping[type, str]] = MappingProxyType(
         Many: "values",
         SetMany: "values",
         EntriesPage: "values",
-        ForwardRequest: "request",
         Pipelined: "requests",
         PipelineReplies: "replies",
         Replicate: "entries",

@@ -11,7 +11,6 @@ from cache.cluster.client.messages import (
     ClusterView,
     Drain,
     FetchView,
-    ForwardRequest,
     Inspect,
     Inspected,
 )
@@ -58,7 +57,6 @@ from cache.cluster.partitions.messages import (
     Fenced,
     FetchTable,
     PushTable,
-    RelayRequest,
     Released,
     ReleasePartitions,
     TableAnswer,
@@ -127,7 +125,6 @@ Request = (
     | Unreachable
     | CheckTable
     | Fenced
-    | RelayRequest
     | Replicate
     | ReplicateEach
     | CopyEntries
@@ -176,7 +173,6 @@ Request = (
     | CallGroup
     | QueryGroup
     | Call
-    | ForwardRequest
     | Inspect
     | Drain
 )

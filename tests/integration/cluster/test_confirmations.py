@@ -19,7 +19,7 @@ from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
 from cache.testing import TestCluster, cluster_test
-from tests.integration.inside import node_of, run_on
+from tests.integration.inside import forbid_tunnels, node_of, run_on
 
 KEY = "ada"
 FOR_EVER = float("inf")
@@ -71,6 +71,7 @@ async def test_a_retry_is_not_acknowledged_before_the_copies_have_the_first_atte
     """The owner has applied the first attempt, but its successor may not have it yet."""
     partition, owner, (holder,) = await placed(cluster)
     structures, request = node_of(cluster, owner)._services.structures, increment(partition)
+    forbid_tunnels(cluster)
     cluster.cut(owner, holder)
 
     async def ask() -> Any:  # Any: a reply
@@ -95,6 +96,7 @@ async def test_a_partition_is_not_handed_over_with_a_write_that_only_a_quorum_ha
     """The next owner may be the copy that lacks it."""
     partition, owner, (late, _) = await placed(cluster)
     node = node_of(cluster, owner)
+    forbid_tunnels(cluster)
     cluster.cut(owner, late)
 
     async def write_and_release() -> list[int]:
@@ -194,6 +196,7 @@ async def test_a_stray_copy_stays_until_the_coordinator_has_said_that_nobody_nee
         .entry("users", encode_key(KEY))
     )
     assert held is not None
+    forbid_tunnels(cluster)
     cluster.cut(stray, 0)
     later = Entry(encode_value(2), held.hlc + 1, 7, FOR_EVER)
     node._services.replication.copy_of(partition).apply("users", encode_key(KEY), later)

@@ -30,7 +30,7 @@ from cache.cluster.wire.registry import Reply, Request
 from cache.codec import encode_key, encode_value
 from cache.errors import NotOwnerError, OverloadedError, RemoteProtocolError
 from cache.testing import TestCluster, cluster_test
-from tests.integration.inside import node_of, run_on
+from tests.integration.inside import forbid_tunnels, node_of, run_on
 
 KEYS = [encode_key(number) for number in range(3)]
 VALUE = encode_value(5)
@@ -300,6 +300,7 @@ async def test_a_hand_over_waits_for_writes_that_have_a_long_way(cluster: TestCl
     assert address is not None
     replication.round_trips = RoundTrips()
     replication.round_trips.note(address, 1.2)
+    forbid_tunnels(cluster)
     cluster.link(OWNER, HOLDER, latency=1.2)
 
     writing = asyncio.ensure_future(run_on(cluster, OWNER, lambda: users.set(key, 1)))

@@ -1,21 +1,15 @@
-"""Other members forward requests between two peers that cannot reach each other."""
+"""Other members relay the link between two peers that cannot reach each other."""
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 from typing import Any
 
 import pytest
 
-from cache.cluster import DistributedMap, LimitsConfig, Node
-from cache.cluster.client.messages import Drain, ForwardRequest
-from cache.cluster.maps.messages import CountEntries
-from cache.cluster.owner.answers import outcomes
-from cache.cluster.routing.forwarding import CONNECT_INTERVAL
-from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.encoding import encode_message
-from cache.cluster.wire.registry import Request
-from cache.errors import OverloadedError, RemoteProtocolError, UnavailableError
+from cache.cluster import DistributedMap
+from cache.cluster.transport.detours import DIRECT_INTERVAL
 from cache.testing import MapHandle, TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, run_on
 
@@ -47,20 +41,15 @@ async def test_a_member_that_cannot_reach_another_uses_its_keys(cluster: TestClu
     node = node_of(cluster, index)
     counts = node.map("counts")
     owners = node._services.partitions.table.owners
-    forwarded = node._metrics.counter("router.forwarded")
     cluster.partition([index], [2])
 
     assert USED == await run_on(cluster, index, lambda: _use(counts))
 
     assert owners == node._services.partitions.table.owners
-    assert forwarded.value
+    assert 1 == node.stats().readings["rpc.tunnels"]
     cluster.heal()
-    await cluster.sleep(2 * CONNECT_INTERVAL)
-    await run_on(cluster, index, lambda: counts.get_many(KEYS))  # Connects.
-    await cluster.sleep(1.0)
-    before = forwarded.value
-    await run_on(cluster, index, lambda: counts.get_many(KEYS))
-    assert before == forwarded.value
+    await cluster.sleep(2 * DIRECT_INTERVAL)
+    assert 0 == node.stats().readings["rpc.tunnels"]
 
 
 @cluster_test("simulated", "sockets", size=3, faults=True, partition_count=16)
@@ -74,44 +63,26 @@ async def test_a_client_that_cannot_reach_one_member_uses_its_keys(cluster: Test
         assert {expected} == {await counts.incr(key) for key in KEYS}
     assert len(KEYS) == await counts.size()
     assert await counts.delete_many(KEYS) == len(KEYS)
-    assert client.stats().readings["router.forwarded"]
-
-
-@cluster_test("simulated", size=3)
-async def test_only_requests_of_maps_are_forwarded(cluster: TestCluster) -> None:
-    """And only to members: nobody reaches through one what it could not ask for itself."""
-    first, second = node_of(cluster, 0), node_of(cluster, 1)
-
-    async def forwarded(to: str, request: Request) -> None:
-        message = ForwardRequest(to, 1.0, encode_message(request))
-        await first._rpc.call(second.address, message, timeout=2.0)
-
-    with pytest.raises(RemoteProtocolError, match="Drain is not forwarded"):
-        await run_on(cluster, 0, lambda: forwarded(cluster.member(2).id, Drain()))
-    with pytest.raises(UnavailableError, match="not a member"):
-        await run_on(cluster, 0, lambda: forwarded("stranger#1", CountEntries("m", [0])))
+    assert client.stats().readings["rpc.tunnels"]
 
 
 @pytest.mark.parametrize("pause", [0.0, 25.0])
-def test_a_forwarded_write_that_was_repeated_elsewhere_takes_no_effect_later(pause: float) -> None:
-    """The member that was to forward it stood still meanwhile, and goes on after others have written."""
+def test_a_relayed_write_that_was_repeated_elsewhere_takes_no_effect_later(pause: float) -> None:
+    """The relay is paused while it holds the write, and resumes after others have written."""
 
     async def scenario(cluster: TestCluster) -> None:
         shop, key = await _cut_off_from_an_owner(cluster)
-        other = cluster.member(1).map("shop")
+        other = cluster.member(2).map("shop")
         await shop.set(key, 0)
-        await cluster.pause(0)
+        await cluster.sleep(0.1)
+        (relay,) = (index for index in (0, 1) if node_of(cluster, index)._rpc._relayed)
+        await cluster.pause(relay)
 
-        took = 0.0
-        while (
-            took < 0.5
-        ):  # Members take turns: one of these calls went through the one that stands still.
-            began_at = cluster.now()
-            assert not await shop.add(key, "added")
-            took = cluster.now() - began_at
+        assert not await shop.add(key, "added")
+        await shop.set(key, 1)  # The owner now discards the result of `add`.
         await other.delete(key)
         await cluster.sleep(pause)
-        await cluster.resume(0)
+        await cluster.resume(relay)
         await cluster.sleep(5.0)
 
         assert await other.get(key) is None
@@ -143,48 +114,72 @@ async def test_writes_continue_on_a_member_that_cannot_reach_the_coordinator(
     cluster.heal()
 
 
-@pytest.mark.slow
-@pytest.mark.sim
-@pytest.mark.parametrize("other", [0, 2], ids=["the coordinator", "another member"])
-@pytest.mark.parametrize("dies", [True, False])
-def test_a_broken_link_gets_temporary_backups(other: int, dies: bool) -> None:
+async def _count(counts: MapHandle) -> set[int]:
+    return set(await asyncio.gather(*(counts.incr(key) for key in KEYS)))
+
+
+@pytest.mark.parametrize("cuts", [[(1, 2)], [(2, 1)], [(1, 2), (2, 1)]], ids=str)
+def test_a_broken_link_costs_no_backup(cuts: list[tuple[int, int]]) -> None:
     async def scene(cluster: TestCluster) -> None:
-        users, items = cluster.member(2 - other).map("users"), dict.fromkeys(range(100), "new")
-        cluster.set_cuts([(1, other), (other, 1)])
-        await cluster.sleep(10)
-        await users.set_many(dict.fromkeys(items, "old"))
-        await cluster.sleep(15)
-        await users.set_many(items)
+        counts = cluster.member(0).map("counts")
+        await _count(counts)
+        table = node_of(cluster, 0).partition_table()
+        cluster.set_cuts(cuts)
 
-        if dies:
-            await cluster.kill(1)
+        assert {2} == await _count(counts)
         cluster.heal()
-        await cluster.wait_for_convergence()
+        await cluster.sleep(2 * DIRECT_INTERVAL)
+        assert {3} == await _count(counts)
 
-        assert items == await users.get_many(list(items))
-        assert {2} == set(map(len, (await cluster.key_copies("users")).values()))
+        assert table.id == node_of(cluster, 0).partition_table().id
 
     run_cluster(scene, size=3, partition_count=16)
 
 
-@cluster_test("simulated", size=2, partition_count=8, limits=LimitsConfig(in_flight_max=16))
-async def test_forwarded_requests_leave_room_for_the_members_own(cluster: TestCluster) -> None:
-    cluster.link(0, 1, latency=0.1)
-    request = ForwardRequest(cluster.member(1).id, 5.0, encode_message(CountEntries("users", [])))
+def _departures(size: int, link: tuple[int, int]) -> list[tuple[int | None, int | None]]:
+    """Return each pair of a leaving and a killed member, unless `link` then lacks a relay."""
+    relays = set(range(size)) - set(link)
+    pairs = itertools.permutations([None, *range(size)], 2)
+    return [pair for pair in pairs if relays != set(pair) - {None}]
 
-    async def flood(node: Node) -> None:
-        forward = node._rpc._handlers[ForwardRequest]
-        calls = [forward(request, Peer(None, None)) for _ in range(5)]
-        with pytest.raises(OverloadedError, match="quarter"):
-            forward(request, Peer(None, None))
-        await outcomes(calls)
 
-    await cluster.member(0).run(flood)
+@pytest.mark.slow
+@pytest.mark.sim
+@pytest.mark.parametrize(
+    ("size", "link", "leaver", "victim"),
+    [
+        (size, link, *pair)
+        for size in (3, 4)
+        for link in itertools.combinations(range(size), 2)
+        for pair in _departures(size, link)
+    ],
+    ids=str,
+)
+def test_no_leave_or_crash_beside_a_broken_link_loses_a_write(
+    size: int, link: tuple[int, int], leaver: int | None, victim: int | None
+) -> None:
+    async def scene(cluster: TestCluster) -> None:
+        counts = cluster.member(max(set(range(size)) - {leaver, victim})).map("counts")
+        await _count(counts)
+        cluster.set_cuts([link, link[::-1]])
+        assert {2} == await _count(counts)
+
+        if leaver is not None:
+            assert (await cluster.remove_member(leaver))["complete"]
+        if victim is not None:
+            await cluster.kill(victim)
+        await cluster.wait_for_convergence()
+
+        assert {3} == await _count(counts)
+
+    run_cluster(scene, size=size, partition_count=16)
 
 
 @pytest.mark.slow
 @cluster_test("simulated", size=1, partition_count=32, host="a")
-async def test_temporary_backups_go_to_a_third_host(cluster: TestCluster) -> None:
+async def test_backups_stay_on_other_hosts_while_two_hosts_are_cut_apart(
+    cluster: TestCluster,
+) -> None:
     for host in "abbcc":
         await cluster.add_member(host=host)
     await cluster.wait_for_convergence()

@@ -8,7 +8,7 @@ import pytest
 from cache.cluster.replication.repair import SETTLE_PATIENCE
 from cache.errors import NoQuorumError
 from cache.testing import TestCluster, cluster_test
-from tests.integration.inside import node_of, run_on
+from tests.integration.inside import forbid_tunnels, node_of, run_on
 
 LATE = 2.0
 """Seconds by which a copy lags behind the others."""
@@ -120,6 +120,7 @@ async def test_a_copy_that_a_quorum_left_out_does_not_answer_for_a_silent_owner(
     key, (owner, late, _) = held_elsewhere(cluster)
     users = cluster.member(0).map("users")
     await users.set(key, "old")
+    forbid_tunnels(cluster)
     cluster.link(owner, late, latency=LATE)
     await users.set(key, "new")
 
@@ -135,6 +136,7 @@ async def test_what_a_quorum_acknowledged_outlives_the_owner(cluster: TestCluste
     key, (owner, late, other) = held_elsewhere(cluster)
     users = cluster.member(0).map("users")
     await users.set(key, 10)
+    forbid_tunnels(cluster)
     cluster.cut(owner, late)
     assert 11 == await users.incr(key)
 
@@ -153,6 +155,7 @@ async def test_what_a_quorum_acknowledged_is_on_a_copy_that_was_struck_since(
     key, (owner, late, other) = held_elsewhere(cluster)
     users = cluster.member(0).map("users")
     await users.set(key, 10)
+    forbid_tunnels(cluster)
     cluster.link(owner, late, latency=LATE)
     assert 11 == await users.incr(key)
 
@@ -219,6 +222,7 @@ async def test_a_copy_that_cannot_be_asked_holds_up_nothing_for_ever(cluster: Te
     key, (owner, heir, other) = held_elsewhere(cluster)
     users = cluster.member(0).map("users")
     await users.set(key, 10)
+    forbid_tunnels(cluster)
     cluster.cut(heir, other)
     cluster.cut(other, heir)
     await cluster.kill(owner)

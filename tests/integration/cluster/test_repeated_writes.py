@@ -30,7 +30,7 @@ from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
 from cache.errors import BatchError, IndeterminateError, WrongTypeError
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
-from tests.integration.inside import node_of, run_on
+from tests.integration.inside import forbid_tunnels, node_of, run_on
 
 KEY = "ada"
 STRANGER = Peer(None, None)
@@ -57,6 +57,7 @@ async def replace_owner(cluster: TestCluster) -> None:
 async def lose_answers(cluster: TestCluster, caller: int) -> None:
     """Drop the owner's responses to the caller, and kill the owner once it has replicated the write."""
     owner = await cluster.owner_of(partition_of(cluster))
+    forbid_tunnels(cluster)
     cluster.cut(owner, caller)
 
     async def is_copied() -> bool:
@@ -367,6 +368,7 @@ def test_a_removal_without_an_answer_is_not_called_rejected(name: str) -> None:
             users = node.map("users")
             return await (users.clear() if name == "clear" else users.invalidate_tags("t"))
 
+        forbid_tunnels(cluster)
         cluster.cut(1, 0)
         with pytest.raises(IndeterminateError, match="were removed, or may have been"):
             await caller.run(remove)
@@ -433,6 +435,7 @@ def test_a_repeated_pipeline_repeats_failures_and_reads_as_they_were(
         await cluster.wait_for_convergence()
         await caller.map("users").set(KEY, "text", ttl=1000)
         owner = await cluster.owner_of(partition_of(cluster))
+        forbid_tunnels(cluster)
         cluster.cut(owner, caller.index)
         calling = asyncio.ensure_future(caller.run(call))
         await cluster.sleep(0.2)

@@ -25,6 +25,7 @@ from cache.cluster.wire.packets import MemberUpdate, Packet, PacketCodec
 from cache.errors import CacheError, ConfigError, JoinRefusedError, UnavailableError
 from cache.testing import TestCluster, cluster_test
 from cache.testing.worlds.sockets import SocketsWorld
+from tests.unit.cluster.transport.support import eventually
 
 OLD, NEW = "the old secret", "the new secret"
 KEYS = {f"key-{number}": number for number in range(300)}
@@ -87,6 +88,21 @@ async def test_members_with_certificates_form_a_cluster_and_serve(issue: Issue) 
             assert (await member.inspect("stats")).get("tls.refused", 0) == 0
         async with member_at(cluster.member(2).address, tls=issue()) as client:
             assert await client.call("users", "get", key="key-7") == 7
+
+
+@pytest.mark.slow
+async def test_a_tunnel_works_under_tls(issue: Issue) -> None:
+    config = ClusterConfig.local(tls=issue(), secret=OLD, partition_count=8)
+    async with TestCluster(3, world=SocketsWorld(), config=config) as cluster:
+        caller, relay, peer = (member.node for member in cluster.members)
+        tunnel = caller._rpc._dial(peer.address, relay.address)
+        await eventually(lambda: tunnel.is_open)
+        await caller._rpc.detours._adopt(tunnel)
+        items = dict.fromkeys(range(16), b"x" * 200_000)
+
+        await caller.map("users").set_many(items)
+
+        assert items == await caller.map("users").get_many(list(items))
 
 
 async def test_strangers_to_the_authority_are_refused_and_counted(issue: Issue) -> None:

@@ -17,7 +17,7 @@ from cache.cluster.wire.messages import CODE_INDETERMINATE, NEVER
 from cache.codec import encode_key, encode_value
 from cache.errors import IndeterminateError, NotOwnerError
 from cache.testing import TestCluster, cluster_test
-from tests.integration.inside import node_of, run_on
+from tests.integration.inside import forbid_tunnels, node_of, run_on
 
 KEY = "ada"
 
@@ -422,6 +422,7 @@ async def test_a_former_copy_reads_nothing_old(cluster: TestCluster) -> None:
     """It did not hear of the table by which it is a copy no more, nor does its owner answer it."""
     keys = [f"key-{n}" for n in range(64)]
     await cluster.member(0).map("users").set_many(dict.fromkeys(keys, "old"))
+    forbid_tunnels(cluster)
     cluster.cut(0, 1)
     await cluster.add_member()
     users, former = cluster.member(0).map("users"), node_of(cluster, 1)

@@ -23,6 +23,7 @@ from cache.errors import (
 )
 from cache.testing import TestCluster, cluster_test
 from cache.testing.members import ClientHandle
+from tests.integration.inside import forbid_tunnels
 
 KEYS = [f"key{number}" for number in range(60)]
 
@@ -208,6 +209,7 @@ async def test_an_increment_counts_once_though_its_answer_is_lost(cluster: TestC
     entries = client.map("m")
     await entries.set("n", 0)
     owner = await cluster.owner_of(await partition_of(client, "n"))
+    forbid_tunnels(cluster)
     cluster.cut(owner, client.index)
 
     counting = asyncio.gather(entries.incr("n"))

@@ -28,7 +28,7 @@ from cache.errors import (
 )
 from cache.testing import TestCluster, cluster_test
 from cache.testing.worlds.simulated import SimulatedWorld
-from tests.integration.inside import node_of, run_on
+from tests.integration.inside import forbid_tunnels, node_of, run_on
 
 KEY = "job"
 
@@ -369,6 +369,7 @@ async def test_a_grant_whose_answer_is_lost_is_given_again(cluster: TestCluster)
     """The owner gives the lock, cannot say so, and dies: the caller, and no other, holds it."""
     partition, owner, (one, two) = await _placed(cluster)
     caller = Caller(cluster, one, lease=60, wait=30)
+    forbid_tunnels(cluster)
     cluster.cut(owner, one)
     acquiring = caller.begin()
 
@@ -504,6 +505,7 @@ async def test_a_holders_lease_ends_before_the_owners(cluster: TestCluster) -> N
     replicas = node_of(cluster, 0).partition_table().rows[partition].replicas
     one = next(n for n in others if cluster.member(n).id not in replicas)
     caller = Caller(cluster, one, lease=2.0)
+    forbid_tunnels(cluster)
     cluster.link(owner, one, latency=0.8)
     await caller.acquire()
     await cluster.sleep(1.3)  # 2.1 seconds after it was given.

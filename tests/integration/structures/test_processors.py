@@ -19,6 +19,7 @@ from cache.errors import (
     WrongTypeError,
 )
 from cache.testing import TestCluster, cluster_test
+from tests.integration.inside import forbid_tunnels
 
 KEYS = [f"key-{number}" for number in range(30)]
 
@@ -354,6 +355,7 @@ async def test_a_retry_gets_the_first_answer(cluster: TestCluster) -> None:
     entries = cluster.member(0).node.map("lists")
     key = next(k for k in KEYS if table.rows[entries.partition_of(k)].replicas == (ids[2], ids[1]))
     lists = cluster.member(0).map("lists")
+    forbid_tunnels(cluster)
     cluster.cut(2, 0)
 
     async with asyncio.TaskGroup() as group:

@@ -16,7 +16,7 @@ from cache.cluster.topics.owner import WAIT_MAX
 from cache.cluster.topics.stored import map_of
 from cache.errors import CacheError, ClosedError, ConfigError
 from cache.testing import TestCluster, cluster_test, run_cluster
-from tests.integration.inside import node_of, run_on
+from tests.integration.inside import forbid_tunnels, node_of, run_on
 from tests.integration.listening import Listener, listen
 from tests.simulations.campaign.history import Span
 
@@ -326,6 +326,7 @@ async def test_nobody_is_shown_what_a_copy_lacks(cluster: TestCluster) -> None:
     listener = await listen(cluster, owner, from_now)
     backup = node.partition_table().rows[topic_of(node).partition].replicas[1]
     (held_back,) = [m.index for m in cluster.members if m.id == backup]
+    forbid_tunnels(cluster)
     cluster.cut(owner, held_back)
 
     with pytest.raises((CacheError, TimeoutError)):

@@ -74,9 +74,8 @@ async def test_a_full_budget_soon_drops_a_stalled_client_but_none_that_waits() -
 
 async def connect(endpoints: Endpoints, server: Endpoint) -> tuple[Endpoint, asyncio.Transport]:
     client = endpoints.client()
-    client.rpc.connect(server.address)
-    await eventually(lambda: client.rpc.is_connected(server.address))
-    (link,) = client.rpc._links.values()
+    link = client.rpc._connect(server.address)
+    await eventually(lambda: link.is_open)
     assert link.stream is not None
     return client, link.stream
 

@@ -498,9 +498,9 @@ async def test_caller_that_reads_nothing_is_not_read(endpoints: Endpoints) -> No
 async def _stopped_client(endpoints: Endpoints, server: Endpoint) -> Endpoint:
     """Return a client that has asked for 100 values, and reads none."""
     client = endpoints.client()
-    client.rpc.connect(server.address)  # No large reply yet, which would grow the kernel's buffer.
-    await eventually(lambda: client.rpc.is_connected(server.address))
-    (link,) = client.rpc._links.values()
+    # No large reply yet, which would grow the kernel's buffer.
+    link = client.rpc._connect(server.address)
+    await eventually(lambda: link.is_open)
     assert link.stream is not None
     link.stream.pause_reading()
     for _ in range(100):
