@@ -57,6 +57,8 @@ class Nemesis:
     events: list[tuple[float, str]] = field(default_factory=list)
     """The timeline of faults and splits, to explain a violation."""
     _cuts: dict[int, list[Cut]] = field(default_factory=dict)
+    _severed: list[Cut] = field(default_factory=list)
+    """The directions of one broken link that does not divide the cluster."""
     _dividing: int = 0
     _divided_since: float | None = None
     _paused: dict[int, int] = field(default_factory=dict)
@@ -121,6 +123,7 @@ class Nemesis:
             receipt = {"complete": False}
         finally:
             self._ending.pop(index)
+        assert receipt["complete"] or not self._severed, "a broken link held up a leave"
         if not receipt["complete"]:  # The member reported it, so the caller can wait and retry.
             self.history.wipes.append(Wipe(self.cluster.now(), frozenset(self.load.keys())))
             self.done["incomplete drain"] = self.done.get("incomplete drain", 0) + 1
@@ -251,6 +254,15 @@ class Nemesis:
         source, target = fault.members
         return await self._hold_cuts(fault, [(source, target)])
 
+    async def _sever(self, fault: Fault) -> bool:
+        one, other = fault.members
+        self._severed = _both_ways([one], [other])[: int(fault.settings["ways"])]
+        self._apply_cuts()
+        await self.cluster.sleep(fault.lasting)
+        self._severed = []
+        self._apply_cuts()
+        return True
+
     async def _isolate(self, fault: Fault) -> bool:
         (index,) = fault.members
         others = [member.index for member in self.cluster.members if member.index != index]
@@ -274,7 +286,7 @@ class Nemesis:
         return True
 
     def _apply_cuts(self) -> None:
-        self.cluster.set_cuts([cut for cuts in self._cuts.values() for cut in cuts])
+        self.cluster.set_cuts([*itertools.chain(self._severed, *self._cuts.values())])
 
     async def _noise(self, fault: Fault) -> bool:
         return await self._worse_link(fault)
@@ -324,6 +336,8 @@ class Nemesis:
     def _may_lose(self, count: int) -> bool:
         alive = len(self.cluster.members) - len(self._ending)
         least = max(MEMBERS_MIN, self.schedule.config.get("member_quorum", 1))
+        if self._severed:
+            least = max(least, 3)  # The two ends of the link alone would be a split.
         # Other loads must be able to write once the faults are over.
         if self.schedule.load != "entries":
             least = max(least, self.schedule.config.get("write_quorum", 1))

@@ -41,7 +41,7 @@ from tests.simulations.campaign.nemesis import Nemesis
 from tests.simulations.campaign.outside import Outside
 from tests.simulations.campaign.raft import RAFT, draw_raft, run_raft
 from tests.simulations.campaign.result import Result
-from tests.simulations.campaign.schedule import Schedule, draw, parse
+from tests.simulations.campaign.schedule import Schedule, draw, draw_severed, parse
 
 LIVENESS_BOUND: Final = 60.0
 """Virtual seconds after the last fault within which all members agree and all replicas are complete."""
@@ -128,6 +128,7 @@ def _consistent(schedule: Schedule) -> Work:
 LOADS: Final[Mapping[str, Callable[[Schedule], Work]]] = MappingProxyType(
     {
         "entries": _entries,
+        "severed": _entries,
         "outside": _outside,
         "ledgers": _ledgers,
         "features": _features,
@@ -142,7 +143,8 @@ LOADS: Final[Mapping[str, Callable[[Schedule], Work]]] = MappingProxyType(
 
 def draw_for(load: str, seed: int) -> Schedule:
     """Draw a schedule for a load."""
-    if draw_own := {CONSISTENT: draw_groups, NEAR: draw_near, RAFT: draw_raft}.get(load):
+    own = {CONSISTENT: draw_groups, NEAR: draw_near, RAFT: draw_raft, "severed": draw_severed}
+    if draw_own := own.get(load):
         return draw_own(seed)
     drawn = replace(draw(seed), load=load)
     return drawn.undivided() if load in (CROWDS, PIPELINES) else drawn

@@ -36,6 +36,8 @@ JUMPS: Final = (-10 * 86_400.0, -3600.0, -60.0, 0.8, 5.0, 2 * 86_400.0)
 SINGLE: Final = ("kill", "restart", "drain", "pause", "isolate", "slow", "clock")
 PAIRED: Final = ("cut", "noise", "loss")
 KINDS: Final = (*SINGLE, *PAIRED, "join", "split", "massacre")
+SEVER: Final = "sever"
+"""One broken link between members that all others reach. It excuses nothing: see `draw_severed`."""
 OF_GROUPS: Final = ("down", "blackout", "disk", "namesake", "clone")
 """Faults that are drawn for groups of consensus only: see `groups/schedule.py`."""
 
@@ -132,7 +134,7 @@ def parse(text: str) -> Schedule:
 
 def _parse_fault(words: list[str]) -> Fault:
     at, kind, *rest = words
-    if kind not in (*KINDS, *OF_GROUPS):
+    if kind not in (*KINDS, SEVER, *OF_GROUPS):
         raise ValueError(f"unknown fault {kind}")
     members: list[int] = []
     settings: dict[str, float] = {}
@@ -177,6 +179,20 @@ def draw(seed: int) -> Schedule:
         faults += _draw_lagging(quorum_rng, size, at)
         faults.sort(key=lambda fault: fault.at)
     return Schedule(seed, size, config, tuple(faults))
+
+
+def draw_severed(seed: int) -> Schedule:
+    """Draw a schedule in which one link stays broken, for up to minutes, while members come and go."""
+    rng = Random(f"severed/{seed}")
+    size, lasting = rng.randint(4, 5), rng.choice((*[10.0] * 6, 30.0, 150.0))
+    config = {"replica_count": rng.choice((2, 2, 3)), "partition_count": 16}
+    ends, ways = tuple(rng.sample(range(size), 2)), {"ways": float(rng.randint(1, 2))}
+    faults = [Fault(0.5, SEVER, ends, lasting, ways)]
+    for _ in range(rng.randint(2, 6)):
+        at = 0.5 + rng.uniform(0.0, rng.choice((2.0, lasting)))
+        faults.append(_draw_fault(rng, at, rng.choice(("kill", "drain", "restart", "join")), size))
+    faults.sort(key=lambda fault: fault.at)
+    return Schedule(seed, size, config, tuple(faults), "severed")
 
 
 def _draw_quorum(rng: Random, copies: int) -> dict[str, int]:
