@@ -58,6 +58,8 @@ def test_two_hosts_with_every_partition_wait_for_the_last_write_of_the_third(
             return await (await cluster.restart(index)).map("shop").incr("n")
 
         assert {4, 5, 6} == set(await asyncio.gather(*map(count, range(3))))
+        for index in range(3):
+            node_of(cluster, index)._services.dumps.close()
 
     run_cluster(scenario, world="simulated", size=0, partition_count=8)
 

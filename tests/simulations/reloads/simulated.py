@@ -79,6 +79,8 @@ class _Deployment:
                 *(self._replace(place, signals, pauses, count) for place in self._places)
             )
             await asyncio.sleep(self._rng.choice((0.0, 0.2, 1.5)))
+        for _, node in self._running.values():
+            node._services.dumps.close()  # The end of a simulated process closes no real file.
 
     async def _replace(
         self, place: tuple[str, int], signals: float, pauses: float, count: int
