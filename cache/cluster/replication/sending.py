@@ -199,6 +199,8 @@ class Sender:
         self._was_alone = True
         for holder in list(self._gathered):
             self._flush(holder)
+            if (address := self._replication.address_of(holder)) is not None:
+                self._rpc.flush(address)
 
     def _flush(self, holder: MemberId) -> None:
         """Send the batched writes that `holder` still has to confirm."""

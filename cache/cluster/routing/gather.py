@@ -55,9 +55,10 @@ P = TypeVar("P")
 class _Batch:
     """The keys of one request, in parallel lists. Only writes have values."""
 
-    __slots__ = ("keys", "partitions", "size", "values", "waiters")
+    __slots__ = ("address", "keys", "partitions", "size", "values", "waiters")
 
-    def __init__(self) -> None:
+    def __init__(self, address: Address) -> None:
+        self.address = address
         self.partitions: list[int] = []
         self.keys: list[bytes] = []
         self.values: list[bytes] = []
@@ -80,10 +81,10 @@ class _Gatherer(ABC, Generic[P]):
         self._was_alone = True
         """Whether the last flush had a single key."""
 
-    def _open(self, place: P) -> _Batch:
+    def _open(self, place: P, address: Address) -> _Batch:
         if not self._gathering:
             self._loop.call_soon(self._flush)
-        batch = self._gathering[place] = _Batch()
+        batch = self._gathering[place] = _Batch(address)
         return batch
 
     def _flush(self) -> None:
@@ -91,6 +92,8 @@ class _Gatherer(ABC, Generic[P]):
         self._was_alone = len(gathered) == 1 and all(len(b.keys) == 1 for b in gathered.values())
         for place, batch in gathered.items():
             self._send_batch(place, batch)
+        for batch in gathered.values():
+            self._rpc.flush(batch.address)
 
     @abstractmethod
     def _send_batch(self, place: P, batch: _Batch) -> None: ...
@@ -114,7 +117,7 @@ class Reads(_Gatherer[tuple[Address, str]]):
             lone = self._lone = self._rpc.call(address, request, timeout=self._timeout)
             return lone
         place = (address, map_name)
-        batch = self._gathering.get(place) or self._open(place)
+        batch = self._gathering.get(place) or self._open(place, address)
         reading: Waiter = self._loop.create_future()
         batch.partitions.append(partition)
         batch.keys.append(key)
@@ -221,11 +224,11 @@ class Sets(_Gatherer[tuple[Route, str, float]]):
         place = (route, map_name, ttl)
         batch = self._gathering.get(place)
         if batch is None:
-            batch = self._open(place)
+            batch = self._open(place, route.address)
         elif len(batch.keys) >= BATCH_MAX or batch.size >= BATCH_BYTES_MAX:
             self._was_alone = False
             self._send_batch(place, batch)
-            batch = self._open(place)
+            batch = self._open(place, route.address)
         writing: Waiter = self._loop.create_future()
         batch.partitions.append(partition)
         batch.keys.append(key)

@@ -259,6 +259,11 @@ class RpcEndpoint:
         self._arm_sweep(now, now + SWEEP_INTERVAL)
         return True
 
+    def flush(self, to: Address) -> None:
+        """Write the calls to `to` now, for a caller that has already batched an iteration's requests."""
+        if (link := self._links.get(to)) is not None:
+            link.flush()
+
     def disconnect(self, to: Address) -> None:
         """End the link to a peer that is known to be dead; its calls fail at once."""
         link = self._links.get(to)

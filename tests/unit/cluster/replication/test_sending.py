@@ -47,6 +47,7 @@ class Scene:
 
     def __init__(self, *holders: MemberId, partitions: int = 3) -> None:
         self.now = 100.0
+        self.flushed: list[Address] = []
         self.calls: list[tuple[Any, asyncio.Future[Reply]]] = []  # Any: a request
         self.address: Address | None = ADDRESS
         self.struck: list[MemberId] = []
@@ -79,6 +80,9 @@ class Scene:
         )
         handover: Any = SimpleNamespace(fenced=lambda: None)  # Any: a stub
         self.sender = Sender(replication, handover, Metrics())
+
+    def flush(self, to: Address) -> None:
+        self.flushed.append(to)
 
     def call(self, to: Address, request: object, *, timeout: float) -> asyncio.Future[Reply]:
         """Replace `RpcEndpoint.call`: record the request and return a future for its response."""
@@ -370,3 +374,13 @@ async def test_a_write_alone_goes_after_those_that_were_gathered_before_it() -> 
     scene.sender.send(pending, plain=False)
 
     assert [ReplicateEach, Replicate] == [type(message) for message, _ in scene.calls]
+
+
+async def test_a_batch_is_written_in_the_iteration_that_completes_it() -> None:
+    """The link would otherwise hold it for another iteration."""
+    scene = Scene()
+
+    scene.write(b"a", b"b")
+    await scene.wait_for_calls(1)
+
+    assert [ADDRESS] == scene.flushed

@@ -25,9 +25,13 @@ class Peers:
     """Takes requests, and answers when told to."""
 
     def __init__(self) -> None:
+        self.flushed: list[Address] = []
         self.asked: list[tuple[Address, Any]] = []  # Any: a request
         self.answers: list[asyncio.Future[Reply]] = []
         self.refusal: Exception | None = None
+
+    def flush(self, to: Address) -> None:
+        self.flushed.append(to)
 
     def call(self, to: Address, request: Any, *, timeout: float) -> asyncio.Future[Reply]:
         if self.refusal is not None:
@@ -82,6 +86,17 @@ async def test_a_lone_read_leaves_at_once(peers: Peers, reads: Reads) -> None:
 
     assert [(ANN, Get("users", 3, b"k", False))] == peers.asked
     reading.close()
+
+
+async def test_a_batch_is_written_in_the_iteration_that_completes_it(
+    peers: Peers, busy: Reads
+) -> None:
+    """The link would otherwise hold it for another iteration."""
+    peers.flushed.clear()
+
+    await begin(ask(busy, ANN, "users", 3, b"k"), ask(busy, BOB, "users", 4, b"k"))
+
+    assert [ANN, BOB] == peers.flushed
 
 
 async def test_a_lone_read_is_answered(peers: Peers, reads: Reads) -> None:
