@@ -99,7 +99,8 @@ class Holder:
         refused: dict[int, Failure] = {}
         newer: list[tuple[int, Replicated]] = []
         # A timestamp too far ahead, or an outdated time to live, rejects that write and no other.
-        if replication.stalled or not replication.hlc.observe(max(message.hlcs or (0,)), wall):
+        is_stalled = now > replication.validity.until
+        if is_stalled or not replication.hlc.observe(max(message.hlcs or (0,)), wall):
             refused = self._unfit(message, wall)
         entries = entries_of(
             message.values,

@@ -85,14 +85,16 @@ class ReplicateEach(WireMessage, frozen=True, tag=192):
     over: Operation = 0
 
     def __post_init__(self) -> None:
-        require_equal_lengths(self.partitions, self.epochs, self.keys, self.values, self.hlcs)
-        numbered = 0
+        count = 0
         for _, places in self.operations:
-            numbered += len(places)
-        if numbered != len(self.keys):
-            raise ValueError(f"{self.operations} do not number {len(self.keys)} writes")
-        if len(self.ttls) not in (1, len(self.keys)):
-            raise ValueError(f"{len(self.ttls)} ttls of {len(self.keys)}")
+            count += len(places)
+        if not (
+            count == len(self.partitions) == len(self.epochs) == len(self.keys)
+            and count == len(self.values) == len(self.hlcs)
+        ):
+            raise ValueError(f"columns of other lengths than the {count} numbered writes")
+        if len(self.ttls) not in (1, count):
+            raise ValueError(f"{len(self.ttls)} ttls of {count}")
 
 
 class ReplicatedEach(WireMessage, frozen=True, tag=193):

@@ -100,10 +100,13 @@ class _Columns:
         """Add a write, or those of a batch."""
         if isinstance(pending, PendingBatch):
             self.partitions += pending.partitions
-            self.epochs += [ownership.epoch for ownership in pending.ownerships]
             self.keys += pending.keys
-            self.values += [entry.value for entry in pending.entries]
-            self.hlcs += [entry.hlc for entry in pending.entries]
+            # Most batches are too small to pay for a comprehension.
+            for ownership in pending.ownerships:
+                self.epochs.append(ownership.epoch)
+            for entry in pending.entries:
+                self.values.append(entry.value)
+                self.hlcs.append(entry.hlc)
             self.operations.append((pending.first, pending.places))
             self._next = None
             self.ttls += [remaining(pending.expires_at, now)] * len(pending.keys)
