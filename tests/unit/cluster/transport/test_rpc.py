@@ -185,6 +185,26 @@ async def test_a_lone_call_is_written_at_once(
     assert [await lone, await beside] == [Value(GET.key)] * 2
 
 
+async def test_a_lone_awaited_reply_is_written_at_once(
+    endpoints: Endpoints, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The reply leaves in the callback of its future, not in a later iteration."""
+    caller, server = await _pair(endpoints)
+    ready: asyncio.Future[Done] = asyncio.get_running_loop().create_future()
+    server.rpc.register(Get, _echo)
+    server.rpc.register(Drain, lambda request, peer: ready)
+    await caller.rpc.call(server.address, GET, timeout=5)
+    call = caller.rpc.call(server.address, Drain(), timeout=5)
+    await eventually(lambda: server.count("requests") == 2)
+    writes = _watch_writes(caller, server, monkeypatch)
+
+    asyncio.get_running_loop().call_soon(ready.set_result, Done())
+    await ready
+
+    assert [name for name, _ in writes] == ["server"]
+    assert await call == Done()
+
+
 class _CountedStream:
     """A stream that notes its writes."""
 
