@@ -62,7 +62,7 @@ MUTATIONS: Final = (
         "acknowledge before the copies have it",
         "Commits.commit",
         returns("None", "pending"),
-        f"{SAFEGUARDS}::test_a_write_beats_a_later_version_left_on_a_copy[simulated]",
+        f"{SAFEGUARDS}::test_a_write_is_not_acknowledged_before_its_copy_has_it[simulated]",
     ),
     Mutation(
         "send writes to no copy",
