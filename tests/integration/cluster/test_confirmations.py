@@ -10,7 +10,7 @@ from typing import Any
 
 from cache.cluster import DistributedMap
 from cache.cluster.ids import MemberId
-from cache.cluster.maps.messages import MODIFY_INCREMENT, Modify
+from cache.cluster.maps.messages import MODIFY_INCREMENT, Modify, Set
 from cache.cluster.partitions.messages import CaughtUp, TableId
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.entries import Entry
@@ -70,16 +70,18 @@ async def test_a_retry_is_not_acknowledged_before_the_copies_have_the_first_atte
 ) -> None:
     """The owner has applied the first attempt, but its successor may not have it yet."""
     partition, owner, (holder,) = await placed(cluster)
-    structures, request = node_of(cluster, owner)._services.structures, increment(partition)
+    structures = node_of(cluster, owner)._services.structures
+    # Read committed also holds back the increment, so only the set depends on this rule alone.
+    plain = Set("users", partition, encode_key(KEY), encode_value(5), NEVER, 8, 7)
     forbid_tunnels(cluster)
     cluster.cut(owner, holder)
 
-    async def ask() -> Any:  # Any: a reply
+    async def ask(request: Modify | Set) -> Any:  # Any: a reply
         answer: Any = structures.dispatch(request)  # Any: here it has to be awaited
         return await answer
 
     async def ask_twice() -> int:
-        asking = [asyncio.ensure_future(ask()) for _ in range(2)]
+        asking = [asyncio.ensure_future(ask(one)) for one in (increment(partition), plain) * 2]
         answered, waiting = await asyncio.wait(asking, timeout=0.2)
         for one in waiting:
             one.cancel()
