@@ -277,10 +277,10 @@ MUTATIONS: Final = (
         "tests/integration/structures/test_loads.py::test_when_the_loaders_member_dies_one_other_takes_over[simulated]",
     ),
     Mutation(
-        "begin a half listed partition again",
+        "resume a half listed partition too early",
         "FanOut._round",
-        skip("cursors after"),
-        "tests/integration/structures/test_loads.py::test_concurrent_misses_of_real_processes_load_once",
+        assign("cursors after", "reply.after[:-1]"),
+        "tests/integration/structures/test_queries.py::test_a_scan_is_in_order_within_a_partition[simulated]",
     ),
     Mutation(
         "read a backup by a table that may be old",

@@ -85,7 +85,7 @@ def judge(mutation: Mutation) -> Verdict:
     started = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="mutant-") as folder:
         copy = Path(folder)
-        for part in ("cache", "tests"):
+        for part in ("cache", "tests", "benchmarks"):  # Some tests run a benchmark.
             # The copies keep their times, so Python compiles only the mutated file again.
             shutil.copytree(ROOT / part, copy / part)
         shutil.copy(ROOT / "pyproject.toml", copy)
