@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import itertools
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from cache.cluster import DistributedMap
+from cache.cluster.ids import Address
+from cache.cluster.transport.base import ProtocolFactory
 from cache.cluster.transport.detours import DIRECT_INTERVAL
 from cache.testing import MapHandle, TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, run_on
@@ -136,11 +139,34 @@ def test_a_broken_link_costs_no_backup(cuts: list[tuple[int, int]]) -> None:
     run_cluster(scene, size=3, partition_count=16)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("error", [ConnectionRefusedError, OSError])
+def test_a_tunnel_passes_a_firewall_that_rejects_connections(error: type[OSError]) -> None:
+    async def scene(cluster: TestCluster) -> None:
+        rpc, blocked = node_of(cluster, 1)._rpc, node_of(cluster, 2).address
+        counts, connect = cluster.member(1).map("counts"), rpc._transport.connect
+        await _count(counts)
+
+        async def reject(to: Address, factory: ProtocolFactory) -> asyncio.Transport:
+            if to == blocked:
+                raise error
+            return await connect(to, factory)
+
+        with patch.object(rpc._transport, "connect", reject):
+            await run_on(cluster, 1, lambda: rpc.disconnect(blocked))
+            assert {2} == await _count(counts)
+            await cluster.wait_for_convergence()
+            assert {3} == await _count(counts)
+            assert rpc._links[blocked].relay
+
+    run_cluster(scene, size=3, partition_count=16)
+
+
 def _departures(size: int, link: tuple[int, int]) -> list[tuple[int | None, int | None]]:
     """Return each pair of a leaving and a killed member, unless `link` then lacks a relay."""
     relays = set(range(size)) - set(link)
     pairs = itertools.permutations([None, *range(size)], 2)
-    return [pair for pair in pairs if relays != set(pair) - {None}]
+    return [pair for pair in pairs if relays not in (set(pair) - {None}, {pair[1]})]
 
 
 @pytest.mark.slow
@@ -163,14 +189,15 @@ def test_no_leave_or_crash_beside_a_broken_link_loses_a_write(
         await _count(counts)
         cluster.set_cuts([link, link[::-1]])
         assert {2} == await _count(counts)
+        assert {3} == await _count(counts)
 
-        if leaver is not None:
-            assert (await cluster.remove_member(leaver))["complete"]
+        leaving = None if leaver is None else asyncio.ensure_future(cluster.remove_member(leaver))
         if victim is not None:
             await cluster.kill(victim)
+        assert leaving is None or (await leaving)["complete"]
         await cluster.wait_for_convergence()
 
-        assert {3} == await _count(counts)
+        assert {4} == await _count(counts)
 
     run_cluster(scene, size=size, partition_count=16)
 
