@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import types
 import typing
+from enum import Enum
 from random import Random
 from typing import Any, Final, get_args, get_origin
 
@@ -61,6 +62,8 @@ def example(kind: Any, rng: Random) -> Any:  # Any: a type expression, and a val
         return {example(arguments[0], rng): example(arguments[1], rng)}
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
         return _example_of(kind, rng)
+    if isinstance(kind, type) and issubclass(kind, Enum):
+        return rng.choice(list(kind))
     return _scalar(kind, rng)
 
 
