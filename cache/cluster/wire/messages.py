@@ -22,7 +22,7 @@ from cache.errors import RemoteProtocolError
 
 T = TypeVar("T")
 
-PROTOCOL_VERSION: Final = 3
+PROTOCOL_VERSION: Final = 4
 NEVER: Final = -1.0
 """Seconds remaining of an entry that does not expire. In a write request it means that no time to live is
 given, so the owner applies the map's policy.
