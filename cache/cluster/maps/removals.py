@@ -162,7 +162,7 @@ class Removals:
     ) -> int:
         """Delete keys of one partition; return how many the operation has deleted in all."""
         if not keys and ownership.pending:  # An unconfirmed write may have removed the last one.
-            confirmations += map(asyncio.shield, ownership.unconfirmed(message.map).values())
+            confirmations += ownership.unconfirmed(message.map).values()
         if not keys and not ownership.replica.operations:  # Nothing to remove, and no retry.
             return 0
         removal = self._begin(ownership, message, keys, self._replication.stamp())

@@ -64,7 +64,6 @@ class PendingWrite:
 
     __slots__ = (
         "_ended",
-        "_future",
         "_watchers",
         "before",
         "changes",
@@ -111,7 +110,6 @@ class PendingWrite:
         self.error: CacheError | None = None
         self._ended = ended
         self._watchers: list[Ended] | None = None  # Allocated on first use.
-        self._future: asyncio.Future[None] | None = None
 
     def watch(self, ended: Ended) -> None:
         """Call `ended` as soon as the outcome is known, which may be immediately."""
@@ -124,20 +122,23 @@ class PendingWrite:
 
     @property
     def future(self) -> asyncio.Future[None]:
-        """A future that resolves when enough replicas have the write, or raises `IndeterminateError`."""
-        if self._future is None:
-            self._future = asyncio.get_running_loop().create_future()
-            self.watch(self._resolve)
-        return self._future
+        """A new future that resolves when enough replicas have the write, or raises `IndeterminateError`.
 
-    def _resolve(self, error: CacheError | None) -> None:
-        if self._future is None or self._future.done():
-            return
-        if error is None:
-            self._future.set_result(None)
-        else:
-            self._future.set_exception(error)
-            self._future.exception()  # Prevents asyncio's warning if the caller has left.
+        Each waiter gets its own, because a cancelled task cancels the future that it awaits.
+        """
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+        def resolve(error: CacheError | None) -> None:
+            if future.done():
+                return
+            if error is None:
+                future.set_result(None)
+            else:
+                future.set_exception(error)
+                future.exception()  # Prevents asyncio's warning if the caller has left.
+
+        self.watch(resolve)
+        return future
 
     def _end(self, error: CacheError | None) -> None:
         self.is_over, self.error = True, error
@@ -462,13 +463,12 @@ class Ownership:
 
     def unconfirmed(self, map_name: str) -> dict[bytes, asyncio.Future[None]]:
         """Return, for each key of a map, the latest write that `abandon` could still roll back."""
-        return {
-            key: pending.future
-            for pending in self.writes()
-            if not pending.is_over
-            for name, key, _ in pending.changes
-            if name == map_name
-        }
+        latest: dict[bytes, asyncio.Future[None]] = {}
+        for pending in self.writes():
+            keys = [key for name, key, _ in pending.changes if name == map_name]
+            if keys and not pending.is_over:
+                latest |= dict.fromkeys(keys, pending.future)
+        return latest
 
     def abandon(self, error: CacheError) -> None:
         """Roll back and fail all unconfirmed writes, because this member no longer owns the partition."""

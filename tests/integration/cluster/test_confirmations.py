@@ -273,3 +273,21 @@ async def test_an_unconfirmed_write_delays_no_read_of_another_key(cluster: TestC
     assert 1 == await users.get(KEY)
     assert not writing.done()
     await writing
+
+
+@cluster_test("simulated", size=2, partition_count=1)
+async def test_a_cancelled_clear_does_not_cancel_another(cluster: TestCluster) -> None:
+    """Both wait for the confirmation of the same write."""
+    _, owner, (holder,) = await placed(cluster)
+    users = node_of(cluster, owner).map("users")
+    cluster.link(owner, holder, latency=0.2)
+
+    async def race() -> int:
+        first, second = asyncio.ensure_future(users.clear()), asyncio.ensure_future(users.clear())
+        await cluster.sleep(0.01)
+        first.cancel()
+        await asyncio.wait([first, second])
+        assert not second.cancelled()
+        return second.result()
+
+    assert 0 == await run_on(cluster, owner, race)

@@ -193,7 +193,9 @@ async def test_who_asks_for_unconfirmed_writes_finds_those_of_batches() -> None:
     found = one.unconfirmed("m")
 
     assert batch.parts is not None
-    assert {b"a": batch.parts[1].future, b"b": batch.parts[2].future} == found
+    for part, done in zip(batch.parts, ([], [b"a"], [b"a", b"b"]), strict=True):
+        part.confirm(B)
+        assert done == [key for key, future in found.items() if future.done()]
 
 
 def test_holders_are_compared_as_they_are_now() -> None:
