@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -69,10 +70,10 @@ class Loader:
     ) -> object:
         """Return the value of a key. If it is absent, one caller in the cluster loads it."""
         until = self._patience_ends()
-        if min_ttl <= 0:
+        if min_ttl < math.inf:  # The read also loads the key from a read-through store.
             with suppress(*NO_RESPONSE):
                 raw = await self._access.read(key, until)
-                if raw is not None:
+                if raw is not None and min_ttl <= 0:
                     self._counts.hits += 1
                     return self._access.decode(raw)
 
