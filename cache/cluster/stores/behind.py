@@ -156,24 +156,27 @@ class WriteBehind:
                 batch = await self._confirmed(found, store.map, patient_until - clock.monotonic())
                 if replication.stalled or replication.awaits_dumps:
                     break
-                if not batch:
-                    continue
+                calls = _calls(store, batch)
                 try:
-                    await self._write(store, batch)
-                    is_any = True
+                    while calls and not replication.stalled:
+                        is_any |= await self._write(store, calls.pop(0), calls)
                 except CacheError as error:
                     outage = outage if is_retry else error
         if outage is not None and not is_any:
             raise outage
         return is_any
 
-    async def _write(self, store: Store, batch: list[Waiting]) -> None:
+    async def _write(self, store: Store, batch: list[Waiting], later: list[list[Waiting]]) -> bool:
+        """Write `batch`; return False if a migration forbids it. On failure, `later` is retried with it."""
+        if not all(self._stores.may_write(ownership) for ownership, _, _ in batch):
+            return False
         retries = self._retries[store.map]
         places = [(ownership.partition, key) for ownership, key, _ in batch]
         try:
             with storing([ownership for ownership, _, _ in batch]):
                 await store.write({key: _unpacked(entry) for _, key, entry in batch})
         except CacheError as error:
+            places += [(ownership.partition, key) for call in later for ownership, key, _ in call]
             if retries.fail(places, error, self._replication.clock.monotonic(), batch[0][2].hlc):
                 logger.warning(
                     "store.set_aside map=%s key=%.80r error=%s: it is retried alone. If the store rejects"
@@ -184,6 +187,7 @@ class WriteBehind:
         retries.succeed(places)
         self._flushed.add(len(batch))
         self._dequeue(store, batch)
+        return True
 
     async def _confirmed(
         self, found: list[Waiting], map_name: str, patience: float
@@ -218,6 +222,17 @@ class WriteBehind:
                 changes.setdefault(ownership, []).append((queue, key, tombstone))
         for ownership, done in changes.items():
             self._commits.commit(ownership, done, merging=True)
+
+
+def _calls(store: Store, batch: list[Waiting]) -> list[list[Waiting]]:
+    """Split a batch, so that each row without a batch method gets its own call and timeout."""
+    together, alone = list[Waiting](), list[list[Waiting]]()
+    for one in batch:
+        if store.is_atomic(deletes=one[2].value == DELETED):
+            together.append(one)
+        else:
+            alone.append([one])
+    return [together, *alone] if together else alone
 
 
 def _unpacked(entry: Entry) -> tuple[bytes | None, int]:

@@ -302,9 +302,16 @@ class Stores:
             NotOwnerError: the partition is not served here any more.
         """
         queries: dict[Place, StoreQuery] = {}
-        while (
-            True
-        ):  # Each pass checks every key, because writes and migrations go on during a query.
+        if len(places) > 1 and not overrides(self.reading[map_name].config.store, "load_many"):
+            for place in places:  # Each call gets its own timeout, and its row is stored at once.
+                await self._load(map_name, [place], queries)
+        return await self._load(map_name, places, queries)
+
+    async def _load(
+        self, map_name: str, places: Sequence[Place], queries: dict[Place, StoreQuery]
+    ) -> dict[Place, bytes | None]:
+        # Each pass checks every key, because writes and migrations go on during a query.
+        while True:
             found: dict[Place, bytes | None] = {}
             missing: dict[Place, Ownership] = {}
             now = self._replication.clock.monotonic()

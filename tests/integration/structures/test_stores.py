@@ -1079,3 +1079,48 @@ async def test_a_load_that_starts_after_a_write_leaves_it_alone(cluster: TestClu
         assert pytest.approx(60, abs=1) == await users.ttl("ada")
 
     await cluster.member(await _owner(cluster, "ada")).run(race)
+
+
+@cluster_test("simulated", partition_count=8, **through())
+async def test_get_or_set_with_min_ttl_reads_through(cluster: TestCluster) -> None:
+    _fresh(cluster).rows.update(lasting="row", ending=Loaded("row", ttl=1))
+
+    async def read(node: Node) -> list[str]:
+        users, keys = node.map("users"), ("lasting", "ending", "absent")
+        return [await users.get_or_set(key, lambda: "made", min_ttl=5) for key in keys]
+
+    assert ["row", "made", "made"] == await cluster.member(0).run(read)
+
+
+class RowByRow(MapStore):
+    """A healthy store without batch methods, which takes 20 ms a row."""
+
+    def __init__(self) -> None:
+        self.rows = RecordingStore()
+        self.rows.after = 0.02
+
+    async def load(self, key: Key) -> Key:
+        await self.rows.store(key, key, 0)
+        return key
+
+    async def store(self, key: Key, value: object, version: int) -> None:
+        await self.rows.store(key, value, version)
+
+    async def delete(self, key: Key, version: int) -> None:
+        await self.rows.delete(key, version)
+
+
+@cluster_test("simulated", partition_count=1, **behind(store=RowByRow(), timeout=0.1))
+async def test_each_single_row_load_has_its_own_timeout(cluster: TestCluster) -> None:
+    rows = {f"key-{number}": f"key-{number}" for number in range(20)}
+
+    assert rows == await cluster.member(0).map("users").get_many(list(rows))
+    assert not any([(await one.inspect("stats"))["stores.failures"] for one in cluster.members])
+
+
+@cluster_test("simulated", partition_count=1, **behind(store=RowByRow(), timeout=0.1))
+async def test_each_single_row_write_has_its_own_timeout(cluster: TestCluster) -> None:
+    await cluster.member(0).map("users").set_many({f"key-{number}": 1 for number in range(20)})
+    await _flushed(cluster)
+
+    assert not any([(await one.inspect("stats"))["stores.failures"] for one in cluster.members])
