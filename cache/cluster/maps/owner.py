@@ -319,14 +319,21 @@ class MapOwner:
         outdates: bool = False,
     ) -> Decision:
         stamper = self._stores.stamper(message.map)
-        entry, result = decide(message, ownership.replica, stamper)
+        # This may be a retry whose first attempt still waits in a pipeline, behind calls of the store.
+        may_run_again = message.map in self._config.stores
+        try:
+            entry, result = decide(message, ownership.replica, stamper)
+        except (CacheError, ExecutionError) as error:
+            if may_run_again and not isinstance(error, RejectedError):
+                raised = Raised(error.packed) if isinstance(error, ExecutionError) else error
+                self._remember_unchanged(message, raised)
+            raise
         if outdates:
             self._leases.outdate((message.partition, message.map, message.key))
         if entry is None and outdates and message.map in self._stores.writing:
             entry = stamper.tombstone()  # The key is absent here, but the store may have it.
         reply = Value(result)
-        if entry is None and message.map in self._config.stores:
-            # This may be a retry whose first attempt still waits in a pipeline, behind calls of the store.
+        if entry is None and may_run_again:
             self._remember_unchanged(message, reply)
         return entry, reply, () if entry is None else _records(message, pack_reply(reply))
 

@@ -348,7 +348,7 @@ class Pipeline(Generic[V]):
                     reply = await self._router.call_owner(partition, request, deadline)
                 except CacheError as error:
                     operation.fail(error)
-                    before = error if isinstance(error, RETRIED) else None
+                    before = error if isinstance(operation.error, RETRIED) else None
                 else:
                     operation.reply(reply)
 

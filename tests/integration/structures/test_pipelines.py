@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
 from typing import Any
 
@@ -325,3 +326,63 @@ async def test_a_batch_without_an_owner_says_which_keys_in_time(cluster: TestClu
     assert set(caught.value.failed) == lost != set()
     for key in set(KEYS) - lost:
         assert await cluster.member(0).map("users").get(key) == 1
+
+
+class SlowToLoad(RecordingStore):
+    """Holds up the first attempt of a pipeline at the key "slow"."""
+
+    async def load(self, key: Key) -> None:
+        if key == "slow":
+            await asyncio.wait([asyncio.Future[None]()], timeout=3.5)
+
+
+@cluster_test(
+    "simulated",
+    size=2,
+    partition_count=1,
+    operation_timeout=4.0,
+    stores={"users": StoreConfig(store=SlowToLoad(), write=None, timeout=4.0)},
+)
+async def test_an_operation_whose_retry_raised_does_not_run_later(cluster: TestCluster) -> None:
+    """The first attempt reaches the increment after the retries have made the value a number."""
+    caller = 1 - await cluster.owner_of(0)
+    users = cluster.member(caller).map("users")
+    await users.set("k", "text")
+
+    with pytest.raises(BatchError):
+        await piped(cluster, caller, lambda b: [b.get("slow"), b.incr("k"), b.set("k", 1)])
+    await cluster.sleep(1.0)
+
+    assert 1 == await users.get("k")
+
+
+class RejectsOnce(SlowToLoad):
+    """Rejects every other write of the value "first"."""
+
+    rejects = False
+
+    async def store(self, key: Key, value: object, version: int) -> None:
+        if value == "first":
+            self.rejects = not self.rejects
+            if self.rejects:
+                raise ValueError("busy")
+
+
+@cluster_test(
+    "simulated",
+    size=2,
+    partition_count=1,
+    operation_timeout=4.0,
+    stores={"users": StoreConfig(store=RejectsOnce(), timeout=4.0)},
+)
+async def test_no_write_overtakes_one_whose_retry_was_rejected(cluster: TestCluster) -> None:
+    """The first attempt may still apply the earlier write."""
+    caller = 1 - await cluster.owner_of(0)
+
+    with pytest.raises(BatchError):
+        await piped(
+            cluster, caller, lambda b: [b.get("slow"), b.set("k", "first"), b.set("k", "last")]
+        )
+    await cluster.sleep(1.0)
+
+    assert "last" == await cluster.member(caller).map("users").get("k")
