@@ -131,7 +131,6 @@ class GivingUp:
 def _is_lost(group: GroupReplica, gone: Iterable[str]) -> bool:
     """Return whether the quorum of the local configuration is lost; True without a local replica."""
     status = group.status()
-    if status is None:
+    if status is None or not status.members.voters:
         return True
-    voters, lost = status.members.voters, {*gone, *group.gone}
-    return not group.leads and 2 * sum(one in lost for one in voters) >= len(voters)
+    return not group.leads and group.is_lost_without(gone)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING, Final
@@ -200,12 +200,17 @@ class GroupReplica:
 
     @property
     def is_lost(self) -> bool:
-        """Whether at least half of the voters' logs are gone, so that nothing can be committed again."""
+        """Whether so many logs are gone that nothing can be committed again."""
+        return self.is_lost_without(())
+
+    def is_lost_without(self, absent: Iterable[str]) -> bool:
+        """Return `is_lost` as if `absent` were gone, too. A joint configuration needs both majorities."""
         status = self.status()
         if status is None:
             return False
-        gone = sum(ReplicaId(voter) in self.gone for voter in status.members.voters)
-        return gone * 2 >= len(status.members.voters) > 0
+        gone = {*absent, *self.gone}
+        sides = (status.members.voters, status.members.outgoing)
+        return any(2 * len(gone.intersection(side)) >= len(side) > 0 for side in sides)
 
     def _role_changed(self, change: RoleChanged) -> None:
         if change.leader is not None:

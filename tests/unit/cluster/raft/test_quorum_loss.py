@@ -1,0 +1,17 @@
+"""A group is lost when its remaining logs cannot form a quorum."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from cache.cluster.raft.group_replica import GroupReplica
+
+
+@pytest.mark.parametrize(("gone", "is_lost"), [("ab", True), ("de", True), ("ad", False)])
+def test_a_joint_configuration_is_lost_with_either_majority(gone: str, is_lost: bool) -> None:
+    group = Mock(gone=dict.fromkeys(gone))
+    group.status().members = Mock(outgoing=tuple("abc"), voters=tuple("cde"))
+
+    assert is_lost == GroupReplica.is_lost_without(group, ())
