@@ -6,15 +6,19 @@ A channel has the name of its topic, so the name must be valid UTF-8.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Protocol
+from typing import Final, Protocol
 
 from cache.cluster.ids import MemberId
 from cache.cluster.resp.patterns import matcher
 from cache.cluster.resp.replies import CommandError, Push, Reply
 from cache.cluster.resp.values import as_text
+from cache.cluster.topics.interest import NAMES_MAX
 from cache.cluster.topics.subscription import Subscription
 from cache.cluster.topics.topic import TOPIC_NAME_MAX
 from cache.codec import decode_value, encode_value
+
+MEMBER_SUBSCRIPTIONS_MAX: Final = NAMES_MAX // 2
+"""Maximum subscriptions of all clients. It bounds their memory, and leaves names for the application."""
 
 
 class Subscriber(Protocol):
@@ -88,6 +92,14 @@ class Channels:
 
     def __init__(self, topics: Topics) -> None:
         self._topics = topics
+        self._subscription_count = 0
+
+    def check_room(self, count: int) -> None:
+        """Raise `CommandError` unless the member has room for `count` more subscriptions."""
+        if self._subscription_count + count > MEMBER_SUBSCRIPTIONS_MAX:
+            raise CommandError(
+                f"ERR the clients of a member have {MEMBER_SUBSCRIPTIONS_MAX} subscriptions at most"
+            )
 
     async def subscribe(self, client: Subscriber, channel: bytes) -> None:
         """Subscribe a client to a channel, across the whole cluster."""
@@ -102,7 +114,9 @@ class Channels:
     ) -> None:
         if name in held:
             return
+        self.check_room(1)
         listening = held[name] = Listening(self._topics, client, name, is_pattern=is_pattern)
+        self._subscription_count += 1
         try:
             await self._topics.add(listening)
         except BaseException:
@@ -122,6 +136,7 @@ class Channels:
 
     def _end(self, held: dict[bytes, Listening], name: bytes) -> None:
         if (listening := held.pop(name, None)) is not None:
+            self._subscription_count -= 1
             self._topics.remove(listening)
 
     def forget(self, client: Subscriber) -> None:

@@ -44,6 +44,7 @@ def _check_limits(client: Client, words: list[bytes]) -> None:
         to_topic(name)
     if client.subscription_count + len(words) - 1 > SUBSCRIPTIONS_MAX:
         raise CommandError(f"ERR a client listens to {SUBSCRIPTIONS_MAX} channels at most")
+    client.shared.channels.check_room(len(words) - 1)
 
 
 async def _each(

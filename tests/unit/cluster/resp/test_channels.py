@@ -1,0 +1,26 @@
+"""The limit on the subscriptions of all Redis clients of a member."""
+
+from __future__ import annotations
+
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from cache.cluster.resp import channels
+from cache.cluster.resp.replies import CommandError
+
+
+async def test_clients_share_one_limit_on_subscriptions(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A client that leaves makes room."""
+    monkeypatch.setattr(channels, "MEMBER_SUBSCRIPTIONS_MAX", 2)
+    shared = channels.Channels(Mock(add=AsyncMock()))
+    one, other = Mock(channels={}, patterns={}), Mock(channels={}, patterns={})
+    await shared.subscribe(one, b"a")
+    await shared.subscribe_pattern(one, b"b*")
+
+    with pytest.raises(CommandError, match="2 subscriptions"):
+        await shared.subscribe(other, b"c")
+    shared.forget(one)
+    await shared.subscribe(other, b"d")
+
+    assert [b"d"] == list(other.channels)
