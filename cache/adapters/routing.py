@@ -25,6 +25,7 @@ from cache.errors import (
     ConfigError,
     IndeterminateError,
     RejectedError,
+    RemoteProtocolError,
     UnavailableError,
 )
 
@@ -314,17 +315,28 @@ def _may_repeat(outcome: Reply, *, is_read: bool, is_cluster: bool) -> bool:
 
 def _target(reply: Exception, sender: Place) -> Place:
     """Return where `MOVED 12 host:port` or `ASK …` points to; an empty host is the sender's."""
-    host, _, port = str(reply).split(" ")[2].rpartition(":")
-    return Place(host or sender.host, int(port))
+    try:
+        host, _, port = str(reply).split(" ")[2].rpartition(":")
+        return _place(host, int(port), sender)
+    except (IndexError, ValueError) as error:
+        raise RemoteProtocolError(f"{sender} sent a malformed redirection") from error
+
+
+def _place(host: str, port: int, sender: Place) -> Place:
+    if port not in range(2**16):
+        raise ValueError("the port is out of range")
+    return Place(sender.host if host in ("", "?") else host, port)
 
 
 def _owners(reply: Reply, slots: Sequence[int], sender: Place) -> list[Place | None]:
     """Return the owner of each slot, from the response to `CLUSTER SLOTS`."""
-    ranges = []
-    for first, last, primary, *_ in reply:
-        host = primary[0].decode() if primary[0] else ""
-        unknown = host in ("", "?")
-        ranges.append((first, last, Place(sender.host if unknown else host, primary[1])))
+    try:
+        ranges = [
+            (int(first), int(last), _place((host or b"").decode(), port, sender))
+            for first, last, (host, port, *_), *_ in reply
+        ]
+    except (AttributeError, TypeError, ValueError) as error:
+        raise RemoteProtocolError(f"{sender} sent a malformed list of slots") from error
     return [
         next((place for first, last, place in ranges if first <= slot <= last), None)
         for slot in slots
