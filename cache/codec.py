@@ -1,8 +1,8 @@
 """Encodes and decodes keys and values. Decoding never runs code, because it does not use pickle.
 
 A key is one type byte (`s` text, `b` bytes, `i` integer) followed by its canonical form. A value is 0
-followed by raw bytes, or 1 followed by MessagePack. A value with tags is 2, the length of the tags in two
-bytes, the tags as MessagePack, and then the encoded value.
+followed by raw bytes, 1 followed by MessagePack, or 3 followed by a serializer's output (see `cache.values`).
+A value with tags is 2, the length of the tags in two bytes, the tags as MessagePack, and then the value.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Final, TypeVar, cast
 
 import msgpack
 
-from cache.errors import CodecError
+from cache.errors import CodecError, WrongTypeError
 
 K = TypeVar("K")
 
@@ -21,8 +21,7 @@ RAW: Final = b"\x00"
 RAW_TAG: Final = 0
 PACKED: Final = b"\x01"
 TAGGED: Final = b"\x02"
-SIGNED: Final = b"\x03"
-"""Marks a signed pickle, which only `SignedPickle` decodes."""
+SERIALIZED: Final = b"\x03"
 TAGS_LENGTH_BYTES: Final = 2
 DEPTH_MAX: Final = 100
 """Maximum nesting of lists and maps that is searched to explain an encoding error."""
@@ -144,9 +143,22 @@ def decode_value(encoded: bytes) -> object:
             return _unpack(encoded[1:])
     except (ValueError, TypeError, RecursionError, msgpack.exceptions.UnpackException) as error:
         raise CodecError(f"damaged value: {error}") from error
-    if encoded[:1] == SIGNED:
-        raise CodecError("the value is a signed pickle: read it with serializer=SignedPickle(key)")
+    if encoded[:1] == SERIALIZED:
+        raise CodecError(
+            "only the serializer that stored this value, such as SignedPickle, can read it"
+        )
     raise CodecError("damaged value: unknown tag")
+
+
+def decode_counter(encoded: bytes) -> object:
+    """Decode the value that `incr` adds to.
+
+    Raises:
+        WrongTypeError: a serializer stored the value, so it is not a number.
+    """
+    if untagged(encoded)[:1] == SERIALIZED:
+        raise WrongTypeError("incr needs a number, the key holds a serialized value")
+    return decode_value(encoded)
 
 
 def with_tags(encoded: bytes, tags: Sequence[str]) -> bytes:

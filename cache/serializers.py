@@ -1,7 +1,7 @@
 """Serializers convert values to bytes. The default is MessagePack; pickle requires a signature.
 
 Unpickling can run arbitrary code. `SignedPickle` therefore unpickles only data that was signed with one of
-its keys. It stores plain data (text, bytes, numbers, None) without pickle.
+its keys. A cache stores plain data (text, bytes, numbers, None) without pickle.
 """
 
 from __future__ import annotations
@@ -12,18 +12,18 @@ from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Final, Protocol
 
-from cache.codec import SIGNED, decode_value, encode_value, untagged
 from cache.errors import CodecError, ConfigError, SignatureError
 
 SIGNATURE_BYTES: Final = 32
 KEY_BYTES_MIN: Final = 16
 KEY_BYTES_MAX: Final = 64
 
-_PLAIN: Final = (bytes, str, int, float, bool, type(None))
-
 
 class Serializer(Protocol):
-    """Turns values into bytes and back; `context` is the name of the map."""
+    """Turns values into bytes and back; `context` is the name of the map.
+
+    Tags, floats and 64-bit integers bypass the serializer. Its exceptions reach the caller as `CodecError`.
+    """
 
     def encode(self, value: object, context: str) -> bytes:
         """Encode a value."""
@@ -69,25 +69,20 @@ class SignedPickle:
         Raises:
             CodecError: the value cannot be pickled.
         """
-        if type(value) in _PLAIN:
-            return encode_value(value)
         try:
             pickled = pickle.dumps(value, protocol=5)
         except (pickle.PicklingError, TypeError, AttributeError, RecursionError) as error:
             raise CodecError(f"{type(value).__name__} cannot be pickled: {error}") from error
-        return SIGNED + _sign(self._keys[0], context, pickled) + pickled
+        return _sign(self._keys[0], context, pickled) + pickled
 
     def decode(self, encoded: bytes, context: str) -> object:
         """Verify and decode a value.
 
         Raises:
             SignatureError: the value was not signed for this map with one of the keys.
-            CodecError: the bytes are not an encoded value, or this process cannot import its class.
+            CodecError: this process cannot import the value's class.
         """
-        encoded = untagged(encoded)
-        if encoded[:1] != SIGNED:
-            return decode_value(encoded)
-        signature, pickled = encoded[1 : 1 + SIGNATURE_BYTES], encoded[1 + SIGNATURE_BYTES :]
+        signature, pickled = encoded[:SIGNATURE_BYTES], encoded[SIGNATURE_BYTES:]
         if not any(
             hmac.compare_digest(signature, _sign(key, context, pickled)) for key in self._keys
         ):

@@ -13,16 +13,15 @@ On a cluster, a script may access only one hash slot. The keys are therefore spr
 each with its own records and slot: `shop:{12}ann`. The slots are evenly spaced.
 
 An integer value is stored as decimal digits, so that the server can increment it. Other values begin with a
-byte below 32: they use the encoding of `cache.codec`, or 4 and the serializer's output. Tags come first.
+byte below 32, in the encoding of `cache.codec`. Tags come first.
 """
 
 from __future__ import annotations
 
 import math
 from binascii import crc_hqx
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import cache as once
-from functools import partial
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
@@ -30,9 +29,7 @@ from xxhash import xxh3_64_intdigest
 from cache.codec import (
     TAGGED,
     check_value,
-    decode_value,
     encode_key,
-    encode_value,
     untagged,
     with_tags,
 )
@@ -40,6 +37,7 @@ from cache.durations import Default, parse_ttl
 from cache.errors import CodecError, ConfigError
 from cache.keys import INT64_MAX, INT64_MIN, Key, Ttl
 from cache.serializers import Serializer
+from cache.values import ValueCodec
 
 SLOTS: Final = 16_384
 """Hash slots of a Redis cluster."""
@@ -50,9 +48,6 @@ KEY_BYTES_MAX: Final = 65_536
 VALUE_BYTES_MAX: Final = 64 * 2**20
 TTL_MS_MAX: Final = 100 * 365 * 86_400_000
 """Times to live are capped at 100 years, because servers reject instants beyond 64 bits."""
-
-SERIALIZED: Final = b"\x04"
-"""Marks the output of a serializer."""
 
 LEASE: Final = b"\x00l"
 REGISTER: Final = b"\x00r"
@@ -161,15 +156,12 @@ def _escaped(text: bytes) -> bytes:
 
 
 class Values:
-    """Encodes and decodes the values of one cache."""
+    """Encodes and decodes values like `ValueCodec`, but stores integers as digits."""
 
     def __init__(self, serializer: Serializer | None, context: str) -> None:
         self._is_plain = serializer is None
-        self._encode: Callable[[object], bytes] = encode_value
-        self._decode: Callable[[bytes], object] = decode_value
-        if serializer is not None:
-            self._encode = partial(_serialized, serializer, context)
-            self._decode = partial(_deserialized, serializer, context)
+        codec = ValueCodec(serializer, context)
+        self._encode, self._decode = codec.encode, codec.decode
 
     def encode(self, value: object, tags: Sequence[str] = ()) -> bytes:
         """Return the bytes of a value with its tags.
@@ -205,19 +197,7 @@ class Values:
                 return int(encoded)
             except ValueError as error:
                 raise CodecError("the key holds data that this cache did not store") from error
-        if self._is_plain and encoded[:1] == SERIALIZED:
-            raise CodecError("the value was stored with a serializer: read it with the same one")
         return self._decode(encoded)
-
-
-def _serialized(serializer: Serializer, context: str, value: object) -> bytes:
-    return SERIALIZED + serializer.encode(value, context)
-
-
-def _deserialized(serializer: Serializer, context: str, encoded: bytes) -> object:
-    if encoded[:1] != SERIALIZED:
-        return decode_value(encoded)  # Stored before there was a serializer.
-    return serializer.decode(encoded[1:], context)
 
 
 def milliseconds(ttl: Ttl, default: float | None) -> int | None:

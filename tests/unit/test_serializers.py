@@ -8,12 +8,14 @@ from typing import Any
 
 import pytest
 
-from cache.codec import SIGNED, decode_value, encode_value, with_tags
+from cache.codec import decode_value, encode_value, with_tags
 from cache.errors import CodecError, ConfigError, SignatureError
 from cache.serializers import SIGNATURE_BYTES, SignedPickle
+from cache.values import ValueCodec
 
 KEY, OTHER = b"k" * 32, b"o" * 32
 CODEC = SignedPickle(KEY)
+VALUES = ValueCodec(CODEC, "places")
 
 
 @dataclass
@@ -32,17 +34,17 @@ class Bomb:
 
 def test_any_picklable_value_comes_back() -> None:
     """Also with tags around it."""
-    encoded = CODEC.encode({"at": Point(3)}, "places")
+    encoded = VALUES.encode({"at": Point(3)})
 
-    assert {"at": Point(3)} == CODEC.decode(encoded, "places")
-    assert {"at": Point(3)} == CODEC.decode(with_tags(encoded, ["red"]), "places")
+    assert {"at": Point(3)} == VALUES.decode(encoded)
+    assert {"at": Point(3)} == VALUES.decode(with_tags(encoded, ["red"]))
 
 
 @pytest.mark.parametrize("value", [None, 1, 2.5, "text", b"bytes", True])
 def test_plain_data_stays_messagepack(value: object) -> None:
     """Counters go on counting, and every handle can read it."""
-    assert encode_value(value) == CODEC.encode(value, "places")
-    assert value == CODEC.decode(encode_value(value), "places")
+    assert encode_value(value) == VALUES.encode(value)
+    assert value == VALUES.decode(encode_value(value))
 
 
 def test_what_was_not_signed_is_not_unpickled() -> None:
@@ -50,13 +52,13 @@ def test_what_was_not_signed_is_not_unpickled() -> None:
     pickled = pickle.dumps(Bomb())
     signed = SignedPickle(KEY).encode([Bomb()], "places")
     forgeries = [
-        SIGNED + pickled,
-        SIGNED + b"\0" * SIGNATURE_BYTES + pickled,
+        pickled,
+        b"\0" * SIGNATURE_BYTES + pickled,
         SignedPickle(OTHER).encode([Bomb()], "places"),
         SignedPickle(KEY).encode([Bomb()], "elsewhere"),
         signed[:-1] + bytes([signed[-1] ^ 1]),
         signed[:1] + bytes([signed[1] ^ 1]) + signed[2:],
-        SIGNED,
+        b"",
     ]
 
     for forgery in forgeries:
@@ -80,7 +82,7 @@ def test_keys_can_be_changed_while_running() -> None:
 def test_a_handle_without_the_serializer_says_what_is_needed() -> None:
     """It does not guess."""
     with pytest.raises(CodecError, match="SignedPickle"):
-        decode_value(CODEC.encode(Point(1), "m"))
+        decode_value(VALUES.encode(Point(1)))
 
 
 def test_what_cannot_be_pickled_is_named() -> None:

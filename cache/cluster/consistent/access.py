@@ -29,7 +29,6 @@ from cache.cluster.consistent.state.commands import (
     encode,
 )
 from cache.cluster.scope import Scope
-from cache.codec import decode_value, encode_value
 from cache.durations import parse_ttl
 from cache.errors import (
     CacheError,
@@ -44,6 +43,7 @@ from cache.errors import (
     WrongTypeError,
 )
 from cache.serializers import Serializer
+from cache.values import ValueCodec
 
 logger = logging.getLogger(__name__)
 
@@ -175,31 +175,13 @@ class GroupAccess:
         self.label = f"{what} {name!r}"
         self.name = check_name(what, name)
         self.context = context
-        self._codec_context = name
-        self._serializer = serializer
+        codec = ValueCodec(serializer, name)
+        self.encode, self.decode = codec.encode, codec.decode
 
     @property
     def clock(self) -> Clock:
         """The node's clock."""
         return self.context.clock
-
-    # -- values ----------------------------------------------------------------------------------
-
-    def encode(self, value: object) -> bytes:
-        """Return the bytes of `value`.
-
-        Raises:
-            CodecError: the value cannot be encoded.
-        """
-        if self._serializer is None:
-            return encode_value(value)
-        return self._serializer.encode(value, self._codec_context)
-
-    def decode(self, encoded: bytes) -> object:
-        """Return the value that `encoded` represents."""
-        if self._serializer is None:
-            return decode_value(encoded)
-        return self._serializer.decode(encoded, self._codec_context)
 
     # -- requests --------------------------------------------------------------------------------
 

@@ -8,7 +8,7 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from cache.cluster.owner.processors import MutableEntry, Processor
-from cache.codec import decode_value, untagged
+from cache.codec import decode_counter, decode_value, untagged
 from cache.errors import CodecError, ConfigError, RemoteProtocolError, WrongTypeError
 
 SET: Final = "cache.set"
@@ -65,7 +65,7 @@ def add_float(entry: MutableEntry, delta: float, initial: float) -> float:
     Raises:
         WrongTypeError: the key holds something else, or the sum is not finite.
     """
-    start = entry.value if entry.exists else initial
+    start = initial if (raw := entry.raw) is None else decode_counter(raw)
     if isinstance(start, bool) or not isinstance(start, (int, float)):
         raise WrongTypeError(f"incr needs a number, the key holds {type(start).__name__}")
     total = float(start) + delta

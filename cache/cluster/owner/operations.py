@@ -25,7 +25,7 @@ from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.wire.encoding import decode_reply, encode_message
 from cache.cluster.wire.messages import ENDLESS, Done
 from cache.cluster.wire.registry import Reply
-from cache.codec import decode_value, encode_value, with_tags_of
+from cache.codec import decode_counter, encode_value, with_tags_of
 from cache.durations import Default, parse_ttl
 from cache.errors import RemoteProtocolError
 from cache.keys import Ttl, add_whole
@@ -76,11 +76,11 @@ def _increment(
 ) -> Outcome:
     """Add to a counter. Only a new counter gets the time to live of `message`."""
     if held is None:
-        start, expires_at = decode_value(message.value), stamper.expires_at(message.ttl)
+        start, expires_at = decode_counter(message.value), stamper.expires_at(message.ttl)
     else:
         entry = replica.entry(message.map, message.key)
         assert entry is not None, "a live value has an entry"
-        start, expires_at = decode_value(held), entry.expires_at
+        start, expires_at = decode_counter(held), entry.expires_at
     value = encode_value(add_whole(start, message.number))
     stored = value if held is None else with_tags_of(held, value)
     return stamper.live(stored, expires_at), value

@@ -51,6 +51,7 @@ class MutableEntry:
     """The entry that a processor reads and changes; see `DistributedMap.execute`.
 
     Changes show at once in `value`, `exists` and `ttl`, and take effect when the function returns.
+    Owners have no serializer: `value` raises `CodecError` for serialized data, and `set` uses MessagePack.
     """
 
     __slots__ = ("_changed", "_default_ttl", "_held", "_key", "_now", "_outcome", "_stamper")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from copy import copy
-from functools import partial
 from typing import Any, Protocol, cast
 
 from xxhash import xxh3_64_intdigest
@@ -26,13 +25,13 @@ from cache.codec import (
     decode_items,
     decode_value,
     encode_key,
-    encode_value,
     with_tags,
 )
 from cache.durations import DEFAULT
 from cache.errors import CacheError
 from cache.keys import K, Key, Ttl
 from cache.serializers import Serializer
+from cache.values import ValueCodec
 
 
 class NearReads(Protocol):
@@ -71,12 +70,8 @@ class MapAccess:
         self.operations = router.operations
         self.near = near
         self.partition_count = router.config.partition_count
-        self.decode: Callable[[bytes], object] = decode_value
-        """Decodes a stored value."""
-        self._encode_value: Callable[[object], bytes] = encode_value
-        if serializer is not None:
-            self._encode_value = partial(serializer.encode, context=name)
-            self.decode = partial(serializer.decode, context=name)
+        codec = ValueCodec(serializer, name)
+        self._encode_value, self.decode = codec.encode, codec.decode
         self._seed = map_seed(name)
         self.default_ttl = NEVER if ttl is DEFAULT else wire_ttl(ttl, NEVER)
         self.now = router.clock.monotonic

@@ -31,7 +31,7 @@ from cache.cluster.replication.ownership import Change, Ownership
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.retries import Place
 from cache.cluster.wire.messages import NEVER
-from cache.codec import decode_key, decode_value, encode_value, tags_of, untagged, with_tags
+from cache.codec import decode_key, tags_of, with_tags
 from cache.errors import (
     CacheError,
     IndeterminateError,
@@ -43,6 +43,7 @@ from cache.errors import (
 from cache.flights import Loaded
 from cache.keys import Key, check_tags
 from cache.metrics import Metrics
+from cache.values import ValueCodec
 
 logger = logging.getLogger(__name__)
 
@@ -94,6 +95,7 @@ class Store:
         self._value_bytes_max = value_bytes_max
         self.map = map_name
         self.config = config
+        self._codec = ValueCodec(config.serializer, map_name)
         self._calls = metrics.counter("stores.calls")
         self._failures = metrics.counter("stores.failures")
 
@@ -144,12 +146,9 @@ class Store:
         return [self._encode(key, found.get(key)) for key in decoded]
 
     def _decode(self, encoded: bytes) -> object:
-        serializer = self.config.serializer
         try:
-            if serializer is None:
-                return decode_value(encoded)
-            return serializer.decode(untagged(encoded), self.map)
-        except Exception as error:  # The application's serializer may raise anything.
+            return self._codec.decode(encoded)
+        except CacheError as error:
             self._failures.add()
             raise StoreError(
                 f"a value of {self.map!r} cannot be decoded for its store ({error!r}); give the map and"
@@ -160,18 +159,12 @@ class Store:
         if value is None:
             return None
         loaded = value if isinstance(value, Loaded) else Loaded(value)
-        serializer = self.config.serializer
         try:
-            raw = (
-                encode_value(loaded.value)
-                if serializer is None
-                else serializer.encode(loaded.value, self.map)
-            )
-            raw = with_tags(raw, check_tags(loaded.tags))
+            raw = with_tags(self._codec.encode(loaded.value), check_tags(loaded.tags))
             if len(raw) <= self._value_bytes_max:
                 return raw, wire_ttl(loaded.ttl, NEVER)
             problem = f"has {len(raw)} bytes, over limits.value_bytes_max={self._value_bytes_max}"
-        except Exception as error:  # noqa: BLE001  The application's serializer may raise anything.
+        except Exception as error:  # noqa: BLE001  The store may return any tags and time to live.
             problem = f"cannot be encoded: {error!r}"
         self._failures.add()
         return StoreError(f"the row {key!r:.80} from the store of {self.map!r} {problem}")

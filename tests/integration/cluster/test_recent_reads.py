@@ -21,13 +21,13 @@ KEY = "ada"
 
 
 class Doubling:
-    """A serializer that reads numbers as twice what they are."""
+    """A serializer that doubles the text that it reads."""
 
     def encode(self, value: object, context: str) -> bytes:
         return encode_value(value)
 
     def decode(self, encoded: bytes, context: str) -> object:
-        return 2 * cast(int, decode_value(encoded))
+        return 2 * cast(str, decode_value(encoded))
 
 
 class Owner:
@@ -179,7 +179,8 @@ async def test_a_handle_with_a_serializer_decodes_for_itself(cluster: TestCluste
     other: DistributedMap[Any] = owner.node.map("users", serializer=Doubling())
 
     assert other._recent is not owner.users._recent
-    assert [2, 1] == [await owner.do(lambda: other.get(KEY)), await owner.get()]
+    await owner.do(lambda: other.set(KEY, "a"))
+    assert await owner.do(lambda: other.get(KEY)) == "aa"
     assert {} == other._recent
 
 

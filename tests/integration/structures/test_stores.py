@@ -910,7 +910,7 @@ class Picky(RecordingStore):
 
 class Utf8:
     def encode(self, value: object, context: str = "") -> bytes:
-        return str(value).encode()
+        return value if isinstance(value, bytes) else str(value).encode()
 
     def decode(self, data: bytes, context: str = "") -> object:
         return data.decode()
@@ -922,8 +922,7 @@ def test_no_row_ends_the_flushing_and_a_full_queue_takes_its_remedy(bad: str | b
     rows = Picky()
 
     async def write(node: Node) -> None:
-        users = node.map("users", serializer=Utf8())
-        await (users if isinstance(bad, str) else node.map("users")).set("ada", bad)
+        await node.map("users", serializer=Utf8()).set("ada", bad)
 
     async def scene(cluster: TestCluster) -> None:
         await cluster.member(0).run(write)

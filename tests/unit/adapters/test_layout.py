@@ -134,7 +134,7 @@ def test_what_a_serializer_makes_may_begin_with_anything() -> None:
     encoded = values.encode("7", ["t"])
 
     assert values.decode(encoded) == "7"
-    with pytest.raises(CodecError, match="the same"):
+    with pytest.raises(CodecError, match="only the serializer"):
         Values(None, "m").decode(encoded)
 
 
