@@ -143,7 +143,7 @@ class MapOwner:
         self.through.start()
 
     def serve(self, handlers: Mapping[type, Handler]) -> None:
-        """Register more handlers, for local and remote requests."""
+        """Register handlers that need neither read-through nor read committed, such as those of topics."""
         for message_type, handler in handlers.items():
             self._handlers[message_type] = handler
             self._replication.rpc.register(message_type, handler)
@@ -284,11 +284,7 @@ class MapOwner:
         return self._write(message, partial(self._decide, modify, outdates=removes))
 
     def _on_execute(self, message: Execute, peer: Peer | None) -> Answer:
-        try:
-            answer = self._write(message, partial(self._decide, self._execution))
-        except ExecutionError as error:
-            return Raised(error.packed)
-        return _executed(answer) if asyncio.iscoroutine(answer) else answer
+        return self._write(message, partial(self._decide, self._execution))
 
     def _execution(self, message: Execute, replica: PartitionReplica, stamper: Stamper) -> Outcome:
         held = replica.use(message.map, message.key, stamper.now)
@@ -323,16 +319,17 @@ class MapOwner:
         may_run_again = message.map in self._config.stores
         try:
             entry, result = decide(message, ownership.replica, stamper)
-        except (CacheError, ExecutionError) as error:
+            reply: Reply = Value(result)
+        except ExecutionError as error:
+            entry, reply = None, Raised(error.packed)
+        except CacheError as error:
             if may_run_again and not isinstance(error, RejectedError):
-                raised = Raised(error.packed) if isinstance(error, ExecutionError) else error
-                self._remember_unchanged(message, raised)
+                self._remember_unchanged(message, error)
             raise
         if outdates:
             self._leases.outdate((message.partition, message.map, message.key))
         if entry is None and outdates and message.map in self._stores.writing:
             entry = stamper.tombstone()  # The key is absent here, but the store may have it.
-        reply = Value(result)
         if entry is None and may_run_again:
             self._remember_unchanged(message, reply)
         return entry, reply, () if entry is None else _records(message, pack_reply(reply))
@@ -424,14 +421,6 @@ def _part_of_pipeline(body: bytes) -> Get | Set | Modify | Execute | TimeToLive 
     if not isinstance(request, PIPELINED):
         raise RemoteProtocolError(f"{type(request).__name__} cannot be in a pipeline")
     return request
-
-
-async def _executed(answer: Awaitable[Reply]) -> Reply:
-    """Await the result of an entry processor that has to wait for earlier writes of its key."""
-    try:
-        return await answer
-    except ExecutionError as error:
-        return Raised(error.packed)
 
 
 def _records(

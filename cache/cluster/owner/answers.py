@@ -16,7 +16,11 @@ from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, OperationTimeoutError
 
 Answer = Reply | Awaitable[Reply]
-"""The result of a handler: the reply, or a future of it."""
+"""The result of a handler: the reply, a future or a coroutine.
+
+A future means that the request is decided and waits for replicas. A coroutine has yet to decide it, so a
+later request may overtake it.
+"""
 
 Handler = Callable[[Any, Peer | None], Answer]  # Any: the request type that it is registered for
 """Handles one type of request on the owner. The peer is None for this member's own requests."""

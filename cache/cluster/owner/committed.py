@@ -3,6 +3,9 @@
 The owner applies a write before it replicates it. If the owner died in between, the caller would repeat the
 write on the next owner, possibly after other writes. An earlier reader would have seen a value that never
 existed. This applies to reads, and to conditional writes that change nothing, such as a rejected `add`.
+
+The check must directly follow the read, because a write may be rolled back during an await. A handler that
+returns a coroutine therefore calls `once_committed` itself.
 """
 
 from __future__ import annotations
@@ -32,10 +35,8 @@ def read_committed(
         def handle(request: Reading, peer: Peer | None) -> Answer:
             try:
                 answer = handler(request, peer)
-            except WrongTypeError as error:
-                if _unconfirmed(replication, request):
-                    text = "the last write of the key is not confirmed yet"
-                    raise UnavailableError(text) from error
+            except WrongTypeError:
+                check_committed(replication, request)
                 raise
             if not replication.unconfirmed or isinstance(answer, Awaitable):
                 return answer
@@ -50,6 +51,12 @@ def once_committed(replication: ReplicationService, request: Reading, reply: Rep
     """Return `reply`, or a future of it if a key of `request` has an unconfirmed write."""
     writes = _unconfirmed(replication, request)
     return after(reply, *writes) if writes else reply
+
+
+def check_committed(replication: ReplicationService, request: Reading) -> None:
+    """Raise `UnavailableError`, which callers retry, if a key of `request` has an unconfirmed write."""
+    if _unconfirmed(replication, request):
+        raise UnavailableError("the last write of the key is not confirmed yet")
 
 
 def _unconfirmed(replication: ReplicationService, request: Reading) -> list[Pending]:

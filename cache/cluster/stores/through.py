@@ -18,6 +18,7 @@ from cache.cluster.hlc import loaded_above
 from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import Execute, Modify
 from cache.cluster.owner.answers import Answer, after, confirmed
+from cache.cluster.owner.committed import check_committed, once_committed
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import OperationRecord
@@ -28,7 +29,7 @@ from cache.cluster.stores.retries import Place
 from cache.cluster.stores.stores import Stores, storing
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
-from cache.errors import CacheError, IndeterminateError
+from cache.errors import CacheError, IndeterminateError, WrongTypeError
 
 logger = logging.getLogger(__name__)
 
@@ -116,13 +117,18 @@ class WriteThrough:
         # Any: a request about one key.
         try:
             ownership = self._replication.admit(message.partition)
-            answer = repeated(message, ownership)
-            if answer is not None:
-                return answer
-            entry, reply, operations = decide(message, ownership)
+            try:
+                if (answer := repeated(message, ownership)) is not None:
+                    return answer
+                entry, reply, operations = decide(message, ownership)
+            except WrongTypeError:
+                check_committed(self._replication, message)
+                raise
         except CacheError as error:
             return error
-        return reply if entry is None else Decided(ownership, message.key, entry, reply, operations)
+        if entry is None:
+            return once_committed(self._replication, message, reply)
+        return Decided(ownership, message.key, entry, reply, operations)
 
     @asynccontextmanager
     async def turn(self, map_name: str, places: Sequence[Place]) -> AsyncIterator[None]:

@@ -13,7 +13,7 @@ from cache.cluster import LimitsConfig, MapStore, Node, StoreConfig
 from cache.cluster.maps.messages import GetMany
 from cache.cluster.owner.answers import confirmed
 from cache.codec import encode_key
-from cache.errors import NotOwnerError, StoreError
+from cache.errors import NotOwnerError, StoreError, WrongTypeError
 from cache.keys import Key
 from cache.testing import RecordingStore, TestCluster, run_cluster
 
@@ -314,3 +314,39 @@ def test_overlapping_writes_to_a_slow_store_do_not_prevent_a_handover() -> None:
 
     stores = {"users": StoreConfig(store=rows)}
     run_cluster(scene, size=2, partition_count=1, stores=stores, leave_timeout=5.0)
+
+
+@pytest.mark.parametrize("verb", ["add", "incr", "execute"])
+def test_a_write_through_without_effect_does_not_show_an_unconfirmed_write(verb: str) -> None:
+    rows = RecordingStore()
+    rows.before = 0.05
+
+    async def attempt(node: Node) -> None:
+        users = node.map("users")
+        if verb == "add":
+            assert not await users.add("ada", "other")
+        elif verb == "incr":
+            with pytest.raises(WrongTypeError):
+                await users.incr("ada")
+        else:
+            node.register_processor("parse", lambda entry: int(entry.value))
+            with pytest.raises(ValueError, match="new"):
+                await users.execute("ada", "parse")
+
+    async def scene(cluster: TestCluster) -> None:
+        await cluster.wait_for_convergence()
+        index = await cluster.owner_of(cluster.member(0).node.map("users").partition_of("ada"))
+        owner, backup = cluster.member(index), 1 - index
+        write = asyncio.ensure_future(owner.map("users").set("ada", "new"))
+        await cluster.sleep(0.025)  # The backup has the intent, and the store is busy.
+        await cluster.pause(backup)
+        await cluster.sleep(0.05)
+        attempted = asyncio.ensure_future(owner.run(attempt))
+        await cluster.sleep(0.1)
+
+        assert ({"ada": "new"}, False, False) == (rows.rows, write.done(), attempted.done())
+        await cluster.resume(backup)
+        await asyncio.gather(write, attempted)
+
+    stores = {"users": StoreConfig(store=rows, read=False)}
+    run_cluster(scene, size=2, replica_count=2, partition_count=2, stores=stores)
