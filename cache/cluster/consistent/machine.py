@@ -51,9 +51,16 @@ from cache.cluster.consistent.state.counters import Counters, Latches, Sequences
 from cache.cluster.consistent.state.grants import Grants, claim_key
 from cache.cluster.consistent.state.logs import Logs
 from cache.cluster.consistent.state.maps import Maps
+from cache.errors import StorageMismatchError
 
 VERSION: Final = 1
 """Version of the snapshot format."""
+
+
+class _SnapshotHead(msgspec.Struct, array_like=True):
+    """The start of a snapshot of any format."""
+
+    version: int
 
 
 class ConsistentMachine:
@@ -208,7 +215,16 @@ class ConsistentMachine:
         )
 
     def restore(self, data: bytes) -> None:
-        """Replace the state with a result of `snapshot`. All old and new objects count as changed."""
+        """Replace the state with a result of `snapshot`. All old and new objects count as changed.
+
+        Raises:
+            StorageMismatchError: the snapshot has another format. The state is unchanged.
+        """
+        version = msgspec.msgpack.decode(data, type=_SnapshotHead).version
+        if version != VERSION:
+            raise StorageMismatchError(
+                f"the snapshot has format {version}; this release reads {VERSION}"
+            )
         _, in_maps, counters, latches, counts, ids, granted, in_logs = _SNAPSHOTS.decode(data)
         self._mark()
         self._clear()

@@ -44,6 +44,7 @@ from cache.cluster.consistent.state.commands import (
     Withdraw,
     encode,
 )
+from cache.errors import StorageMismatchError
 from tests.unit.cluster.consistent.scene import Scene
 
 NAMES = (b"x", b"y")
@@ -287,3 +288,11 @@ def test_pages_are_whole_and_in_order() -> None:
 def test_a_list_is_encoded_piece_by_piece_as_it_is_at_once(count: int) -> None:
     items = [(number, b"x") for number in range(count)]
     assert encode_array(iter(items), count) == msgspec.Raw(msgspec.msgpack.encode(items))
+
+
+@pytest.mark.parametrize("more", [[], ["a new part"]])
+def test_a_snapshot_of_another_format_is_rejected(more: list[str]) -> None:
+    version, *parts = msgspec.msgpack.decode(ConsistentMachine().snapshot())
+
+    with pytest.raises(StorageMismatchError, match="format"):
+        ConsistentMachine().restore(msgspec.msgpack.encode([version + 1, *parts, *more]))
