@@ -16,7 +16,7 @@ import threading
 from collections.abc import AsyncIterator, Callable, Coroutine
 from copy import deepcopy
 from functools import cache as once
-from typing import Any, Final, Protocol, TypeVar, cast
+from typing import Any, Final, Protocol, TypeVar, cast, runtime_checkable
 from weakref import WeakKeyDictionary
 
 from cache.background import check_may_wait, loop_thread, submit, wait_for
@@ -25,7 +25,7 @@ from cache.errors import CacheError, ClosedError
 from cache.exits import call_at_sigterm, is_child_exiting
 from cache.flights import Flight, Loaded, check_factory
 from cache.forks import watch
-from cache.interface import Cache, CacheEntry, CacheStats, NamespacedCache
+from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache, NamespacedCache
 from cache.keys import Key, Ttl, check_plain_key, check_tags
 from cache.local import LocalCache, NullCache
 
@@ -43,6 +43,15 @@ Method = Callable[..., Coroutine[Any, Any, R]]
 
 Reader = Callable[..., Any]
 """A blocking `get(key, default)`."""
+
+
+@runtime_checkable
+class ReadsHere(Protocol):
+    """A cache that has some of its entries in this process."""
+
+    def read_here(self, key: Key, missing: object) -> object:
+        """Return a value from local memory, or else `missing`. Any thread may call this."""
+        ...
 
 
 class Engine(Protocol):
@@ -354,7 +363,9 @@ class LoopEngine:
     def __init__(self, root: Cache[Any], loop: asyncio.AbstractEventLoop | None) -> None:
         self.root = root
         self._given_loop = loop
-        self._is_member = bool(getattr(root, "is_member", False))
+        self._is_member = isinstance(root, ConnectedCache) and root.is_member
+        self._connected = root if isinstance(root, ConnectedCache) else None
+        self._read_here = root.read_here if isinstance(root, ReadsHere) else None
         self._loading = threading.local()  # keys whose factories run in this thread
         self._has_warned = False
         watch(self, LoopEngine._in_child)
@@ -368,12 +379,14 @@ class LoopEngine:
         self._given_loop = None  # That loop belongs to the parent.
         self._loading = threading.local()
 
+    def _own_loop(self) -> asyncio.AbstractEventLoop | None:
+        return None if self._connected is None else self._connected.loop
+
     def _loop(self) -> asyncio.AbstractEventLoop:
         """Return the cache's current event loop, starting the background loop if it has none."""
-        for loop in (getattr(self.root, "loop", None), self._given_loop):
+        for loop in (self._own_loop(), self._given_loop):
             if loop is not None and not loop.is_closed():
-                found: asyncio.AbstractEventLoop = loop
-                return found
+                return loop
         thread = loop_thread()
         if self._is_member and (thread.has_exited or is_child_exiting()):
             # The member would load the dump, remove it, and never write a new one.
@@ -398,7 +411,7 @@ class LoopEngine:
 
     def reader(self, cache: Cache[Any]) -> Reader:
         """Return a blocking `get`. It reads owned keys and near cache entries in the calling thread."""
-        read_here = getattr(self.root, "read_here", None)
+        read_here = self._read_here
         is_view = cache is not self.root
 
         def get(key: Key, default: object = None) -> Any:
@@ -421,7 +434,7 @@ class LoopEngine:
         min_ttl: float,
     ) -> Any:
         """Return the value of `key`; if this call is the one to load it, the factory runs in this thread."""
-        if min_ttl <= 0 and (read_here := getattr(self.root, "read_here", None)) is not None:
+        if min_ttl <= 0 and (read_here := self._read_here) is not None:
             value = read_here(root_of(cache, key)[1], MISSING)
             if value is not MISSING:
                 return value
@@ -461,11 +474,7 @@ class LoopEngine:
 
     def close(self) -> None:
         """Close the cache."""
-        if (
-            self._is_member
-            and loop_thread().has_exited
-            and getattr(self.root, "loop", None) is None
-        ):
+        if self._is_member and loop_thread().has_exited and self._own_loop() is None:
             return  # The exit hook has closed it, or it never started.
         self.run(self.root.close)
 

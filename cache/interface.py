@@ -18,6 +18,8 @@ from cache.flights import Factory
 from cache.keys import K, Key, Ttl, check_keys, check_plain_key, has_prefix
 
 if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+
     from cache.decorator import AsyncDecorator, CachedOptions
 
 __all__ = ["Cache", "CacheEntry", "CacheStats", "NamespacedCache", "V"]
@@ -211,6 +213,26 @@ class Cache(ABC, Generic[V]):
         from cache.decorator import cached  # noqa: PLC0415  # Imported on first use.
 
         return cached(self, **options)
+
+
+class ConnectedCache(Cache[V]):
+    """A cache that opens its own connections, which belong to one event loop."""
+
+    is_member: bool = False
+    """Whether the cache runs a node. Its process holds entries, so it must shut down gracefully."""
+
+    @property
+    @abstractmethod
+    def loop(self) -> AbstractEventLoop | None:
+        """The cache's event loop, or None while the cache is not open."""
+
+    @abstractmethod
+    async def open(self) -> Cache[V] | None:
+        """Connect if necessary. Return the cache that serves the calls, if it is another one."""
+
+    async def __aenter__(self) -> Self:
+        await self.open()
+        return self
 
 
 class NamespacedCache(Cache[V]):

@@ -6,18 +6,31 @@ import asyncio
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, Unpack, cast, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    Generic,
+    Protocol,
+    Self,
+    TypeVar,
+    Unpack,
+    cast,
+    overload,
+    runtime_checkable,
+)
 
 from cache.durations import DEFAULT
 from cache.engines import MISSING, Engine, Method, SyncFactory, engine_for, root_of
 from cache.errors import CacheError, ConfigError, LockLostError, SessionLostError
-from cache.interface import Cache, CacheEntry, CacheStats, V
+from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache, V
 from cache.keys import K, Key, Ttl, check_keys, check_tags
 from cache.opening import open_cache
 
 if TYPE_CHECKING:
     from cache.cluster.consistent.lock import ConsistentLock
     from cache.cluster.locks.caller import DistributedLock, LockToken
+    from cache.cluster.opened import ClusterCache
     from cache.decorator.cached import BlockingDecorator
     from cache.decorator.options import CachedOptions
 
@@ -95,9 +108,9 @@ class SyncCache(Generic[V]):
         With several hosts, call it when a worker starts. A host that has not joined has no vote, and the
         others miss the entries in its dumps.
         """
-        start = getattr(root_of(self._cache, "")[0], "open", None)
-        if start is not None:
-            self._run(start)
+        root, _ = root_of(self._cache, "")
+        if isinstance(root, ConnectedCache):
+            self._run(root.open)
 
     def __enter__(self) -> Self:
         self.start()
@@ -328,18 +341,21 @@ class SyncCache(Generic[V]):
         return CacheMapping(self)
 
 
+@runtime_checkable
+class _HasLocks(Protocol):
+    def lock(self, key: Key, *, lease: float, wait: float) -> DistributedLock: ...
+
+
 async def _lock_of(cache: Cache[V], key: Key, lease: float, wait: float) -> DistributedLock:
     """Return the lock of `key`, including the prefixes of any namespaces."""
     root, key = root_of(cache, key)
-    start = getattr(root, "open", None)
-    make = getattr(root if start is None else await start(), "lock", None)
-    if make is None:
+    opened: object = await root.open() if isinstance(root, ConnectedCache) else root
+    if not isinstance(opened, _HasLocks):
         raise ConfigError(
             f"lock({key!r}): {type(root).__name__} has no locks; use a cluster cache (cluster:// or "
             "client://), or threading.Lock within one process"
         )
-    lock: DistributedLock = make(key, lease=lease, wait=wait)
-    return lock
+    return opened.lock(key, lease=lease, wait=wait)
 
 
 class _ConsistentHold:
@@ -370,16 +386,13 @@ class _ConsistentHold:
 async def _consistent_lock_of(cache: Cache[V], name: str, wait: float) -> _ConsistentHold:
     """Return a context manager for a consistent lock of the cache's node."""
     root, _ = root_of(cache, "")
-    start = getattr(root, "open", None)
-    if start is not None:
-        await start()
-    node = getattr(root, "node", None)
-    if node is None:
+    if not (isinstance(root, ConnectedCache) and root.is_member):
         raise ConfigError(
             f"consistent_lock({name!r}): {type(root).__name__} has no node; caches that were opened with "
             "cluster:// have one"
         )
-    return _ConsistentHold(node.consistent.lock(name), wait)
+    await root.open()
+    return _ConsistentHold(cast("ClusterCache[V]", root).node.consistent.lock(name), wait)
 
 
 async def _take(keys: AsyncIterator[Key]) -> list[Key]:

@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final, Self, TypeVar, cast, overload
+from typing import Any, Final, TypeVar, cast, overload
 
 import msgpack
 
@@ -48,7 +48,7 @@ from cache.errors import (
 )
 from cache.flights import Factory, Flight, Loaded, check_factory
 from cache.forks import watch
-from cache.interface import Cache, CacheEntry, CacheStats
+from cache.interface import CacheEntry, CacheStats, ConnectedCache
 from cache.keys import INT64_MAX, INT64_MIN, K, Key, Ttl, check_keys, check_tags, has_prefix
 from cache.serializers import Serializer
 
@@ -63,7 +63,7 @@ TAG_NAMES_MAX: Final = 500
 """Keys of a tag that are removed in one step."""
 
 
-class RedisCache(Cache[V]):
+class RedisCache(ConnectedCache[V]):
     """A cache on Redis (6.2 or later) or Valkey, shared by all processes that use the same prefix.
 
     It connects on the first awaited call and is bound to that event loop. After the loop ends, or in a forked
@@ -124,10 +124,6 @@ class RedisCache(Cache[V]):
     def loop(self) -> asyncio.AbstractEventLoop | None:
         """The cache's event loop, or None while the cache is not open."""
         return None if self._state is None or self._state.loop.is_closed() else self._state.loop
-
-    async def __aenter__(self) -> Self:
-        await self.open()
-        return self
 
     async def open(self) -> None:
         """Connect now instead of on the first call.

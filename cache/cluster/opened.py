@@ -17,7 +17,7 @@ from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import wraps
-from typing import Any, Final, Generic, Protocol, Self, TypeVar, cast
+from typing import Any, Final, Generic, Protocol, TypeVar, cast
 
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.hosts import settings_of_door
@@ -32,7 +32,7 @@ from cache.cluster.scope import Scope
 from cache.durations import DEFAULT
 from cache.errors import ClosedError, UnavailableError
 from cache.forks import watch
-from cache.interface import Cache, CacheStats
+from cache.interface import Cache, CacheStats, ConnectedCache
 from cache.keys import Key, Ttl
 from cache.serializers import Serializer
 
@@ -107,7 +107,7 @@ def _after_opening(method: F) -> F:
     return cast(F, call)  # The map is a `Cache`, so its method has this signature.
 
 
-class OpenedCache(Cache[V], Generic[V, L]):
+class OpenedCache(ConnectedCache[V], Generic[V, L]):
     """A cluster map with its own node or client, opened by the first awaited call or by `async with`.
 
     The cache is bound to the event loop of that call. Calls from another thread's loop raise
@@ -173,10 +173,6 @@ class OpenedCache(Cache[V], Generic[V, L]):
             if self._instance is None or self._instance.loop.is_closed()
             else self._instance.loop
         )
-
-    async def __aenter__(self) -> Self:
-        await self.open()
-        return self
 
     async def open(self) -> DistributedMap[V]:
         """Start the node or client if necessary, and return the map. Concurrent callers share one start.
@@ -335,8 +331,7 @@ class ClusterCache(OpenedCache[V, Node]):
         environment: provides the clock, randomness and network; the real ones by default.
     """
 
-    is_member: Final = True
-    """The process holds entries, so it must shut down gracefully."""
+    is_member = True
 
     def __init__(
         self,
