@@ -16,10 +16,11 @@ import threading
 from collections.abc import AsyncIterator, Callable, Coroutine
 from copy import deepcopy
 from functools import cache as once
-from typing import Any, Final, Protocol, TypeVar, cast, runtime_checkable
+from typing import Any, Final, Protocol, TypeVar, runtime_checkable
 from weakref import WeakKeyDictionary
 
 from cache.background import check_may_wait, loop_thread, submit, wait_for
+from cache.coroutines import run_at_once
 from cache.durations import Default
 from cache.errors import CacheError, ClosedError
 from cache.exits import call_at_sigterm, is_child_exiting
@@ -182,10 +183,10 @@ class LocalEngine:
         with self.lock:
             loop = asyncio._get_running_loop()
             if loop is None:
-                return _finish(method(*args, **kwargs))
+                return run_at_once(method(*args, **kwargs))
             asyncio._set_running_loop(None)
             try:
-                return _finish(method(*args, **kwargs))
+                return run_at_once(method(*args, **kwargs))
             finally:
                 asyncio._set_running_loop(loop)
 
@@ -287,15 +288,6 @@ class LocalEngine:
         for flight in waiting:
             flight.error = ClosedError("the cache was closed during the load")
             flight.done.set()
-
-
-def _finish(coroutine: Coroutine[Any, Any, R]) -> R:  # Any: nothing is sent or yielded
-    try:
-        coroutine.send(None)
-    except StopIteration as done:
-        return cast(R, done.value)
-    coroutine.close()
-    raise AssertionError("a cache of this process never waits")
 
 
 # -- on the loop -----------------------------------------------------------------------------------

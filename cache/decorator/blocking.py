@@ -7,12 +7,13 @@ calls the function itself.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from functools import partial
 from threading import RLock
 from typing import Any, Final, Protocol, runtime_checkable
 
+from cache.coroutines import run_at_once
 from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan
 from cache.decorator.policy import FAULTS, MISSING, REFRESHES_MAX, Freshness
 from cache.durations import DEFAULT
@@ -83,15 +84,15 @@ class BlockingCalls(Decisions[Future[Any]]):
                     return found
                 entry = None
         except FAULTS as error:
-            return _finish(self._serve_after_failed_read(call, error))
+            return run_at_once(self._serve_after_failed_read(call, error))
         if entry is None:
-            return _finish(self._serve_missing(call))
+            return run_at_once(self._serve_missing(call))
         with self._lock:
             freshness = self._policy.judge(entry)
             if freshness is Freshness.FRESH:
                 self.counts.hits += 1
                 return entry.value
-        return _finish(self._serve_old(call, entry, freshness))
+        return run_at_once(self._serve_old(call, entry, freshness))
 
     # -- loads -------------------------------------------------------------------------------
 
@@ -136,7 +137,7 @@ class BlockingCalls(Decisions[Future[Any]]):
                 return None
             if self._threads is None:
                 self._threads = ThreadPoolExecutor(REFRESH_THREADS, "cache.refresh")
-            refresh = self._threads.submit(lambda: _finish(self._try_reload(call, min_ttl)))
+            refresh = self._threads.submit(lambda: run_at_once(self._try_reload(call, min_ttl)))
             self._refreshes[call.key] = refresh
         refresh.add_done_callback(partial(self._forget, call.key))
         return refresh
@@ -173,18 +174,4 @@ class BlockingCalls(Decisions[Future[Any]]):
     def refresh(self, args: Args, kwargs: Kwargs) -> Any:
         """Reload the value of a call and return it."""
         call = self.plan.call(args, kwargs)
-        return _finish(self._reload(call, float("inf")))
-
-
-def _finish(decision: Coroutine[Any, Any, Any]) -> Any:
-    """Run a coroutine of `Decisions` without an event loop. Its I/O blocks, so it never suspends."""
-    try:
-        decision.send(None)
-    except StopIteration as done:
-        return done.value
-    except RuntimeError as error:
-        # Python wraps a `StopIteration` of the function when it leaves a coroutine (PEP 479).
-        if error.args == ("coroutine raised StopIteration",) and error.__cause__ is not None:
-            raise error.__cause__ from None
-        raise
-    raise AssertionError("a blocking call never suspends")
+        return run_at_once(self._reload(call, float("inf")))
