@@ -52,7 +52,7 @@ class KeyOperations(OwnedReads[V]):
     async def get_entry(self, key: Key) -> CacheEntry[V] | None:
         """Return the value of `key` with its time left, version, age and size, None if it is absent."""
         encoded, partition = self._access.locate(key)
-        reply = await self._access.router.call_owner(
+        reply = await self._access.requests.call_owner(
             partition, GetEntry(self._access.name, partition, encoded)
         )
         assert isinstance(reply, Found)
@@ -76,7 +76,7 @@ class KeyOperations(OwnedReads[V]):
         """Return the seconds `key` has left, `math.inf` if it does not expire, None if absent."""
         encoded, partition = self._access.locate(key)
         request = TimeToLive(self._access.name, partition, encoded)
-        reply = await self._access.router.call_owner(partition, request)
+        reply = await self._access.requests.call_owner(partition, request)
         assert isinstance(reply, Remaining)
         if not reply.exists:
             return None
@@ -130,7 +130,7 @@ class KeyOperations(OwnedReads[V]):
         seconds = access.default_ttl if ttl is DEFAULT else access.seconds(ttl)
         if expire_at is not None:
             seconds = self._updates.lifetime(ttl, expire_at, keep_ttl=False)
-        await access.router.set(access.name, partition, encoded, raw, seconds)
+        await access.requests.set(access.name, partition, encoded, raw, seconds)
         self._counts.sets += 1
         return True
 

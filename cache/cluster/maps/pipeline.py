@@ -90,7 +90,6 @@ class Recorder:
 
     def __init__(self, router: Router) -> None:
         self.router = router
-        self.clock = router.clock
 
     async def call_owner(self, partition: int, request: Any) -> Reply:  # Any: a map request
         """Record a request and wait for its reply."""
@@ -108,7 +107,9 @@ class Recorder:
         finally:
             operations.end(operation)
 
-    async def read(self, map_name: str, partition: int, key: bytes, deadline: None) -> bytes | None:
+    async def read(
+        self, map_name: str, partition: int, key: bytes, deadline: float | None
+    ) -> bytes | None:
         """Record a read and wait for the encoded value."""
         reply = await _Request(partition, Get(map_name, partition, key, False))
         assert isinstance(reply, Value)

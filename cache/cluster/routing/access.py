@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from copy import copy
-from typing import Any, Protocol, cast
+from typing import Any, Protocol
 
 from xxhash import xxh3_64_intdigest
 
@@ -19,6 +19,7 @@ from cache.cluster.routing.columns import Columns
 from cache.cluster.routing.outcomes import each
 from cache.cluster.routing.router import Router
 from cache.cluster.wire.messages import NEVER
+from cache.cluster.wire.registry import Reply
 from cache.codec import (
     check_key,
     check_value,
@@ -53,6 +54,23 @@ class NearReads(Protocol):
         ...
 
 
+class KeyRequests(Protocol):
+    """Carries requests about one key. `Router` sends them, and a pipeline records them."""
+
+    async def call_owner(self, partition: int, request: Any) -> Reply:  # Any: a map request
+        """Run a request on the partition's owner."""
+
+    async def set(
+        self, map_name: str, partition: int, key: bytes, value: bytes, ttl: float
+    ) -> None:
+        """Write a key unconditionally."""
+
+    async def read(
+        self, map_name: str, partition: int, key: bytes, deadline: float | None
+    ) -> bytes | None:
+        """Return a key's encoded value."""
+
+
 class MapAccess:
     """Encodes keys and values of one map, finds their partition, reads and writes through the router."""
 
@@ -67,6 +85,7 @@ class MapAccess:
     ) -> None:
         self.name = name
         self.router = router
+        self.requests: KeyRequests = router
         self.operations = router.operations
         self.near = near
         self.partition_count = router.config.partition_count
@@ -192,7 +211,7 @@ class MapAccess:
         """Read the encoded value at (partition, encoded key) from the near cache or the owner."""
         partition, encoded = place
         if max_staleness is None and self.near is None and not self._is_loaded:
-            return self.router.read(self.name, partition, encoded, deadline)
+            return self.requests.read(self.name, partition, encoded, deadline)
         return self._read_elsewhere(encoded, partition, max_staleness, deadline)
 
     def _used(self, replica: PartitionReplica, encoded: bytes, now: float) -> Entry | None:
@@ -219,7 +238,7 @@ class MapAccess:
             copy = self.near.get(encoded, self.now(), max_staleness)
             return copy if copy is not None else await self.near.fetch(partition, encoded, deadline)
         if max_staleness is None:
-            return await self.router.read(self.name, partition, encoded, deadline)
+            return await self.requests.read(self.name, partition, encoded, deadline)
         request = Get(self.name, partition, encoded, False)
         reply, _, _ = await self.router.read_on_owner(partition, request, deadline)
         assert isinstance(reply, Value)
@@ -246,10 +265,10 @@ class MapAccess:
                 raise outcome
         return {key: raw for key, raw in found.items() if not isinstance(raw, CacheError)}
 
-    def recording(self, recorder: object) -> MapAccess:
-        """Return a copy of this object that uses `recorder` as its router, for a pipeline."""
+    def recording(self, recorder: KeyRequests) -> MapAccess:
+        """Return a copy of this object that passes its requests to `recorder`, for a pipeline."""
         other = copy(self)
-        other.router = cast(Router, recorder)
+        other.requests = recorder
         other.near = None
         other._reads_here = other._is_loaded = False  # A read may follow a write in the pipeline.
         other.recent, other.recent_bytes_max = {}, -1
@@ -295,7 +314,7 @@ class MapAccess:
             request = Modify(
                 self.name, partition, encoded, operation, name, value, seconds, number, over
             )
-            reply = await self.router.call_owner(partition, request)
+            reply = await self.requests.call_owner(partition, request)
         finally:
             self.operations.end(operation)
         assert isinstance(reply, Value)

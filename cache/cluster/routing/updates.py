@@ -50,7 +50,7 @@ class Updates:
             request = Execute(
                 access.name, partition, encoded, operation, function, packed, ttl, over
             )
-            reply = await access.router.call_owner(partition, request)
+            reply = await access.requests.call_owner(partition, request)
         finally:
             access.operations.end(operation)
         if isinstance(reply, Raised):
