@@ -19,12 +19,9 @@ from cache.cluster.loads.messages import (
     LOAD_FAILED,
     LOAD_PRESENT,
     LOAD_YOURS,
-    LOADED_ERROR,
-    LOADED_NOTHING,
-    LOADED_PASS,
-    LOADED_STORE,
     BeginLoad,
     EndLoad,
+    LoadOutcome,
     LoadTurn,
     RenewLoad,
 )
@@ -217,9 +214,9 @@ class Load:
                 renewing.cancel()
         assert failure is not None, "either a value or a failure"
         if isinstance(failure, Exception):
-            self._report(LOADED_ERROR, pack_error(failure))
+            self._report(LoadOutcome.ERROR, pack_error(failure))
         else:
-            self._report(LOADED_NOTHING)
+            self._report(LoadOutcome.NOTHING)
         raise failure
 
     async def _renew(self, on_outdated: Callable[[], None]) -> None:
@@ -241,13 +238,13 @@ class Load:
         Returns:
             False if the partition's ownership changed. The caller must then reload.
         """
-        outcome = LOADED_STORE if store else LOADED_PASS
+        outcome = LoadOutcome.STORE if store else LoadOutcome.PASS
         reply = await self._router.call_owner(self._partition, self._end(outcome, encoded, ttl))
         return not store or isinstance(reply, Done)
 
     def give_up(self) -> None:
         """Release the lease, so that another caller loads."""
-        self._report(LOADED_NOTHING)
+        self._report(LoadOutcome.NOTHING)
 
     def _report(self, outcome: int, value: bytes = b"") -> None:
         self._router.tell_owner(self._partition, self._end(outcome, value, 0.0))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from enum import IntEnum
 from typing import Final
 
 from cache.cluster.wire.messages import SecondsRemaining, WireMessage
@@ -63,17 +64,20 @@ class EndLoad(WireMessage, frozen=True, tag=88):
     key: bytes
     token: bytes
     outcome: int
-    """One of the `LOADED_…` constants."""
+    """A `LoadOutcome`. The field is an integer, because a later release may know more."""
     value: bytes
-    """The value, or for `LOADED_ERROR` the error."""
+    """The value, or for `LoadOutcome.ERROR` the error."""
     ttl: SecondsRemaining
     epoch: int = 0
     """The epoch from `LoadTurn`."""
 
 
-LOADED_STORE: Final = 0
-LOADED_PASS: Final = 1
-"""Pass the value to the waiters without storing it."""
-LOADED_ERROR: Final = 2
-LOADED_NOTHING: Final = 3
-"""The load was abandoned, so a waiter may take over."""
+class LoadOutcome(IntEnum):
+    """The ways in which a load ends."""
+
+    STORE = 0
+    PASS = 1
+    """Pass the value to the waiters without storing it."""
+    ERROR = 2
+    NOTHING = 3
+    """The load was abandoned, so a waiter may take over."""

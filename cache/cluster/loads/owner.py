@@ -13,11 +13,9 @@ from cache.cluster.loads.messages import (
     LOAD_FAILED,
     LOAD_PRESENT,
     LOAD_YOURS,
-    LOADED_ERROR,
-    LOADED_NOTHING,
-    LOADED_PASS,
     BeginLoad,
     EndLoad,
+    LoadOutcome,
     LoadTurn,
     RenewLoad,
 )
@@ -107,11 +105,11 @@ class LoadService:
             is_overtaken = message.epoch == ownership.epoch
             return Done() if is_overtaken else LoadTurn(LOAD_BUSY, b"")
         match message.outcome:
-            case n if n == LOADED_NOTHING:
+            case LoadOutcome.NOTHING:
                 self.leases.finish(key)
-            case n if n == LOADED_ERROR:
+            case LoadOutcome.ERROR:
                 self.leases.finish(key, LOAD_FAILED, message.value)
-            case n if n == LOADED_PASS:
+            case LoadOutcome.PASS:
                 self.leases.finish(key, LOAD_PRESENT, message.value)
             case _:
                 return self._store(message, key, lease)

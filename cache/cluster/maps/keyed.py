@@ -10,15 +10,9 @@ from typing import Any, TypeVar, cast, overload
 from cache.cluster.hlc import made_at
 from cache.cluster.loads.caller import Loader
 from cache.cluster.maps.messages import (
-    MODIFY_ADD,
-    MODIFY_DELETE,
-    MODIFY_INCREMENT,
-    MODIFY_PERSIST,
-    MODIFY_POP,
-    MODIFY_REPLACE,
-    MODIFY_TOUCH,
     Found,
     GetEntry,
+    Modification,
     Remaining,
     TimeToLive,
 )
@@ -194,7 +188,7 @@ class KeyOperations(OwnedReads[V]):
     ) -> bool:
         """Store `value` only if `key` is absent; return whether it was."""
         raw = self._access.encode(value, check_tags(tags))
-        stored = await self._access.modify(MODIFY_ADD, key, raw, ttl) is not None
+        stored = await self._access.modify(Modification.ADD, key, raw, ttl) is not None
         self._counts.sets += stored
         return stored
 
@@ -203,14 +197,14 @@ class KeyOperations(OwnedReads[V]):
     ) -> bool:
         """Store `value` only if `key` is present; return whether it was."""
         raw = self._access.encode(value, check_tags(tags))
-        stored = await self._access.modify(MODIFY_REPLACE, key, raw, ttl) is not None
+        stored = await self._access.modify(Modification.REPLACE, key, raw, ttl) is not None
         self._counts.sets += stored
         return stored
 
     async def delete(self, key: Key) -> bool:
         """Remove `key`; return whether it was present."""
         self._flights.outdate(key)
-        removed = await self._access.modify(MODIFY_DELETE, key) is not None
+        removed = await self._access.modify(Modification.DELETE, key) is not None
         self._counts.deletes += removed
         return removed
 
@@ -221,7 +215,7 @@ class KeyOperations(OwnedReads[V]):
     async def pop(self, key: Key, default: object = None) -> object:
         """Remove `key` and return its value, or `default`."""
         self._flights.outdate(key)
-        raw = await self._access.modify(MODIFY_POP, key)
+        raw = await self._access.modify(Modification.POP, key)
         if raw is None:
             return default
         self._counts.deletes += 1
@@ -229,11 +223,11 @@ class KeyOperations(OwnedReads[V]):
 
     async def touch(self, key: Key, ttl: Ttl = DEFAULT) -> bool:
         """Give `key` a new time to live; return whether it is present."""
-        return await self._access.modify(MODIFY_TOUCH, key, b"", ttl) is not None
+        return await self._access.modify(Modification.TOUCH, key, b"", ttl) is not None
 
     async def persist(self, key: Key) -> bool:
         """Remove the time to live of `key`; return whether the key is present."""
-        return await self._access.modify(MODIFY_PERSIST, key) is not None
+        return await self._access.modify(Modification.PERSIST, key) is not None
 
     @overload
     async def incr(
@@ -260,7 +254,7 @@ class KeyOperations(OwnedReads[V]):
             self._counts.sets += 1
             return total
         start = self._access.encode(initial)
-        raw = await self._access.modify(MODIFY_INCREMENT, key, start, ttl, number=delta)
+        raw = await self._access.modify(Modification.INCREMENT, key, start, ttl, number=delta)
         assert raw is not None, "an increment always has a result"
         self._counts.sets += 1
         return cast(int, decode_value(raw))  # The owner stores only integers here.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
+from enum import IntEnum
 
 from cache.cluster.wire.messages import (
     Operation,
@@ -66,22 +66,25 @@ class Modify(WireMessage, frozen=True, tag=65):
     key: bytes
     operation: Operation
     name: int
-    """One of the `MODIFY_…` constants."""
+    """A `Modification`. The field is an integer, because a later release may know more."""
     value: bytes
     ttl: SecondsRemaining
     number: int
     over: Operation = 0
 
 
-MODIFY_ADD: Final = 1
-MODIFY_REPLACE: Final = 2
-MODIFY_DELETE: Final = 3
-MODIFY_POP: Final = 4
-MODIFY_TOUCH: Final = 5
-MODIFY_PERSIST: Final = 6
-MODIFY_INCREMENT: Final = 7
-MODIFY_NOTHING: Final = 8
-"""A read that is ordered before the writes that follow it in a pipeline."""
+class Modification(IntEnum):
+    """The operations of `Modify`."""
+
+    ADD = 1
+    REPLACE = 2
+    DELETE = 3
+    POP = 4
+    TOUCH = 5
+    PERSIST = 6
+    INCREMENT = 7
+    NOTHING = 8
+    """A read that is ordered before the writes that follow it in a pipeline."""
 
 
 class SetMany(WireMessage, frozen=True, tag=66):

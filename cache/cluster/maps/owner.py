@@ -14,8 +14,6 @@ from typing import Any, Final, TypeVar
 
 from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import (
-    MODIFY_DELETE,
-    MODIFY_POP,
     Counted,
     CountEntries,
     DeleteMany,
@@ -25,6 +23,7 @@ from cache.cluster.maps.messages import (
     GetEntry,
     GetMany,
     Many,
+    Modification,
     Modify,
     Pipelined,
     PipelineReplies,
@@ -79,6 +78,7 @@ W = TypeVar("W", bound=Set | Modify | Execute)
 PIPELINED: Final = (Get, Set, Modify, Execute, TimeToLive, GetEntry)
 """The request types that a pipeline may contain."""
 
+REMOVALS: Final = (Modification.DELETE, Modification.POP)
 DONE: Final = Done()
 ABSENT: Final = Entry(None, 0, 0, -math.inf)
 
@@ -280,7 +280,7 @@ class MapOwner:
 
     def _on_modify(self, message: Modify, peer: Peer | None) -> Answer:
         self._replication.check_size(message.key, message.value)
-        removes = message.name in (MODIFY_DELETE, MODIFY_POP)
+        removes = message.name in REMOVALS
         return self._write(message, partial(self._decide, modify, outdates=removes))
 
     def _on_execute(self, message: Execute, peer: Peer | None) -> Answer:
@@ -362,7 +362,7 @@ class MapOwner:
         answers: list[Answer | CacheError] = []
         columns = zip(message.partitions, message.keys, strict=True)
         for operation, (partition, key) in enumerate(columns, message.operation):
-            what = (MODIFY_DELETE, b"", NEVER, 0, message.over)
+            what = (Modification.DELETE, b"", NEVER, 0, message.over)
             request = Modify(message.map, partition, key, operation, *what)
             answers.append(self._try(self._handlers[Modify], request))
         return await settle_each(answers)

@@ -16,9 +16,9 @@ import msgspec
 from cache.cluster.ids import MemberId
 from cache.cluster.maps.keyed import KeyOperations
 from cache.cluster.maps.messages import (
-    MODIFY_NOTHING,
     Execute,
     Get,
+    Modification,
     Modify,
     Pipelined,
     PipelineReplies,
@@ -365,7 +365,9 @@ def _number_reads(operations: Sequence[_Operation], first: int, over: int) -> No
             written[message.key] = None
         elif isinstance(message, Get) and message.key in written:
             place = (message.map, message.partition, message.key)
-            operation.request.message = Modify(*place, number, MODIFY_NOTHING, b"", NEVER, 0, over)
+            operation.request.message = Modify(
+                *place, number, Modification.NOTHING, b"", NEVER, 0, over
+            )
         elif isinstance(message, TimeToLive) and message.key in written:
             operation.request.message = msgspec.structs.replace(message, operation=number)
 

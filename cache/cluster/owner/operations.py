@@ -9,14 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from cache.cluster.maps.messages import (
-    MODIFY_ADD,
-    MODIFY_DELETE,
-    MODIFY_INCREMENT,
-    MODIFY_NOTHING,
-    MODIFY_PERSIST,
-    MODIFY_POP,
-    MODIFY_REPLACE,
-    MODIFY_TOUCH,
+    Modification,
     Modify,
     Value,
 )
@@ -46,23 +39,23 @@ def modify(message: Modify, replica: PartitionReplica, stamper: Stamper) -> Outc
     """
     held = replica.get(message.map, message.key, stamper.now)
     match message.name:
-        case n if n == MODIFY_ADD:
+        case Modification.INCREMENT:
+            return _increment(message, held, replica, stamper)
+        case Modification.ADD:
             return (None, None) if held is not None else (_new(message, stamper), APPLIED)
-        case n if n == MODIFY_REPLACE:
+        case Modification.REPLACE:
             return (None, None) if held is None else (_new(message, stamper), APPLIED)
-        case n if n == MODIFY_DELETE:
+        case Modification.DELETE:
             return (None, None) if held is None else (stamper.tombstone(), APPLIED)
-        case n if n == MODIFY_NOTHING:
+        case Modification.NOTHING:
             return None, held
-        case n if n == MODIFY_POP:
+        case Modification.POP:
             return (None, None) if held is None else (stamper.tombstone(), held)
-        case n if n in (MODIFY_TOUCH, MODIFY_PERSIST):
-            ttl = ENDLESS if message.name == MODIFY_PERSIST else message.ttl
+        case Modification.TOUCH | Modification.PERSIST:
+            ttl = ENDLESS if message.name == Modification.PERSIST else message.ttl
             if held is None:
                 return None, None
             return stamper.live(held, stamper.expires_at(ttl)), APPLIED
-        case n if n == MODIFY_INCREMENT:
-            return _increment(message, held, replica, stamper)
         case _:
             raise RemoteProtocolError(f"unknown operation {message.name}")
 

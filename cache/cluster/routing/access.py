@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from xxhash import xxh3_64_intdigest
 
 from cache.cluster.ids import MemberId
-from cache.cluster.maps.messages import Get, Modify, Value
+from cache.cluster.maps.messages import Get, Modification, Modify, Value
 from cache.cluster.owner.operations import wire_ttl
 from cache.cluster.partitions.table import map_seed, partition_of
 from cache.cluster.replication.entries import Entry
@@ -303,9 +303,15 @@ class MapAccess:
         return None if replica.pending else entry
 
     async def modify(
-        self, name: int, key: Key, value: bytes = b"", ttl: Ttl = DEFAULT, *, number: int = 0
+        self,
+        name: Modification,
+        key: Key,
+        value: bytes = b"",
+        ttl: Ttl = DEFAULT,
+        *,
+        number: int = 0,
     ) -> bytes | None:
-        """Run one of the `MODIFY_…` operations on the key's owner; return its result."""
+        """Run a modification on the key's owner; return its result."""
         encoded, partition = self.locate(key)
         seconds = self.seconds(ttl)
         operation = self.operations.begin()

@@ -6,10 +6,10 @@ from collections.abc import Callable, Mapping
 
 from cache.cluster.ids import MemberId
 from cache.cluster.maps.messages import (
-    MODIFY_DELETE,
     DeleteMany,
     GetMany,
     Many,
+    Modification,
     Modify,
     Outcomes,
     Set,
@@ -79,7 +79,9 @@ class Batches:
             return DeleteMany(self._name, batch.partitions, batch.encoded, first, over)
 
         def alone(_: K, place: bytes, partition: int, operation: int) -> Modify:
-            return Modify(self._name, partition, place, operation, MODIFY_DELETE, b"", NEVER, 0)
+            return Modify(
+                self._name, partition, place, operation, Modification.DELETE, b"", NEVER, 0
+            )
 
         return await self._write(columns, together, alone)
 

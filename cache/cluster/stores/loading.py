@@ -7,12 +7,12 @@ from functools import partial
 from typing import Any, Final
 
 from cache.cluster.maps.messages import (
-    MODIFY_NOTHING,
     Execute,
     Get,
     GetEntry,
     GetMany,
     Many,
+    Modification,
     Modify,
     Value,
 )
@@ -96,5 +96,5 @@ class Loading:
 
 def _is_plain_read(message: object) -> bool:
     return isinstance(message, Get) or (
-        isinstance(message, Modify) and message.name == MODIFY_NOTHING
+        isinstance(message, Modify) and message.name == Modification.NOTHING
     )

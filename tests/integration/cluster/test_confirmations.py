@@ -10,7 +10,7 @@ from typing import Any
 
 from cache.cluster import DistributedMap
 from cache.cluster.ids import MemberId
-from cache.cluster.maps.messages import MODIFY_INCREMENT, Modify, Set
+from cache.cluster.maps.messages import Modification, Modify, Set
 from cache.cluster.partitions.messages import CaughtUp, TableId
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.entries import Entry
@@ -36,7 +36,7 @@ async def placed(cluster: TestCluster) -> tuple[int, int, list[int]]:
 def increment(partition: int) -> Modify:
     """Return a request to add 1 to the key, as its caller repeats it."""
     place = ("users", partition, encode_key(KEY))
-    return Modify(*place, 7, MODIFY_INCREMENT, encode_value(0), NEVER, 1)
+    return Modify(*place, 7, Modification.INCREMENT, encode_value(0), NEVER, 1)
 
 
 # -- writes ----------------------------------------------------------------------------------------

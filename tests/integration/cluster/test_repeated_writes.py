@@ -15,10 +15,10 @@ import pytest
 from cache.cluster import LimitsConfig, Node, StoreConfig
 from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
 from cache.cluster.maps.messages import (
-    MODIFY_POP,
     ClearEntries,
     Counted,
     InvalidateTags,
+    Modification,
     Modify,
     Outcomes,
     Set,
@@ -218,7 +218,9 @@ async def test_results_are_kept_only_while_they_can_be_asked_for(cluster: TestCl
 @cluster_test("simulated", size=2, replica_count=2, partition_count=8, chunk_bytes=1024)
 async def test_a_new_copy_counts_only_with_the_operations(cluster: TestCluster) -> None:
     """Those whose keys are gone included, and more than fit into one message."""
-    request = Modify("users", partition_of(cluster), encode_key(KEY), 7, MODIFY_POP, b"", NEVER, 0)
+    request = Modify(
+        "users", partition_of(cluster), encode_key(KEY), 7, Modification.POP, b"", NEVER, 0
+    )
     await cluster.member(0).map("users").set(KEY, "value")
     popped = await send(cluster, request)
     for number in range(100, 150):

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from cache.cluster.maps.messages import MODIFY_INCREMENT, Modify, Outcomes, Set, SetMany, Value
+from cache.cluster.maps.messages import Modification, Modify, Outcomes, Set, SetMany, Value
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import EntryRecord, FetchDigests, Offer, Replicate
 from cache.cluster.replication.ownership import Ownership
@@ -74,7 +74,7 @@ async def test_a_repeated_operation_takes_effect_once(cluster: TestCluster) -> N
         partition,
         encode_key(KEY),
         7,
-        MODIFY_INCREMENT,
+        Modification.INCREMENT,
         encode_value(0),
         NEVER,
         1,
@@ -96,7 +96,7 @@ async def test_a_promoted_copy_remembers_operations(cluster: TestCluster) -> Non
         partition,
         encode_key(KEY),
         7,
-        MODIFY_INCREMENT,
+        Modification.INCREMENT,
         encode_value(0),
         NEVER,
         1,

@@ -10,13 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cache.cluster.maps.messages import (
-    MODIFY_ADD,
-    MODIFY_DELETE,
-    MODIFY_INCREMENT,
-    MODIFY_PERSIST,
-    MODIFY_POP,
-    MODIFY_REPLACE,
-    MODIFY_TOUCH,
+    Modification,
     Modify,
 )
 from cache.cluster.owner.operations import APPLIED, Outcome, modify
@@ -67,25 +61,32 @@ def test_what_never_ends_shares_its_instant(ttl: float) -> None:
 @pytest.mark.parametrize("held", ABSENT)
 def test_add_makes_a_key_that_is_not_there(held: Entry | None) -> None:
     """Deleted and expired keys are not there."""
-    assert (Entry(b"new", STAMP, ORIGIN, 105.0), APPLIED) == run(MODIFY_ADD, held, ttl=5.0)
+    assert (Entry(b"new", STAMP, ORIGIN, 105.0), APPLIED) == run(Modification.ADD, held, ttl=5.0)
 
 
 def test_add_leaves_a_key_alone_that_is_there() -> None:
     """Add is set-if-absent: one of many adders wins. An empty value is a value."""
-    assert NOTHING == run(MODIFY_ADD, holding(b"old"))
-    assert NOTHING == run(MODIFY_ADD, holding(b""))
+    assert NOTHING == run(Modification.ADD, holding(b"old"))
+    assert NOTHING == run(Modification.ADD, holding(b""))
 
 
 def test_replace_changes_a_key_that_is_there() -> None:
     """With the new time to live."""
     assert (Entry(b"new", STAMP, ORIGIN, 105.0), APPLIED) == run(
-        MODIFY_REPLACE, holding(b"old"), ttl=5.0
+        Modification.REPLACE, holding(b"old"), ttl=5.0
     )
 
 
 @pytest.mark.parametrize("held", ABSENT)
 @pytest.mark.parametrize(
-    "name", [MODIFY_REPLACE, MODIFY_DELETE, MODIFY_POP, MODIFY_TOUCH, MODIFY_PERSIST]
+    "name",
+    [
+        Modification.REPLACE,
+        Modification.DELETE,
+        Modification.POP,
+        Modification.TOUCH,
+        Modification.PERSIST,
+    ],
 )
 def test_only_add_and_increment_do_anything_to_an_absent_key(name: int, held: Entry | None) -> None:
     """Nothing is stored and the answer is no."""
@@ -94,25 +95,25 @@ def test_only_add_and_increment_do_anything_to_an_absent_key(name: int, held: En
 
 def test_delete_leaves_a_tombstone_for_its_lifetime() -> None:
     """The delete is remembered, so that an older copy cannot bring the key back."""
-    assert (TOMBSTONE, APPLIED) == run(MODIFY_DELETE, holding(b"old"))
+    assert (TOMBSTONE, APPLIED) == run(Modification.DELETE, holding(b"old"))
 
 
 def test_pop_deletes_and_answers_the_value() -> None:
     """Exactly one of many poppers gets it."""
-    assert (TOMBSTONE, b"old") == run(MODIFY_POP, holding(b"old"))
+    assert (TOMBSTONE, b"old") == run(Modification.POP, holding(b"old"))
 
 
 def test_touch_sets_a_new_time_to_live_and_keeps_the_value() -> None:
     """A touch writes a new version, because replicas keep the earlier expiry for an equal version."""
     assert (Entry(b"old", STAMP, ORIGIN, 105.0), APPLIED) == run(
-        MODIFY_TOUCH, holding(b"old", 101.0), ttl=5.0
+        Modification.TOUCH, holding(b"old", 101.0), ttl=5.0
     )
 
 
 def test_persist_takes_the_time_to_live_away() -> None:
     """Whatever the message says."""
     assert (Entry(b"old", STAMP, ORIGIN, math.inf), APPLIED) == run(
-        MODIFY_PERSIST, holding(b"old", 101.0), ttl=5.0
+        Modification.PERSIST, holding(b"old", 101.0), ttl=5.0
     )
 
 
@@ -121,7 +122,7 @@ def test_increment_makes_a_counter_from_its_start(held: Entry | None) -> None:
     """With the time to live it was given."""
     total = encode_value(13)
 
-    outcome = run(MODIFY_INCREMENT, held, value=encode_value(10), ttl=5.0, number=3)
+    outcome = run(Modification.INCREMENT, held, value=encode_value(10), ttl=5.0, number=3)
 
     assert (Entry(total, STAMP, ORIGIN, 105.0), total) == outcome
 
@@ -131,7 +132,11 @@ def test_increment_keeps_the_time_to_live_of_a_counter() -> None:
     total = encode_value(6)
 
     outcome = run(
-        MODIFY_INCREMENT, holding(encode_value(4), 130.0), value=encode_value(0), ttl=90.0, number=2
+        Modification.INCREMENT,
+        holding(encode_value(4), 130.0),
+        value=encode_value(0),
+        ttl=90.0,
+        number=2,
     )
 
     assert (Entry(total, STAMP, ORIGIN, 130.0), total) == outcome
@@ -142,7 +147,7 @@ def test_increments_within_64_bits_are_exact(start: int, number: int) -> None:
     """Whole numbers are not rounded."""
     number = max(INT64_MIN - min(start, 0), min(number, INT64_MAX - max(start, 0)))
 
-    _, result = run(MODIFY_INCREMENT, holding(encode_value(start)), number=number)
+    _, result = run(Modification.INCREMENT, holding(encode_value(start)), number=number)
 
     assert result is not None
     assert start + number == decode_value(result)
@@ -154,7 +159,7 @@ def test_increments_within_64_bits_are_exact(start: int, number: int) -> None:
 )
 def test_increment_reaches_both_ends_of_64_bits(start: int, number: int, total: int) -> None:
     """The limits themselves are whole numbers of 64 bits."""
-    _, result = run(MODIFY_INCREMENT, holding(encode_value(start)), number=number)
+    _, result = run(Modification.INCREMENT, holding(encode_value(start)), number=number)
 
     assert encode_value(total) == result
 
@@ -163,16 +168,16 @@ def test_increment_reaches_both_ends_of_64_bits(start: int, number: int, total: 
 def test_increment_does_not_leave_64_bits(start: int, number: int) -> None:
     """It fails instead of wrapping around."""
     with pytest.raises(WrongTypeError, match="64-bit"):
-        run(MODIFY_INCREMENT, holding(encode_value(start)), number=number)
+        run(Modification.INCREMENT, holding(encode_value(start)), number=number)
 
 
 @pytest.mark.parametrize("value", ["4", 4.0, True, None, b"4", [4]])
 def test_increment_of_something_else_is_refused(value: object) -> None:
     """Only whole numbers count; True is none. The same holds for the start."""
     with pytest.raises(WrongTypeError, match=type(value).__name__):
-        run(MODIFY_INCREMENT, holding(encode_value(value)), number=1)
+        run(Modification.INCREMENT, holding(encode_value(value)), number=1)
     with pytest.raises(WrongTypeError, match=type(value).__name__):
-        run(MODIFY_INCREMENT, value=encode_value(value), number=1)
+        run(Modification.INCREMENT, value=encode_value(value), number=1)
 
 
 @pytest.mark.parametrize("name", [0, 99, -1])
