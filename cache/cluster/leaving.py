@@ -69,7 +69,7 @@ class Leaving:
         replication: ReplicationService,
         repair: Repair,
         finder: Finder,
-        structures: MapOwner,
+        map_owner: MapOwner,
         consensus: ConsensusService,
         dumps: Dumps,
     ) -> None:
@@ -77,8 +77,8 @@ class Leaving:
         self._replication = replication
         self._repair = repair
         self._finder = finder
-        self._behind = structures.behind
-        self._through = structures.through
+        self._behind = map_owner.behind
+        self._through = map_owner.through
         self._consensus = consensus
         self._dumps = dumps
 

@@ -221,7 +221,7 @@ class Node:
             services.partitions.start()
             services.upkeep.start()
             services.repair.start()
-            services.structures.start()
+            services.map_owner.start()
             await services.partitions.wait_ready()
             await services.dumps.open()
             await self._open_resp_port()

@@ -100,7 +100,7 @@ class Services:
     handover: Handover
     upkeep: Upkeep
     repair: Repair
-    structures: MapOwner
+    map_owner: MapOwner
     consensus: ConsensusService
     consistent: Consistent
     maps: OpenMaps
@@ -145,7 +145,7 @@ def build_services(context: NodeContext) -> Services:
         consensus=consensus,
         metrics=metrics,
     )
-    return _build_structures(
+    return _build_upper_layers(
         context, membership, partitions, timekeeping, replicating, consensus, inspection
     )
 
@@ -177,7 +177,7 @@ def _replicating(context: NodeContext, partitions: PartitionService, clock: Cloc
     return _Replicating(service, commits, handover, Upkeep(service, commits, metrics), repair)
 
 
-def _build_structures(
+def _build_upper_layers(
     context: NodeContext,
     membership: MembershipService,
     partitions: PartitionService,
@@ -189,20 +189,20 @@ def _build_structures(
     seed, metrics, scope = context.environment.seed, context.metrics, context.scope
     clock = context.environment.clock
     replication, commits, handover, upkeep, repair = replicating
-    structures = _structures(context, replication, commits)
+    map_owner = _build_map_owner(context, replication, commits)
     dumps = _dumps(context, membership, replication, repair)
-    leaving = Leaving(membership, replication, repair, context.finder, structures, consensus, dumps)
+    leaving = Leaving(membership, replication, repair, context.finder, map_owner, consensus, dumps)
     router = Router(
         config=context.config,
         tables=partitions,
         site=replication,
-        dispatch=structures.dispatch,
+        dispatch=map_owner.dispatch,
         operations=OperationIds(seed("operations")),
         clock=clock,
         metrics=metrics,
     )
     topics = TopicService(membership=membership, rpc=context.rpc, scope=scope, metrics=metrics)
-    structures.serve(TopicOwner(replication, commits, structures.changes, metrics).handlers)
+    map_owner.serve(TopicOwner(replication, commits, map_owner.changes, metrics).handlers)
     events = ClusterEventSource(membership, partitions, repair)
     _serve_clients(context, partitions, replication)
     return Services(
@@ -214,7 +214,7 @@ def _build_structures(
         handover=handover,
         upkeep=upkeep,
         repair=repair,
-        structures=structures,
+        map_owner=map_owner,
         consensus=consensus,
         consistent=_consistent(consensus, clock, scope),
         maps=OpenMaps(router, NearReader(router, scope, metrics)),
@@ -227,7 +227,7 @@ def _build_structures(
     )
 
 
-def _structures(
+def _build_map_owner(
     context: NodeContext, replication: ReplicationService, commits: Commits
 ) -> MapOwner:
     metrics, rng = context.metrics, context.environment.seed("journal")

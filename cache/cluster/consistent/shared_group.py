@@ -39,7 +39,7 @@ from cache.forks import watch
 
 logger = logging.getLogger(__name__)
 
-BURY_INTERVAL: Final = 0.25
+DEATH_CHECK_INTERVAL: Final = 0.25
 """Seconds between checks for dead processes while a query waits, unless inotify reports one sooner."""
 
 LOOK_MIN: Final = 0.001
@@ -245,14 +245,14 @@ class SharedGroup(SessionKeeper):
 
     async def _follow(self) -> None:
         """Apply the entries of other processes and close dead sessions, as long as a query waits."""
-        pause, looked_at = LOOK_MIN, -BURY_INTERVAL
+        pause, looked_at = LOOK_MIN, -DEATH_CHECK_INTERVAL
         with suppress(OSError, NotImplementedError):
             self._changes = FolderChanges(self._folder)
         try:
             while self._held and not self._closed:
-                if self._clock.monotonic() >= looked_at + BURY_INTERVAL:
+                if self._clock.monotonic() >= looked_at + DEATH_CHECK_INTERVAL:
                     looked_at = self._clock.monotonic()
-                    await self._bury()
+                    await self._close_dead_sessions()
                 index = self._replica.state.index
                 await self._replica.catch_up()
                 await self._expire()
@@ -262,13 +262,12 @@ class SharedGroup(SessionKeeper):
                 if self._changes is None:
                     await asyncio.sleep(pause)
                     continue
-                await asyncio.sleep(
-                    LOOK_MIN
-                )  # Limits the rate when other processes write continuously.
+                # The pause limits the rate when other processes write continuously.
+                await asyncio.sleep(LOOK_MIN)
                 patience = self._replica.state.due_at - self._replica.now()
                 events = await self._changes.wait(min(CARE_INTERVAL, max(LOOK_MIN, patience)))
                 if SUFFIX.encode() in events:
-                    looked_at = -BURY_INTERVAL
+                    looked_at = -DEATH_CHECK_INTERVAL
         except (OSError, CacheError) as error:
             logger.debug("shared_log.not_followed group=%s error=%s", self.name, error)
             await asyncio.sleep(LOOK_MAX)
@@ -286,12 +285,12 @@ class SharedGroup(SessionKeeper):
         while not self._closed:
             await asyncio.sleep(CARE_INTERVAL)
             try:
-                await self._bury()
+                await self._close_dead_sessions()
                 await self._replica.look_after()
             except (OSError, CacheError) as error:
                 logger.debug("shared_log.unusable group=%s error=%s", self.name, error)
 
-    async def _bury(self) -> None:
+    async def _close_dead_sessions(self) -> None:
         """Close the sessions of dead processes."""
         for session in self._lives.dead():
             await self._replica.enter(Operation(Kind.CLOSE_SESSION, session=session))

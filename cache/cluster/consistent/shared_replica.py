@@ -1,6 +1,6 @@
 """`SharedReplica`: the state that one process computes from the shared log of its host.
 
-The replica finds the latest file, applies it, appends this process's entries and continues with the next.
+The replica finds the latest file, applies it, appends its own entries and continues with the next file.
 
 **Damage** stops only a process that has yet to read the file. That process reports it, and one with the state
 in memory writes the next file within a second (`look_after`). If there is none, an operator decides
@@ -95,7 +95,7 @@ class _Phase(Enum):
 
     CLOSED = "nothing was read yet"
     OPEN = "it is read and written"
-    ENDED = "its end was read; there is another one, or has to be"
+    ENDED = "the file has ended and needs a successor"
     DAMAGED = "something in it is missing"
 
 
@@ -446,7 +446,7 @@ class SharedReplica:
         if self._phase is _Phase.ENDED and head.before == self.mark:
             self._go_on(beginning, head)
         elif beginning.state_bytes > INLINE_BYTES_MAX:
-            self._move(self._restore_slowly(beginning, head))
+            self._run_exclusively(self._restore_slowly(beginning, head))
         elif self._restore(beginning):
             self._is_read = False
             self._go_on(beginning, head)
@@ -506,7 +506,7 @@ class SharedReplica:
         if is_small and not patience:
             self._log.make(self._top + 1, self._head(), self.state.snapshot())
         else:
-            self._move(self._make_slowly(patience))
+            self._run_exclusively(self._make_slowly(patience))
 
     async def _make_slowly(self, patience: float) -> None:
         ends_at = self._clock.monotonic() + patience
@@ -517,7 +517,7 @@ class SharedReplica:
                 return
             await asyncio.sleep(LOOK_INTERVAL)
 
-    def _move(self, work: Coroutine[None, None, None]) -> None:
+    def _run_exclusively(self, work: Coroutine[None, None, None]) -> None:
         """Run `work` in a task, and apply nothing until it is done."""
         assert self._moving is None, "one move at a time"
         moving = self._moving = asyncio.get_running_loop().create_future()

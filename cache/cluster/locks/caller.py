@@ -201,7 +201,7 @@ class DistributedLock:
             )
 
         deadline = max(began_at + self._wait, self._clock.monotonic() + timeout)
-        reply, sent_at = await self._router.ask_owner(
+        reply, sent_at = await self._router.call_idempotent(
             self._partition, request, ANSWER_SECONDS + timeout, deadline
         )
         assert isinstance(reply, LockTurn)
@@ -229,7 +229,7 @@ class DistributedLock:
             self._access.name, self._partition, self._key, hold.attempt, self._lease
         )
         deadline = min(hold.ends_at, self._clock.monotonic() + timeout)
-        reply, sent_at = await self._router.ask_owner(
+        reply, sent_at = await self._router.call_idempotent(
             self._partition, lambda: request, timeout, deadline
         )
         assert isinstance(reply, LockTurn)
@@ -275,7 +275,7 @@ class DistributedLock:
             hold.token.lost.set()
         timeout = self._router.config.operation_timeout
         deadline = self._clock.monotonic() + timeout
-        reply, _ = await self._router.ask_owner(
+        reply, _ = await self._router.call_idempotent(
             self._partition, lambda: self._release(hold.attempt), timeout, deadline
         )
         assert isinstance(reply, LockTurn)

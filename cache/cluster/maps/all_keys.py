@@ -184,7 +184,10 @@ class AllKeysOperations(Generic[V]):
         """Remove every key that is present now; return how many. Later writes stay, and so do locks."""
         self._flights.outdate_all()
         count = await self._fan_out.remove(
-            lambda owned, operation, over: ClearEntries(self._name, owned, operation, over), "clear"
+            lambda owned, operation, finished_below: ClearEntries(
+                self._name, owned, operation, finished_below
+            ),
+            "clear",
         )
         self._counts.deletes += count
         return count
@@ -194,7 +197,9 @@ class AllKeysOperations(Generic[V]):
         gone = list(check_tags(tags))
         self._flights.invalidate(gone)
         count = await self._fan_out.remove(
-            lambda owned, operation, over: InvalidateTags(self._name, owned, gone, operation, over),
+            lambda owned, operation, finished_below: InvalidateTags(
+                self._name, owned, gone, operation, finished_below
+            ),
             "invalidate_tags",
         )
         self._counts.deletes += count

@@ -55,7 +55,7 @@ class Set(WireMessage, frozen=True, tag=64):
     value: bytes
     ttl: SecondsRemaining
     operation: Operation
-    over: Operation = 0
+    finished_below: Operation = 0
 
 
 class Modify(WireMessage, frozen=True, tag=65):
@@ -70,7 +70,7 @@ class Modify(WireMessage, frozen=True, tag=65):
     value: bytes
     ttl: SecondsRemaining
     number: int
-    over: Operation = 0
+    finished_below: Operation = 0
 
 
 class Modification(IntEnum):
@@ -97,7 +97,7 @@ class SetMany(WireMessage, frozen=True, tag=66):
     ttl: SecondsRemaining
     operation: Operation
     """Operation id of the first write. The others have consecutive ids."""
-    over: Operation = 0
+    finished_below: Operation = 0
 
     def __post_init__(self) -> None:
         require_equal_lengths(self.partitions, self.keys, self.values)
@@ -111,7 +111,7 @@ class DeleteMany(WireMessage, frozen=True, tag=67):
     keys: list[bytes]
     operation: Operation
     """Operation id of the first delete. The others have consecutive ids."""
-    over: Operation = 0
+    finished_below: Operation = 0
 
     def __post_init__(self) -> None:
         require_equal_lengths(self.partitions, self.keys)
@@ -154,7 +154,7 @@ class ClearEntries(WireMessage, frozen=True, tag=72):
     partitions: list[int]
     operation: Operation
     """Base operation id. Partition p uses this id plus p."""
-    over: Operation = 0
+    finished_below: Operation = 0
 
 
 class Counted(WireMessage, frozen=True, tag=73):
@@ -189,7 +189,7 @@ class InvalidateTags(WireMessage, frozen=True, tag=78):
     tags: list[str]
     operation: Operation
     """Base operation id. Partition p uses this id plus p."""
-    over: Operation = 0
+    finished_below: Operation = 0
 
 
 class Execute(WireMessage, frozen=True, tag=94):
@@ -205,7 +205,7 @@ class Execute(WireMessage, frozen=True, tag=94):
     """Encoded list."""
     ttl: SecondsRemaining
     """Default time to live of the caller's map handle."""
-    over: Operation = 0
+    finished_below: Operation = 0
 
 
 class Raised(WireMessage, frozen=True, tag=95):

@@ -242,7 +242,7 @@ class MapOwner:
         # The rest is `_write` for a map without a store. It builds no records, so that it can join a batch.
         ownership = replication.admit(message.partition)
         operation = message.operation
-        if peer is not None or message.over:  # A local retry always carries `over`.
+        if peer is not None or message.finished_below:  # A local retry always carries it.
             if (answer := self._repeated(message, ownership)) is not None:
                 return answer
         elif not ownership.holders:
@@ -296,7 +296,7 @@ class MapOwner:
 
         The response waits until the replicas have the effect of the first attempt.
         """
-        done = self._replication.find(ownership, message.operation, message.over)
+        done = self._replication.find(ownership, message.operation, message.finished_below)
         if done is None:
             return None
         reply = unpack_reply(done.result)
@@ -351,7 +351,7 @@ class MapOwner:
             message.values,
             expires_at,
             message.operation,
-            message.over,
+            message.finished_below,
         )
         if self._leases.granted:
             for partition, key in zip(message.partitions, message.keys, strict=True):
@@ -362,7 +362,7 @@ class MapOwner:
         answers: list[Answer | CacheError] = []
         columns = zip(message.partitions, message.keys, strict=True)
         for operation, (partition, key) in enumerate(columns, message.operation):
-            what = (Modification.DELETE, b"", NEVER, 0, message.over)
+            what = (Modification.DELETE, b"", NEVER, 0, message.finished_below)
             request = Modify(message.map, partition, key, operation, *what)
             answers.append(self._try(self._handlers[Modify], request))
         return await settle_each(answers)
@@ -434,6 +434,6 @@ def _records(
 def _sets_of(message: SetMany) -> list[Set]:
     places = zip(message.partitions, message.keys, message.values, strict=True)
     return [
-        Set(message.map, *place, message.ttl, operation, message.over)
+        Set(message.map, *place, message.ttl, operation, message.finished_below)
         for operation, place in enumerate(places, message.operation)
     ]

@@ -102,8 +102,10 @@ class Recorder:
         operations = self.router.operations
         operation = operations.begin()
         try:
-            over = operations.lowest()
-            await _Request(partition, Set(map_name, partition, key, value, ttl, operation, over))
+            finished_below = operations.lowest()
+            await _Request(
+                partition, Set(map_name, partition, key, value, ttl, operation, finished_below)
+            )
         finally:
             operations.end(operation)
 
@@ -356,7 +358,7 @@ class Pipeline(Generic[V]):
         await each(of_key, one_by_one)
 
 
-def _number_reads(operations: Sequence[_Operation], first: int, over: int) -> None:
+def _number_reads(operations: Sequence[_Operation], first: int, finished_below: int) -> None:
     """Give an id to each read that precedes a write of its key, so that a retry returns the same result."""
     written: dict[bytes, None] = {}
     for number, operation in reversed(list(enumerate(operations, first))):
@@ -366,7 +368,7 @@ def _number_reads(operations: Sequence[_Operation], first: int, over: int) -> No
         elif isinstance(message, Get) and message.key in written:
             place = (message.map, message.partition, message.key)
             operation.request.message = Modify(
-                *place, number, Modification.NOTHING, b"", NEVER, 0, over
+                *place, number, Modification.NOTHING, b"", NEVER, 0, finished_below
             )
         elif isinstance(message, TimeToLive) and message.key in written:
             operation.request.message = msgspec.structs.replace(message, operation=number)

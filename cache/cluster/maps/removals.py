@@ -138,7 +138,7 @@ class Removals:
             message.map,
             ownership.replica,
         )
-        done = self._replication.find(ownership, number, message.over)
+        done = self._replication.find(ownership, number, message.finished_below)
         if done is None:
             done = OperationRecord(number, name, b"", b"%d %d" % (len(keys), stamp))
             return _Removal(done, len(keys), list(keys), [])

@@ -8,7 +8,7 @@ from typing import Any
 
 from cache.cluster.maps.messages import Outcomes, Value
 from cache.cluster.replication.commits import Written
-from cache.cluster.replication.ownership import Pending, PendingWrite
+from cache.cluster.replication.ownership import PendingWrite, Unconfirmed
 from cache.cluster.transport.failures import exception_to_failure
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import Failure
@@ -26,7 +26,7 @@ Handler = Callable[[Any, Peer | None], Answer]  # Any: the request type that it 
 """Handles one type of request on the owner. The peer is None for this member's own requests."""
 
 
-def after(reply: Reply, *writes: Pending) -> asyncio.Future[Reply]:
+def after(reply: Reply, *writes: Unconfirmed) -> asyncio.Future[Reply]:
     """Return a future that gives `reply` once all `writes` are confirmed, and fails if one of them fails."""
     answer: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
     left = len(writes)

@@ -16,7 +16,7 @@ from typing import get_args
 from cache.cluster.loads.messages import BeginLoad
 from cache.cluster.maps.messages import Execute, Get, GetEntry, GetMany, Modify, TimeToLive
 from cache.cluster.owner.answers import Answer, Handler, after
-from cache.cluster.replication.ownership import Pending
+from cache.cluster.replication.ownership import Unconfirmed
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.registry import Reply
@@ -59,12 +59,12 @@ def check_committed(replication: ReplicationService, request: Reading) -> None:
         raise UnavailableError("the last write of the key is not confirmed yet")
 
 
-def _unconfirmed(replication: ReplicationService, request: Reading) -> list[Pending]:
+def _unconfirmed(replication: ReplicationService, request: Reading) -> list[Unconfirmed]:
     if isinstance(request, GetMany):
         places = list(zip(request.partitions, request.keys, strict=True))
     else:
         places = [(request.partition, request.key)]
-    writes: list[Pending] = []
+    writes: list[Unconfirmed] = []
     for partition, key in places:
         ownership = replication.owned.get(partition)
         if ownership and ownership.pending and (write := ownership.last_write(request.map, key)):

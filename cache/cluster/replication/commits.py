@@ -17,9 +17,9 @@ from cache.cluster.replication.ownership import (
     BATCH_BYTES_MAX,
     Change,
     Ownership,
-    Pending,
     PendingBatch,
     PendingWrite,
+    Unconfirmed,
 )
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.sending import Sender
@@ -124,7 +124,7 @@ class Commits:
         is_plain = len(changes) == 1 and not operations and not evicted and not merging
         replication.unconfirmed_count += 1
         replication.unconfirmed[pending] = ownership.pending[pending] = None
-        self._sender.send(pending, plain=is_plain)
+        self._sender.send(pending, is_plain=is_plain)
         return pending
 
     def _evict(
@@ -146,12 +146,12 @@ class Commits:
         values: Sequence[bytes],
         expires_at: float,
         first: int,
-        over: int,
+        finished_below: int,
     ) -> Written:
         """Commit many independent writes to one map. A retried write is not applied twice.
 
         Writes with the same holders are sent and confirmed as a batch. They are numbered from `first`. See
-        `ReplicationService.find` for `over`.
+        `ReplicationService.find` for `finished_below`.
 
         Raises:
             RejectedError: this member accepts no writes at the moment.
@@ -164,7 +164,7 @@ class Commits:
         origin, serving, owned = replication.origin, replication.serving, replication.owned
         written, count = Written(len(keys)), len(serving)
         batches: dict[tuple[MemberId, ...], PendingBatch] = {}
-        replication.callers.advance(over)
+        replication.callers.advance(finished_below)
         common = (expires_at, deadline, self._confirmed, self._split, first)
         replication.unsorted.sort_from(first, len(keys))
         each_alone = not self._may_batch or first < replication.callers.lowest(first)
@@ -245,7 +245,7 @@ class Commits:
             self._sender.send_batch(batch)
         batches.clear()
 
-    def _confirmed(self, pending: Pending) -> None:
+    def _confirmed(self, pending: Unconfirmed) -> None:
         del self._replication.unconfirmed[pending]
         self._replication.unconfirmed_count -= (
             len(pending.keys) if type(pending) is PendingBatch else 1

@@ -85,8 +85,8 @@ class Holder:
         newer = self._replication.apply_records(replica, message.entries, observed=True)
         for victim in message.evicted:
             replica.drop(victim)
-        if message.over:
-            self._replication.callers.advance(message.over)
+        if message.finished_below:
+            self._replication.callers.advance(message.finished_below)
         if message.plain and message.entries:
             replica.operations.recent[message.plain] = message.entries[0].key
         if message.operations:
@@ -112,7 +112,7 @@ class Holder:
         )
         table, owned, copies = replication.partitions.table, replication.owned, replication.copies
         fences, rows, owners, owner = self._fences, table.rows, table.owners, peer.member
-        replication.callers.advance(message.over)
+        replication.callers.advance(message.finished_below)
         places = zip(message.partitions, message.epochs, message.keys, entries, strict=True)
         for place, (partition, epoch, key, entry) in enumerate(places):
             if refused and place in refused:

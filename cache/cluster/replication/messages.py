@@ -54,7 +54,7 @@ class Replicate(WireMessage, frozen=True, tag=40):
     """Entries that the owner evicted. Replicas evict exactly these versions too."""
     plain: Operation = 0
     """Operation id of the first entry, if that is a plain write without a result."""
-    over: Operation = 0
+    finished_below: Operation = 0
 
 
 class Replicated(WireMessage, frozen=True, tag=41):
@@ -82,7 +82,7 @@ class ReplicateEach(WireMessage, frozen=True, tag=192):
     """For each run of writes from one request: the request's first operation id, and each write's offset."""
     ttls: list[SecondsRemaining]
     """One for each entry, or a single one for all."""
-    over: Operation = 0
+    finished_below: Operation = 0
 
     def __post_init__(self) -> None:
         count = 0

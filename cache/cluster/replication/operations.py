@@ -94,27 +94,31 @@ class OperationIds:
 class Callers:
     """Tracks which operations their callers have declared over. All replicas of a member share it."""
 
-    __slots__ = ("_active", "over")
+    __slots__ = ("_active", "finished_below")
 
     def __init__(self) -> None:
-        self.over: dict[int, int] = {}
+        self.finished_below: dict[int, int] = {}
         """For each span: the number below which all operations are over."""
         self._active: dict[int, None] = {}
 
-    def advance(self, over: int) -> None:
-        """Record that a caller's operations below `over` are over. Calls may arrive out of order."""
-        span = over >> SPAN_BITS
+    def advance(self, finished_below: int) -> None:
+        """Record which of a caller's operations are over. Calls may arrive out of order."""
+        span = finished_below >> SPAN_BITS
         self._active[span] = None
-        if over > self.over.get(span, 0):
-            self.over[span] = over
+        if finished_below > self.finished_below.get(span, 0):
+            self.finished_below[span] = finished_below
 
     def lowest(self, operation: int) -> int:
         """Return the number below which the operations of the same caller are over, 0 if it is not known."""
-        return self.over.get(operation >> SPAN_BITS, 0)
+        return self.finished_below.get(operation >> SPAN_BITS, 0)
 
     def turn(self) -> None:
         """Start a generation, and discard the callers that were inactive during the last one."""
-        self.over = {span: over for span, over in self.over.items() if span in self._active}
+        self.finished_below = {
+            span: finished_below
+            for span, finished_below in self.finished_below.items()
+            if span in self._active
+        }
         self._active = {}
 
 
@@ -185,9 +189,9 @@ class Unsorted:
                     copies[partition].operations.recent[number] = key
 
     def _is_under_way(self, numbers: Numbers) -> bool:
-        over = self._callers.over
+        finished_below = self._callers.finished_below
         for first, places in numbers:  # Not any(), because a generator costs more than this loop.
-            if first and first + places[-1] >= over.get(first >> SPAN_BITS, 0):
+            if first and first + places[-1] >= finished_below.get(first >> SPAN_BITS, 0):
                 return True
         return False
 
@@ -349,10 +353,14 @@ def _under_way(generation: dict[int, Completed], callers: Callers) -> dict[int, 
     if first >> SPAN_BITS != last >> SPAN_BITS:
         lowest = callers.lowest
         return {number: kept for number, kept in generation.items() if number >= lowest(number)}
-    over = callers.lowest(last)  # The common case: all belong to one caller.
-    if over <= first:
+    finished_below = callers.lowest(last)  # The common case: all belong to one caller.
+    if finished_below <= first:
         return generation
-    return {} if last < over else {n: kept for n, kept in generation.items() if n >= over}
+    return (
+        {}
+        if last < finished_below
+        else {n: kept for n, kept in generation.items() if n >= finished_below}
+    )
 
 
 def _record(operation: int, kept: Completed) -> OperationRecord:

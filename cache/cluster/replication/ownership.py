@@ -40,7 +40,7 @@ Change = tuple[str, bytes, Entry]
 Ended = Callable[[CacheError | None], None]
 """Receives the error of a write, or None if the write was confirmed."""
 
-Pending = Union["PendingWrite", "PendingBatch"]
+Unconfirmed = Union["PendingWrite", "PendingBatch"]
 
 ServingHook = Callable[[int, PartitionReplica | None, PartitionReplica | None], None]
 """Receives a partition, the replica served before and the replica served now. None means not served."""
@@ -244,7 +244,7 @@ class PendingBatch:
         holders: Sequence[MemberId],
         expires_at: float,
         deadline: float,
-        ended: Callable[[Pending], None],
+        ended: Callable[[Unconfirmed], None],
         split: Callable[[PendingBatch, Sequence[PendingWrite]], None],
         first: int = 1,
     ) -> None:
@@ -323,7 +323,7 @@ class PendingBatch:
             assert not self.is_over, "a finished batch cannot be split"
             self._left = len(self.keys)
             self.parts = [self._part(place) for place in range(self._left)]
-            of_partition: dict[Ownership, dict[Pending, None]] = {}
+            of_partition: dict[Ownership, dict[Unconfirmed, None]] = {}
             for part in self.parts:
                 of_partition.setdefault(part.ownership, {})[part] = None
             for ownership, parts in of_partition.items():
@@ -393,7 +393,7 @@ class Ownership:
         self.holders: dict[MemberId, None] = dict.fromkeys(self.held_by)
         self.joined: dict[MemberId, None] = {}
         """Joining members that were reported complete. They must confirm writes like backups."""
-        self.pending: dict[Pending, None] = {}
+        self.pending: dict[Unconfirmed, None] = {}
         """Unconfirmed writes, in the order in which they were applied."""
         replica.pending = self.pending
         self.store_calls = 0
@@ -447,14 +447,14 @@ class Ownership:
                 pending.take_apart()
         return [pending for pending in self.pending if isinstance(pending, PendingWrite)]
 
-    def replace(self, batch: PendingBatch, parts: dict[Pending, None]) -> None:
+    def replace(self, batch: PendingBatch, parts: dict[Unconfirmed, None]) -> None:
         """Replace a pending batch with its `parts`, keeping the order."""
         before = list(self.pending)
         self.pending.clear()
         for pending in before:
             self.pending.update(parts if pending is batch else {pending: None})
 
-    def last_write(self, map_name: str, key: bytes) -> Pending | None:
+    def last_write(self, map_name: str, key: bytes) -> Unconfirmed | None:
         """Return the last write of `key` if it is not confirmed yet."""
         for write in reversed(self.pending):
             if write.changes_key(map_name, key):

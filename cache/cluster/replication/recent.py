@@ -30,7 +30,7 @@ little, and do not displace frequently read ones.
 """
 
 SHARED: Final = frozenset({bytes, str, int, float, bool})
-"""Immutable types, whose values readers can share."""
+"""Immutable types, whose values readers can share. A tuple would be mistaken for (value, expiry)."""
 
 TEXT: Final = b"s"
 

@@ -28,9 +28,9 @@ from cache.cluster.replication.ownership import (
     BATCH_BYTES_MAX,
     BATCH_MAX,
     Ownership,
-    Pending,
     PendingBatch,
     PendingWrite,
+    Unconfirmed,
 )
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.failures import failure_to_exception
@@ -74,7 +74,7 @@ class _Batch:
     __slots__ = ("count", "size", "writes")
 
     def __init__(self) -> None:
-        self.writes: list[Pending] = []
+        self.writes: list[Unconfirmed] = []
         self.count = 0
         """Number of writes, counting every write of a `PendingBatch`."""
         self.size = 0
@@ -96,7 +96,7 @@ class _Columns:
         self._next: int | None = None
         """The number that would continue the last run of single writes."""
 
-    def add(self, pending: Pending, now: float) -> None:
+    def add(self, pending: Unconfirmed, now: float) -> None:
         """Add a write, or those of a batch."""
         if isinstance(pending, PendingBatch):
             self.partitions += pending.partitions
@@ -126,7 +126,7 @@ class _Columns:
         self.ttls.append(remaining(entry.expires_at, now))
 
 
-def _apart(sent: Sequence[Pending]) -> Iterator[PendingWrite]:
+def _apart(sent: Sequence[Unconfirmed]) -> Iterator[PendingWrite]:
     """Split all batches and yield each write, because the outcomes may differ."""
     for pending in sent:
         if isinstance(pending, PendingBatch):
@@ -159,9 +159,9 @@ class Sender:
         self._resent = metrics.counter("replication.resent")
         self._fenced = metrics.counter("replication.fenced")
 
-    def send(self, pending: PendingWrite, *, plain: bool) -> None:
-        """Send a write to every holder it waits for. A `plain` write is one new entry and nothing else."""
-        if plain and (self._is_due or self._in_flight or not self._was_alone):
+    def send(self, pending: PendingWrite, *, is_plain: bool) -> None:
+        """Send a write to every holder it waits for. A plain write is one new entry and nothing else."""
+        if is_plain and (self._is_due or self._in_flight or not self._was_alone):
             name, _, entry = pending.changes[0]
             if (size := len(entry.value or b"")) < BATCH_BYTES_MAX:
                 self._add(pending, name, 1, size)
@@ -178,7 +178,7 @@ class Sender:
         """Send plain writes to their holders, batched with the others of this loop iteration."""
         self._add(batch, batch.map, len(batch.keys), batch.size_bytes)
 
-    def _add(self, pending: Pending, name: str, count: int, size: int) -> None:
+    def _add(self, pending: Unconfirmed, name: str, count: int, size: int) -> None:
         if not self._is_due:
             self._is_due = True
             self._loop = self._loop or asyncio.get_running_loop()
@@ -224,9 +224,9 @@ class Sender:
                 else:
                     self._send_each(holder, address, name, writes)
 
-    def _awaited(self, holder: MemberId, gathered: list[Pending]) -> list[Pending]:
+    def _awaited(self, holder: MemberId, gathered: list[Unconfirmed]) -> list[Unconfirmed]:
         """Return the writes that `holder` still needs. Losing a partition splits all its batches."""
-        awaited: list[Pending] = []
+        awaited: list[Unconfirmed] = []
         for pending in gathered:
             if isinstance(pending, PendingWrite):
                 if self._is_awaited(holder, pending):
@@ -242,7 +242,7 @@ class Sender:
         return holder in pending.waiting and self._owned.get(ownership.partition) is ownership
 
     def _send_each(
-        self, holder: MemberId, address: Address, name: str, sent: list[Pending]
+        self, holder: MemberId, address: Address, name: str, sent: list[Unconfirmed]
     ) -> None:
         now = self._clock.monotonic()
         columns = _Columns()
@@ -280,7 +280,7 @@ class Sender:
             operations=operations,
             evicted=list(pending.evicted),
             plain=plain,
-            over=self._replication.callers.lowest(latest),
+            finished_below=self._replication.callers.lowest(latest),
         )
 
     def _send(self, holder: MemberId, pending: PendingWrite, message: Replicate) -> None:
@@ -305,7 +305,7 @@ class Sender:
         holder: MemberId,
         address: Address,
         message: Replicate | ReplicateEach,
-        sent: Sequence[Pending],
+        sent: Sequence[Unconfirmed],
         epochs: Sequence[int],
     ) -> None:
         """Send `message`, which has the writes `sent` in their `epochs`, and handle the response later."""
@@ -323,7 +323,7 @@ class Sender:
     def _answered(
         self,
         holder: MemberId,
-        sent: Sequence[Pending],
+        sent: Sequence[Unconfirmed],
         epochs: Sequence[int],
         sent_at: float,
         call: asyncio.Future[Reply],

@@ -25,8 +25,8 @@ from cache.cluster.replication.operations import DROPPED, SPAN_BITS, Callers, Un
 from cache.cluster.replication.owned import Validity
 from cache.cluster.replication.ownership import (
     Ownership,
-    Pending,
     ServingHook,
+    Unconfirmed,
 )
 from cache.cluster.replication.recent import RecentReads
 from cache.cluster.replication.replica import PartitionReplica
@@ -95,7 +95,7 @@ class ReplicationService:
         self.recent = RecentReads(config.limits.recent_bytes_max, self._guard.is_here)
         """Decoded values of recently read keys in the served partitions."""
         self._has_quorum, self._has_retired, self.awaits_dumps = True, False, False
-        self.unconfirmed: dict[Pending, None] = {}
+        self.unconfirmed: dict[Unconfirmed, None] = {}
         """Writes that wait for other replicas. `Commits` maintains them."""
         self.unconfirmed_count = 0  # Counts every write of a batch.
         self.needs_repair: dict[int, None] = {}
@@ -275,19 +275,21 @@ class ReplicationService:
                 f"write_quorum={quorum} replicas; add members or lower write_quorum"
             )
 
-    def find(self, ownership: Ownership, operation: int, over: int = 0) -> OperationRecord | None:
+    def find(
+        self, ownership: Ownership, operation: int, finished_below: int = 0
+    ) -> OperationRecord | None:
         """Return the record of an operation that has already run, or None.
 
-        `over` is the number below which the caller has declared its operations over.
+        `finished_below` is the number below which the caller has declared its operations over.
 
         Raises:
             IndeterminateError: this request was delayed until its caller stopped waiting, so the record may
                 have been discarded. Or the operation ran, and its result was dropped to free memory.
         """
         callers, done = self.callers, ownership.replica.operations
-        if over:
-            callers.advance(over)
-        if operation < callers.over.get(operation >> SPAN_BITS, 0):
+        if finished_below:
+            callers.advance(finished_below)
+        if operation < callers.finished_below.get(operation >> SPAN_BITS, 0):
             raise IndeterminateError("the request arrived after its caller had stopped waiting")
         found = done.get(operation)
         if found is not None and found.result == DROPPED:

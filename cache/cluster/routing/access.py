@@ -316,9 +316,17 @@ class MapAccess:
         seconds = self.seconds(ttl)
         operation = self.operations.begin()
         try:
-            over = self.operations.lowest()
+            finished_below = self.operations.lowest()
             request = Modify(
-                self.name, partition, encoded, operation, name, value, seconds, number, over
+                self.name,
+                partition,
+                encoded,
+                operation,
+                name,
+                value,
+                seconds,
+                number,
+                finished_below,
             )
             reply = await self.requests.call_owner(partition, request)
         finally:

@@ -56,14 +56,16 @@ class Batches:
             BatchError: names the keys that were not, or may not have been, stored.
         """
 
-        def together(batch: Columns[K], first: int, over: int) -> SetMany:
+        def together(batch: Columns[K], first: int, finished_below: int) -> SetMany:
             values = [encoded[key] for key in batch.keys]
             place = (self._name, batch.partitions, batch.encoded)
-            return SetMany(*place, values, seconds, first, over)
+            return SetMany(*place, values, seconds, first, finished_below)
 
         def alone(key: K, place: bytes, partition: int, operation: int) -> Set:
-            over = self._router.operations.lowest()
-            return Set(self._name, partition, place, encoded[key], seconds, operation, over)
+            finished_below = self._router.operations.lowest()
+            return Set(
+                self._name, partition, place, encoded[key], seconds, operation, finished_below
+            )
 
         await self._write(columns, together, alone)
 
@@ -75,8 +77,8 @@ class Batches:
             BatchError: names the keys that were not, or may not have been, removed.
         """
 
-        def together(batch: Columns[K], first: int, over: int) -> DeleteMany:
-            return DeleteMany(self._name, batch.partitions, batch.encoded, first, over)
+        def together(batch: Columns[K], first: int, finished_below: int) -> DeleteMany:
+            return DeleteMany(self._name, batch.partitions, batch.encoded, first, finished_below)
 
         def alone(_: K, place: bytes, partition: int, operation: int) -> Modify:
             return Modify(
@@ -111,10 +113,10 @@ class Batches:
         Returns:
             (number of changed keys, outcome code and id of each failed key).
         """
-        over = self._router.operations.lowest()
+        finished_below = self._router.operations.lowest()
         batches, requests = self._by_owner(columns), []
         for member, batch in batches:
-            requests.append((member, request(batch, first, over)))
+            requests.append((member, request(batch, first, finished_below)))
             first += len(batch.keys)
         replies = await self._router.to_members(requests, share=BATCH_SHARE)
         changed = 0

@@ -218,8 +218,8 @@ class Sets(_Gatherer[tuple[Route, str, float]]):
         is_lone = self._was_alone and not self._under_way and not self._gathering
         if is_lone or len(value) >= BATCH_BYTES_MAX:
             operation = self._operations.begin()
-            over = 0 if operation % LOWEST_INTERVAL else self._operations.lowest()
-            request = Set(map_name, partition, key, value, ttl, operation, over)
+            finished_below = 0 if operation % LOWEST_INTERVAL else self._operations.lowest()
+            request = Set(map_name, partition, key, value, ttl, operation, finished_below)
             return self._send(route.address, request, ())
         place = (route, map_name, ttl)
         batch = self._gathering.get(place)
@@ -241,13 +241,13 @@ class Sets(_Gatherer[tuple[Route, str, float]]):
         route, map_name, ttl = place
         request: Set | SetMany
         operation = self._operations.begin(len(batch.keys))
-        over = self._operations.lowest()
+        finished_below = self._operations.lowest()
         if len(batch.keys) == 1:
             (partition,), (key,), (value,) = batch.partitions, batch.keys, batch.values
-            request = Set(map_name, partition, key, value, ttl, operation, over)
+            request = Set(map_name, partition, key, value, ttl, operation, finished_below)
         else:
             columns = (batch.partitions, batch.keys, batch.values)
-            request = SetMany(map_name, *columns, ttl, operation, over)
+            request = SetMany(map_name, *columns, ttl, operation, finished_below)
         try:
             self._send(route.address, request, batch.waiters)
         except CacheError as error:

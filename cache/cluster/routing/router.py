@@ -188,8 +188,8 @@ class Router:
             else:
                 operations = self.operations
                 operations.last = operation = operations.last + 1
-                over = 0 if operation % LOWEST_INTERVAL else operations.lowest()
-                request = Set(map_name, partition, key, value, ttl, operation, over)
+                finished_below = 0 if operation % LOWEST_INTERVAL else operations.lowest()
+                request = Set(map_name, partition, key, value, ttl, operation, finished_below)
                 try:
                     answer = self._dispatch(request)
                 except RETRIED as error:
@@ -218,7 +218,9 @@ class Router:
     ) -> None:
         """Run a write through the retry loop. A request that was never sent has the id 0, and gets one."""
         operation = request.operation or self.operations.begin()
-        sent = msgspec.structs.replace(request, operation=operation, over=self.operations.lowest())
+        sent = msgspec.structs.replace(
+            request, operation=operation, finished_below=self.operations.lowest()
+        )
 
         def ask(remaining: float) -> Awaitable[Reply]:
             return self._ask(self.owner(sent.partition), sent, remaining)
@@ -298,14 +300,14 @@ class Router:
             patience *= 2
             return min(remaining, patience)
 
-        return await self._on_owner(
+        return await self._retry_idempotent(
             partition,
             lambda: request,
             doubled,
             self.deadline() if deadline is None else deadline,
         )
 
-    async def ask_owner(
+    async def call_idempotent(
         self, partition: int, request: Callable[[], Any], patience: float, deadline: float
     ) -> tuple[Reply, float]:
         """Send idempotent requests to a partition's owner until it responds or the deadline passes.
@@ -316,7 +318,7 @@ class Router:
             (reply, instant at which the successful attempt was sent).
         """
         # Any: a map request.
-        reply, _, sent_at = await self._on_owner(
+        reply, _, sent_at = await self._retry_idempotent(
             partition, request, lambda remaining: min(patience, remaining), deadline
         )
         return reply, sent_at
@@ -324,12 +326,12 @@ class Router:
     async def poll(self, partition: int, request: Any, wait: float) -> Reply:  # Any: a request
         """Send a long-polling request, which the partition's owner may hold for `wait` seconds."""
         patience = wait + READ_PATIENCE
-        reply, _ = await self.ask_owner(
+        reply, _ = await self.call_idempotent(
             partition, lambda: request, patience, self.deadline() + patience
         )
         return reply
 
-    async def _on_owner(
+    async def _retry_idempotent(
         self,
         partition: int,
         request: Callable[[], Any],

@@ -46,9 +46,9 @@ class Updates:
         packed = encode_value(list(arguments))
         operation = access.operations.begin()
         try:
-            over = access.operations.lowest()
+            finished_below = access.operations.lowest()
             request = Execute(
-                access.name, partition, encoded, operation, function, packed, ttl, over
+                access.name, partition, encoded, operation, function, packed, ttl, finished_below
             )
             reply = await access.requests.call_owner(partition, request)
         finally:

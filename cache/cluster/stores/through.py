@@ -142,7 +142,7 @@ class WriteThrough:
                 try:
                     await self._store(map_name, begun)
                 except (CacheError, asyncio.CancelledError):
-                    self._leave(map_name, begun)
+                    self._invalidate(map_name, begun)
                     raise
                 for one in begun:
                     self._commit(map_name, one)
@@ -184,20 +184,22 @@ class WriteThrough:
     ) -> list[Answer | CacheError]:
         now = self._now()
         try:
-            await self._bring(
+            await self._replicate(
                 (one.ownership, intended(map_name, one.key, one.entry, one.operations, now))
                 for one in writes
             )
             await self._store(map_name, writes)
         except (IndeterminateError, asyncio.CancelledError):
-            self._leave(map_name, writes)
+            self._invalidate(map_name, writes)
             raise
         except Exception:
-            await self._bring((one.ownership, self._finished(map_name, one.key)) for one in writes)
+            await self._replicate(
+                (one.ownership, self._finished(map_name, one.key)) for one in writes
+            )
             raise
         return [self._commit(map_name, one) for one in writes]
 
-    async def _bring(self, changes: Iterable[tuple[Ownership, Change]]) -> None:
+    async def _replicate(self, changes: Iterable[tuple[Ownership, Change]]) -> None:
         """Commit each change, and wait until the replicas confirm them."""
         pending, is_any_left = list[PendingWrite | None](), False
         for ownership, change in changes:
@@ -248,7 +250,7 @@ class WriteThrough:
     def invalidate_unfinished(self) -> None:
         """Invalidate the keys of all unfinished writes, because a dump may outlive their intents."""
         for map_name in self._stores.through:
-            self._leave(map_name, self._begun(map_name, self._with_intents(map_name)))
+            self._invalidate(map_name, self._begun(map_name, self._with_intents(map_name)))
 
     def _with_intents(self, map_name: str) -> list[Place]:
         name, now, owned = intents_of(map_name), self._now(), self._replication.owned.values()
@@ -265,7 +267,7 @@ class WriteThrough:
         version = loaded_above(ownership.replica.version(map_name, key), *tombstone.version)
         return map_name, key, Entry(None, *version, tombstone.expires_at)
 
-    def _leave(self, map_name: str, writes: Sequence[Decided]) -> None:
+    def _invalidate(self, map_name: str, writes: Sequence[Decided]) -> None:
         """Invalidate keys whose writes may or may not be in the store.
 
         The next read queries the store. The tombstone loses to every write, including the unfinished one.
@@ -307,7 +309,7 @@ class WriteThrough:
             places = [one for one in places if not self._stores.is_locked(map_name, one[1])]
             # An intent may expire before its turn comes, and the old value must not outlive it.
             with suppress(CacheError):  # `turn` reports a damaged intent.
-                self._leave(map_name, self._begun(map_name, places))
+                self._invalidate(map_name, self._begun(map_name, places))
             for place in places:
                 try:
                     async with self.turn(map_name, [place]):

@@ -132,7 +132,7 @@ class ReliableTopic:
                 value=encoded,
                 capacity=self._capacity,
                 capacity_bytes=self._capacity_bytes,
-                over=operations.lowest(),
+                finished_below=operations.lowest(),
             )
             reply = await self._router.call_owner(self._partition, request)
         finally:

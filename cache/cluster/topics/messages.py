@@ -65,7 +65,7 @@ class AppendMessage(WireMessage, frozen=True, tag=103):
     """Messages that the topic keeps from now on."""
     capacity_bytes: Annotated[int, msgspec.Meta(ge=1)]
     """Bytes of values that the topic keeps. The latest message stays regardless of its size."""
-    over: Operation = 0
+    finished_below: Operation = 0
 
 
 Place = tuple[int, int, int]

@@ -174,7 +174,7 @@ class TopicOwner:
         self._replication.check_size(message.topic.encode(), message.value)
         ownership = self._replication.admit(message.partition)
         opened = self._opened(message.topic, message.partition, ownership)
-        done = self._replication.find(ownership, message.operation, message.over)
+        done = self._replication.find(ownership, message.operation, message.finished_below)
         if done is not None:
             return self._repeat(ownership, done)
         stamper = self._replication.stamper(map_of(message.topic))

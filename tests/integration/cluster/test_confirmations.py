@@ -70,7 +70,7 @@ async def test_a_retry_is_not_acknowledged_before_the_copies_have_the_first_atte
 ) -> None:
     """The owner has applied the first attempt, but its successor may not have it yet."""
     partition, owner, (holder,) = await placed(cluster)
-    structures = node_of(cluster, owner)._services.structures
+    structures = node_of(cluster, owner)._services.map_owner
     # Read committed also holds back the increment, so only the set depends on this rule alone.
     plain = Set("users", partition, encode_key(KEY), encode_value(5), NEVER, 8, 7)
     forbid_tunnels(cluster)
@@ -174,7 +174,7 @@ async def test_only_the_owner_reports_that_a_copy_is_complete(cluster: TestClust
 async def test_a_new_copy_has_the_results_that_make_retries_safe(cluster: TestCluster) -> None:
     """It may own the partition when the caller asks again."""
     partition, owner, (holder,) = await placed(cluster)
-    request, structures = increment(partition), node_of(cluster, owner)._services.structures
+    request, structures = increment(partition), node_of(cluster, owner)._services.map_owner
     await run_on(cluster, owner, lambda: structures.dispatch(request))
 
     await cluster.kill(holder)

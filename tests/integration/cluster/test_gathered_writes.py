@@ -134,7 +134,7 @@ async def test_a_batch_says_which_of_its_writes_were_refused(cluster: TestCluste
     keys = [encode_key(number) for number in range(5)]
     batch = SetMany("users", partitions, keys, [encode_value(7)] * 5, NEVER, 7)
 
-    reply = await run_on(cluster, 0, lambda: node._services.structures.dispatch(batch))
+    reply = await run_on(cluster, 0, lambda: node._services.map_owner.dispatch(batch))
 
     assert isinstance(reply, Outcomes)
     assert [True, False, False, False, True] == [code > 0 for code in reply.codes]

@@ -83,11 +83,11 @@ async def test_batches_to_a_stopped_copy_do_not_pile_up(cluster: TestCluster) ->
     await cluster.pause(1)
 
     async def write() -> object:
-        waiting: Any = node._services.structures.dispatch(batch)  # Any: here it has to be awaited
+        waiting: Any = node._services.map_owner.dispatch(batch)  # Any: here it has to be awaited
         with pytest.raises(OverloadedError, match="10 writes"):
-            node._services.structures.dispatch(batch)
+            node._services.map_owner.dispatch(batch)
         await waiting  # The copy is struck meanwhile.
-        return node._services.structures.dispatch(batch)
+        return node._services.map_owner.dispatch(batch)
 
     assert Outcomes([1] * 10) == await run_on(cluster, 0, write)
     await cluster.resume(1)

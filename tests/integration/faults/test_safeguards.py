@@ -79,7 +79,7 @@ async def test_a_repeated_operation_takes_effect_once(cluster: TestCluster) -> N
         NEVER,
         1,
     )
-    structures = node_of(cluster, owner)._services.structures
+    structures = node_of(cluster, owner)._services.map_owner
 
     answers = [await run_on(cluster, owner, lambda: structures.dispatch(request)) for _ in range(3)]
 
@@ -101,13 +101,13 @@ async def test_a_promoted_copy_remembers_operations(cluster: TestCluster) -> Non
         NEVER,
         1,
     )
-    structures = node_of(cluster, owner)._services.structures
+    structures = node_of(cluster, owner)._services.map_owner
     first = await run_on(cluster, owner, lambda: structures.dispatch(request))
     await cluster.kill(owner)
     await cluster.wait_for_convergence()
     promoted = await cluster.owner_of(partition) if cluster.members[0].index == 0 else holder
 
-    successor = node_of(cluster, promoted)._services.structures
+    successor = node_of(cluster, promoted)._services.map_owner
     again = await run_on(cluster, promoted, lambda: successor.dispatch(request))
 
     assert first == again
@@ -123,7 +123,7 @@ async def test_a_write_that_everybody_forgot_ends_nevertheless(cluster: TestClus
     started_at = cluster.now()
 
     async def write() -> None:
-        answer: Any = node._services.structures.dispatch(request)  # Any: here it has to be awaited
+        answer: Any = node._services.map_owner.dispatch(request)  # Any: here it has to be awaited
         for pending in node._services.replication.owned[partition].pending:
             pending.waiting.clear()  # Ignore the responses of all replicas.
         await answer
@@ -145,7 +145,7 @@ async def test_a_batch_that_everybody_forgot_ends_nevertheless(cluster: TestClus
     request = SetMany("users", [partition] * 3, keys, values, NEVER, 7)
 
     async def write() -> object:
-        answer: Any = node._services.structures.dispatch(request)  # Any: here it has to be awaited
+        answer: Any = node._services.map_owner.dispatch(request)  # Any: here it has to be awaited
         for pending in node._services.replication.owned[partition].pending:
             pending.waiting.clear()  # Ignore the responses of all replicas.
         return await answer

@@ -402,7 +402,7 @@ async def test_a_request_that_comes_after_the_release_gets_nothing(cluster: Test
     request = AcquireLock("jobs", partition, encode_key(KEY), hold.attempt, 10.0, 5.0, 0.0)
     await caller.release()
 
-    structures = node_of(cluster, owner)._services.structures
+    structures = node_of(cluster, owner)._services.map_owner
     answer = await run_on(cluster, owner, lambda: structures.dispatch(request))
 
     assert LockTurn(LOCK_LOST, 0, 0.0) == answer

@@ -67,7 +67,7 @@ async def _placed(cluster: TestCluster) -> tuple[int, int, list[int]]:
 
 
 def _owner_side(cluster: TestCluster, index: int) -> Any:
-    return node_of(cluster, index)._services.structures.near  # Any: looked into
+    return node_of(cluster, index)._services.map_owner.near  # Any: looked into
 
 
 @cluster_test("simulated", size=3, partition_count=8)

@@ -173,7 +173,7 @@ def key_of(cluster: TestCluster, owner: int) -> str:
 
 def refuse(cluster: TestCluster, owner: int, error: CacheError, *, times: int) -> list[int]:
     """Let a member refuse so many writes; return their partitions."""
-    structures: Any = cluster.member(owner).node._services.structures  # Any: looked into
+    structures: Any = cluster.member(owner).node._services.map_owner  # Any: looked into
     admit = structures._replication.admit
     refused: list[int] = []
 

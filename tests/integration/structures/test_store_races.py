@@ -69,7 +69,7 @@ def test_a_slow_factory_blocks_no_read_of_its_key() -> None:
 def test_a_batch_that_loses_a_partition_leaves_no_lease_behind() -> None:
     async def use(node: Node) -> None:
         request = GetMany("users", [0, 1], [encode_key("ada")] * 2, False)
-        reading = node._services.structures.dispatch(request)
+        reading = node._services.map_owner.dispatch(request)
         node._services.replication.owned[1].frozen = True
         node._services.replication.refresh_serving(1)
         with pytest.raises(NotOwnerError):

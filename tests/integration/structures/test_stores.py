@@ -1072,7 +1072,7 @@ async def test_a_load_that_starts_after_a_write_leaves_it_alone(cluster: TestClu
     async def race(node: Node) -> None:
         users = node.map("users")
         place = ("users", users.partition_of("ada"), encode_key("ada"))
-        reading = node._services.structures.dispatch(Get(*place, False))
+        reading = node._services.map_owner.dispatch(Get(*place, False))
         await users.set("ada", "new", ttl=60)
         await confirmed(reading, None)
         assert pytest.approx(60, abs=1) == await users.ttl("ada")

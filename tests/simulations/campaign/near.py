@@ -370,7 +370,7 @@ class _Run:
         if rng.random() < 0.4:
             for member in self.cluster.members:
                 node = self.backend(member.index).node
-                node._services.structures.near.journal_length = SHORT_JOURNAL
+                node._services.map_owner.near.journal_length = SHORT_JOURNAL
         async with asyncio.TaskGroup() as group:
             self.start(group, 0, writes=True, reads=False)
             self.start(group, 1, writes=True, reads=True)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Row
 from cache.cluster.replication.entries import Entry
-from cache.cluster.replication.ownership import Ownership, Pending, PendingBatch, PendingWrite
+from cache.cluster.replication.ownership import Ownership, PendingBatch, PendingWrite, Unconfirmed
 from cache.cluster.replication.replica import PartitionReplica
 from cache.errors import IndeterminateError
 
@@ -25,7 +25,7 @@ def owning(partition: int, *replicas: MemberId) -> Ownership:
 class Asked:
     """The state of a batch as replication and the request see it."""
 
-    unconfirmed: list[Pending] = field(default_factory=list)
+    unconfirmed: list[Unconfirmed] = field(default_factory=list)
     answers: int = 0
 
     def split(self, batch: PendingBatch, parts: object) -> None:

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Row
 from cache.cluster.replication.entries import Entry
-from cache.cluster.replication.ownership import Ownership, Pending, PendingBatch, PendingWrite
+from cache.cluster.replication.ownership import Ownership, PendingBatch, PendingWrite, Unconfirmed
 from cache.cluster.replication.replica import PartitionReplica
 from cache.errors import CacheError, IndeterminateError
 
@@ -49,7 +49,7 @@ class Owner:
     def __init__(self, *, together: bool) -> None:
         self.together = together
         self.stamp = 0
-        self.unconfirmed: dict[Pending, None] = {}
+        self.unconfirmed: dict[Unconfirmed, None] = {}
         self.owned = [
             Ownership(
                 partition,
@@ -58,19 +58,19 @@ class Owner:
             )
             for partition in range(PARTITIONS)
         ]
-        self.messages: list[list[Pending]] = []
-        """Pending writes of each message: one batch per set of holders, or each write separately."""
+        self.messages: list[list[Unconfirmed]] = []
+        """Unconfirmed writes of each message: one batch per set of holders, or each write separately."""
 
     def split(self, batch: PendingBatch, parts: Sequence[PendingWrite]) -> None:
         del self.unconfirmed[batch]
         self.unconfirmed.update(dict.fromkeys(parts))
 
-    def ended(self, pending: Pending) -> None:
+    def ended(self, pending: Unconfirmed) -> None:
         del self.unconfirmed[pending]
 
     def write(self, writes: Sequence[Write]) -> None:
         """Write, as `Commits.put_each` does."""
-        groups: dict[tuple[MemberId, ...], list[Pending]] = {}
+        groups: dict[tuple[MemberId, ...], list[Unconfirmed]] = {}
         for place, (partition, number) in enumerate(writes):
             self.stamp += 1
             ownership, key = self.owned[partition], b"k%d" % number
@@ -155,7 +155,7 @@ class Owner:
         )
 
 
-def _ends(pending: Pending) -> list[tuple[bool, str]]:
+def _ends(pending: Unconfirmed) -> list[tuple[bool, str]]:
     if isinstance(pending, PendingWrite):
         return [(pending.is_over, _text(pending.error))]
     if pending.parts is None:

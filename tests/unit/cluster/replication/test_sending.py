@@ -371,7 +371,7 @@ async def test_a_write_alone_goes_after_those_that_were_gathered_before_it() -> 
         ownership, [("m", b"a", entry)], [None], None, scene.now + 5.0, lambda _: None
     )
 
-    scene.sender.send(pending, plain=False)
+    scene.sender.send(pending, is_plain=False)
 
     assert [ReplicateEach, Replicate] == [type(message) for message, _ in scene.calls]
 
