@@ -413,21 +413,18 @@ class Router:
 
     def _start(self, member: MemberId | None, request: Any, timeout: float) -> Answer | CacheError:
         # Any: a map request.
-        if member == self.site.member:
-            try:
+        try:
+            if member == self.site.member:
                 return self._dispatch(request)
-            except CacheError as error:
-                return error
-        address = self._address(member)
-        if address is None:
-            return self._no_owner()
-        return self.site.rpc.call(address, request, timeout=timeout)
+            return self._ask(member, request, timeout)
+        except CacheError as error:
+            return error
 
     def _ask(self, member: MemberId | None, request: Any, remaining: float) -> Awaitable[Reply]:
         # Any: a map request.
         if member == self.site.member:
             return confirmed(self._dispatch(request), remaining)
-        address = self._address(member)
+        address = None if member is None else self.site.address_of(member)
         if address is None:
             raise self._no_owner()
         return self.site.rpc.call(address, request, timeout=remaining)
@@ -472,9 +469,6 @@ class Router:
         if any(row.replicas for row in self._tables.table.rows):
             return UnavailableError("a partition has no owner yet")
         return UnavailableError("no member holds data: start one with data=True, the default")
-
-    def _address(self, member: MemberId | None) -> Address | None:
-        return None if member is None else self.site.address_of(member)
 
     def _remaining(self, deadline: float) -> float:
         return max(0.001, deadline - self.clock.monotonic())
