@@ -41,14 +41,6 @@ class Frames:
         self._behind = b""
         """The last bytes before `_rest`, in which a mark may begin."""
 
-    @property
-    def has_damaged_end(self) -> bool:
-        """Whether the last frame has all its bytes and a wrong checksum. Valid only at the end of a file."""
-        if len(self._rest) < HEAD_BYTES or not self._rest.startswith(self._mark):
-            return False
-        length: int = _HEAD.unpack_from(self._rest, MARK_BYTES)[0]
-        return len(self._rest) >= HEAD_BYTES + length
-
     def cut(self, data: bytes) -> list[bytes | None]:
         """Parse the next bytes of the file; return the completed records, with None for damaged ones."""
         data, at, found = self._behind + self._rest + data, len(self._behind), list[bytes | None]()

@@ -3,15 +3,16 @@
 There is no lock and no leader. The system serialises the writes, so the file defines one order for all.
 A process that is paused or killed at any moment blocks no other.
 
-    <name>.<number>   mark, then frames (`frames.py`): head, initial state, records
+    <name>.<number>                  mark, then frames (`frames.py`): head, initial state, records
+    <name>.<number>.<boot>.witness   checksums of the mark and of the applied records (`log_witness.py`)
 
 **Rotation.** The reader recognises the first end record of a file and ignores everything after it. Each such
 reader has the initial state of the next file, and creates that file. The first process to link the name wins,
 and the others read its file. Readers always open the highest number, so they ignore a file that a paused
 process creates much later.
 
-**Damage.** A process that cannot read a file creates `<name>.<number>.damaged`. It cannot append the report,
-because readers would not find it if the mark is damaged. Processes with the state in memory poll for reports.
+**Damage.** `read` checks each record against the witness, which also shows that a removed file existed.
+A process that finds damage seals the witness, and the others notice that at their next `read`.
 
 **Flushing.** `flushing` returns work for a thread. Older files are removed only after the current one is on
 disk.
@@ -23,8 +24,8 @@ import errno
 import os
 import re
 import secrets
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -32,6 +33,7 @@ from typing import Final
 from xxhash import xxh3_64, xxh3_64_digest
 
 from cache.cluster.consistent.frames import FRAME_BYTES_MAX, HEAD_BYTES, MARK_BYTES, Frames, frame
+from cache.cluster.consistent.log_witness import LogWitness
 
 READ_BYTES: Final = 64 * 1024
 """Bytes that one `read` consumes. A process applies that much in one iteration of its event loop."""
@@ -42,7 +44,7 @@ NOT_LOCAL: Final = frozenset(
 """File systems on which two hosts, or two clients, can append to the same place of a file."""
 
 DRAFT: Final = ".new"
-REPORT: Final = ".damaged"
+WITNESS: Final = ".witness"
 DIGEST_BYTES: Final = 8
 
 MOUNTS: Final = Path("/proc/self/mountinfo")
@@ -62,11 +64,17 @@ class Beginning:
 class SharedLog:
     """Reads and writes the log files for one process."""
 
-    def __init__(self, folder: Path, name: str) -> None:
+    def __init__(self, folder: Path, name: str, boot: str) -> None:
         self._folder = folder
         self._name = name
-        self._names = re.compile(re.escape(name) + r"\.(\d+)")
+        self._boot = boot
+        self._names = re.compile(rf"{re.escape(name)}\.(\d+)(\.{re.escape(boot + WITNESS)})?")
         self._file: int | None = None
+        self._witness: LogWitness | None = None
+        self._has_gap = False
+        """Whether a record of the open file was missed, so that later ones have no known slot."""
+        self.is_sealed = False
+        """Whether the last `read` found the seal. No answer may depend on its records then."""
         self._frames = Frames(b"")
         self._mark = b""
         self._synced = 0
@@ -85,13 +93,13 @@ class SharedLog:
         return max(self.numbers(), default=0)
 
     def numbers(self) -> list[int]:
-        """Return the numbers of all files, in order."""
+        """Return the numbers of all files in order, including those of which only the witness is left."""
         try:
             names = os.listdir(self._folder)  # noqa: PTH208  only the names are needed
         except FileNotFoundError:
             return []
         found = map(self._names.fullmatch, names)
-        return sorted(int(one[1]) for one in found if one)
+        return sorted({int(one[1]) for one in found if one})
 
     def path(self, number: int) -> Path:
         """Return the path of a file."""
@@ -156,13 +164,16 @@ class SharedLog:
         return bytes(state) if end == frame(self._mark, _digest(state)) else None
 
     def mark(self, number: int) -> bytes:
-        """Return the mark of a file that may be damaged; zeros or nothing if it did not reach the disk.
+        """Return the mark of a file that may be damaged, with zeros for missing bytes."""
+        with suppress(FileNotFoundError), self.path(number).open("rb") as file:
+            return file.read(MARK_BYTES).ljust(MARK_BYTES, b"\0")
+        return bytes(MARK_BYTES)
 
-        Raises:
-            OSError: the file is gone, or cannot be read.
-        """
-        with self.path(number).open("rb") as file:
-            return file.read(MARK_BYTES)
+    def open_witness(self) -> bool:
+        """Open the witness of the open file; return False if it belongs to a file with another mark."""
+        self._witness = LogWitness(self._witness_path(self.number))
+        self._has_gap = self.is_sealed = False
+        return self._witness.confirm([self._mark]) == 1
 
     def skip(self, beginning: Beginning) -> None:
         """Move the read position past the initial state."""
@@ -173,6 +184,9 @@ class SharedLog:
         file, self._file = self._file, None
         if file is not None:
             os.close(file)
+        witness, self._witness = self._witness, None
+        if witness is not None:
+            witness.close()
 
     # -- records ---------------------------------------------------------------------------------
 
@@ -189,35 +203,48 @@ class SharedLog:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def read(self) -> tuple[list[bytes | None], bool]:
-        """Return the next records, with None for damaged ones, and whether the file's end was reached."""
+        """Return the next records, with None for damaged or missing ones, and whether they are the last."""
         assert self._file is not None
+        assert self._witness is not None
         data = os.pread(self._file, READ_BYTES, self.position)
         self.position += len(data)
         self._records_read.update(data)
-        return self._frames.cut(data), len(data) < READ_BYTES
-
-    @property
-    def has_damaged_end(self) -> bool:
-        """Whether the last record is damaged. Valid after all records were read."""
-        return self._frames.has_damaged_end
+        records, is_all = self._frames.cut(data), len(data) < READ_BYTES
+        if self._has_gap:
+            return records, is_all
+        # Only a slot that was filled before this read proves that its record is missing.
+        if self._witness.has_more and is_all and not records:
+            records = [None]
+        intact = records[: records.index(None)] if None in records else records
+        count = self._witness.confirm([one for one in intact if one is not None])
+        if count < len(records):
+            records[count], self._has_gap = None, True
+        if not self.is_sealed and self._witness.is_sealed():
+            self.is_sealed = True
+            return records, False  # Slots may have been filled until the seal.
+        return records, is_all and not self._witness.has_more
 
     # -- damage ----------------------------------------------------------------------------------
 
-    def report_damage(self, number: int) -> None:
+    def seal(self, number: int) -> None:
         """Request a replacement of the file `number` from the processes that have the state in memory."""
-        self._report(number).touch(0o600)
+        if self._witness is not None and number == self.number:
+            self._witness.seal()
+        else:
+            with closing(LogWitness(self._witness_path(number))) as witness:
+                witness.seal()
 
-    def is_reported(self) -> bool:
-        """Return whether another process cannot read the file that is open."""
-        return self._report(self.number).exists()
+    def is_witnessed(self, number: int) -> bool:
+        """Return whether the file `number` was used since the last reboot."""
+        return self._witness_path(number).exists()
 
     def has_shrunk(self) -> bool:
         """Return whether the file was truncated, so that appends would land before the read position."""
         assert self._file is not None
         return os.fstat(self._file).st_size < self.position
 
-    def _report(self, number: int) -> Path:
-        return self._folder / f"{self._name}.{number}{REPORT}"
+    def _witness_path(self, number: int) -> Path:
+        return self._folder / f"{self._name}.{number}.{self._boot}{WITNESS}"
 
     def checking(self) -> Callable[[], bool]:
         """Return a function that checks whether the file still contains what this process read.
@@ -227,7 +254,7 @@ class SharedLog:
         number, end, wanted = self.number, self.position, self._records_read.digest()
 
         def is_whole() -> bool:
-            reader = SharedLog(self._folder, self._name)
+            reader = SharedLog(self._folder, self._name, self._boot)
             try:
                 beginning = reader.open(number)
                 if beginning is None or reader.state(beginning) is None:
@@ -250,17 +277,24 @@ class SharedLog:
     # -- maintenance -----------------------------------------------------------------------------
 
     def touch(self) -> None:
-        """Update the file's timestamps, so that cleaners of temporary files keep it."""
-        assert self._file is not None
-        os.utime(self._file)
+        """Update the timestamps of the open files, so that cleaners of temporary files keep them."""
+        for file, _ in self._open_files():
+            os.utime(file)
 
     def has_name(self) -> bool:
-        """Return whether other processes can still open the file that is open here."""
-        assert self._file is not None
+        """Return whether other processes can still open the file and the witness that are open here."""
         try:
-            return os.path.samestat(os.fstat(self._file), self.path(self.number).stat())
+            return all(
+                os.path.samestat(os.fstat(file), path.stat()) for file, path in self._open_files()
+            )
         except FileNotFoundError:
             return False
+
+    def _open_files(self) -> Iterator[tuple[int, Path]]:
+        assert self._file is not None
+        yield self._file, self.path(self.number)
+        if self._witness is not None:
+            yield self._witness.file, self._witness_path(self.number)
 
     def room(self) -> int:
         """Return the bytes that are free on the disk."""
@@ -286,14 +320,12 @@ class SharedLog:
         return flush
 
     def _remove_before(self, number: int) -> None:
-        for older in self.numbers():
-            if older < number:
-                self.path(older).unlink(missing_ok=True)
+        for path in self._folder.glob(f"{self._name}.*"):
+            found = self._names.match(path.name)  # A prefix, so witnesses of all boots match too.
+            if found and int(found[1]) < number and path.suffix in (f".{found[1]}", WITNESS):
+                path.unlink(missing_ok=True)
         for draft in self._folder.glob(f"{self._name}.*{DRAFT}"):
             draft.unlink(missing_ok=True)
-        for report in self._folder.glob(f"{self._name}.*{REPORT}"):
-            if report != self._report(number):
-                report.unlink(missing_ok=True)
 
 
 def _digest(state: bytes | bytearray) -> bytes:

@@ -2,8 +2,8 @@
 
 The replica finds the latest file, applies it, appends its own entries and continues with the next file.
 
-**Damage** stops only a process that has yet to read the file. That process reports it, and one with the state
-in memory writes the next file within a second (`look_after`). If there is none, an operator decides
+**Damage** stops only a process that has yet to read the file. That process seals it, and one that has applied
+all witnessed records writes the next file within a second. If there is none, an operator decides
 (`give_up`). A process that shuts down verifies the file first (`leave`), because it may be the last one with
 the state while the damage is still unnoticed.
 
@@ -46,7 +46,7 @@ from cache.cluster.consistent.shared_state import (
     SharedState,
 )
 from cache.cluster.discovery.private import make_private_folder
-from cache.cluster.raft.sessions import Applied
+from cache.cluster.raft.sessions import Applied, Effect
 from cache.cluster.scope import Scope
 from cache.cluster.threads import in_thread
 from cache.errors import (
@@ -105,6 +105,22 @@ class _Written:
 
     data: bytes
     futures: list[asyncio.Future[Applied]]
+    may_be_applied: bool = False
+    """Whether the batch is also in a sealed file, whose replacement may include it."""
+
+    def answer(self, results: list[Applied]) -> None:
+        """Complete the calls. Only a live session can tell whether a repeated entry was applied before."""
+        for future, one in zip(self.futures, results, strict=True):
+            if self.may_be_applied and one.effect is Effect.SESSION_UNKNOWN:
+                _reject([future], IndeterminateError("the session ended while the log was damaged"))
+            elif not future.done():
+                future.set_result(one)
+
+    def fail(self, error: CacheError, *, may_be_read: bool) -> None:
+        """Fail the calls. `may_be_read` says whether other processes may apply the latest append."""
+        if may_be_read or self.may_be_applied:
+            error = IndeterminateError(f"{error}; the operation had been written")
+        _reject(self.futures, error)
 
 
 class SharedReplica:
@@ -144,7 +160,7 @@ class SharedReplica:
         self._on_changed = on_changed
         self._closed = False
 
-        self._log = SharedLog(folder, name)
+        self._log = SharedLog(folder, name, boot)
         self._phase = _Phase.CLOSED
         self._top = 0
         """The highest file number when a file was last opened. The next file gets a higher one."""
@@ -271,7 +287,7 @@ class SharedReplica:
         try:
             self._log.append(self._written[number].data)
         except OSError as error:
-            _reject(self._written.pop(number).futures, self._error_of(error))
+            self._written.pop(number).fail(self._error_of(error), may_be_read=False)
 
     def _end_file(self) -> None:
         """Append an end record, which makes all processes continue with the next file."""
@@ -283,9 +299,8 @@ class SharedReplica:
         queue, self._queue = self._queue, []
         _reject([future for _, future in queue], error)
         written, self._written = self._written, {}
-        unknown = IndeterminateError(f"{error}; the operation had been written")
         for batch in written.values():
-            _reject(batch.futures, error if self._phase is _Phase.ENDED else unknown)
+            batch.fail(error, may_be_read=self._phase is not _Phase.ENDED)
 
     def _error_of(self, error: Exception) -> CacheError:
         if isinstance(error, CacheError):
@@ -331,17 +346,25 @@ class SharedReplica:
 
     def _read(self) -> bool:
         records, is_all = self._log.read()
+        if self._log.is_sealed:  # Processes stop at different records, so all load the next state.
+            self._leaps = True
+            for batch in self._written.values():
+                batch.may_be_applied = True
         try:
             has_ended = self._apply(records)
-            is_end_damaged = is_all and not self._is_read and self._log.has_damaged_end
-            if is_end_damaged and not has_ended:
-                self.state.miss(may_be_cut=self._is_old)
         except DamagedError as error:
             self._report_damage(str(error))
         finally:
             self._on_changed(self.state.machine.take_changed())
         if has_ended or (is_all and self._is_old):
             self._phase = _Phase.ENDED
+            return False
+        if is_all and self._log.is_sealed:
+            logger.warning("shared_log.mended %s is damaged; the next file replaces it", self.path)
+            self._phase = _Phase.ENDED
+            return False
+        if is_all and self._written:  # The file has lost a batch that was just appended.
+            self._log.seal(self._top)
             return False
         self._is_read = self._is_read or is_all
         if self._log.position >= self._end_bytes and not self._is_old:
@@ -359,10 +382,10 @@ class SharedReplica:
             if not batch.operations:
                 self._is_end_ours = batch.writer == self._writer
                 return True
+            if self._log.is_sealed:
+                continue  # The writer repeats the batch in the next file; its session applies it once.
             if batch.writer == self._writer and batch.number in self._written:
-                for future, one in zip(self._written.pop(batch.number).futures, done, strict=True):
-                    if not future.done():
-                        future.set_result(one)
+                self._written.pop(batch.number).answer(done)
         return False
 
     def _report_damage(self, reason: str) -> NoReturn:
@@ -373,12 +396,13 @@ class SharedReplica:
         )
         logger.error("shared_log.damaged %s", self.damage)
         self._phase = _Phase.DAMAGED
+        self._fail(UnavailableError(self.damage))
         self._refuse()
 
     def _refuse(self) -> NoReturn:
         """Report the damage and raise. Each call reports it, because the disk may have been full before."""
         with suppress(OSError):
-            self._log.report_damage(self._top)
+            self._log.seal(self._top)
         raise UnavailableError(self.damage)
 
     def _end_if_there_is_room(self) -> None:
@@ -401,6 +425,8 @@ class SharedReplica:
         if self._log.latest() != latest or latest < self._top:
             return  # There is a later file, and this one may be gone; or all were removed.
         self._top = latest
+        if latest in self._unreadable and self._log.is_witnessed(latest):
+            self._report_beginning()
         if beginning is not None:
             self._begin(beginning)
         elif readable:
@@ -443,7 +469,7 @@ class SharedReplica:
             )
         if beginning.number < self._top and head.boot == self._boot:
             self._report_beginning()
-        if self._phase is _Phase.ENDED and head.before == self.mark:
+        if self._phase is _Phase.ENDED and not self._leaps and head.before == self.mark:
             self._go_on(beginning, head)
         elif beginning.state_bytes > INLINE_BYTES_MAX:
             self._run_exclusively(self._restore_slowly(beginning, head))
@@ -469,6 +495,8 @@ class SharedReplica:
         """Start applying the records of the open file, whose initial state this process has."""
         self._log.skip(beginning)
         self.state.begin(head)
+        if not self._log.open_witness():
+            self._report_beginning()
         self.mark, self._ahead, self._leaps = beginning.mark, head.ahead, False
         self.uuid, self.damage = beginning.mark.hex(), ""
         self._end_bytes = self._log.position + max(FILE_BYTES_MAX, 2 * beginning.state_bytes)
@@ -477,6 +505,9 @@ class SharedReplica:
         )
         self._phase = _Phase.OPEN
         self._on_changed(self.state.machine.take_changed())
+        if self._log.latest() > self._top:  # A sealed witness may have been removed meanwhile.
+            self._leaps, self._phase = True, _Phase.ENDED
+            return
         if self._is_old:
             return
         for number in list(self._written):  # They landed after the previous file's end record.
@@ -552,7 +583,7 @@ class SharedReplica:
         if self._clock.monotonic() >= self._touched_at + TOUCH_INTERVAL:
             self._touched_at = self._clock.monotonic()
             self._log.touch()
-        if self._log.is_reported() or self._log.has_shrunk():
+        if self._log.has_shrunk():
             await self._rewrite()
         if not self._is_in_place():
             await self.catch_up()  # Another process may just have rotated the file.
@@ -573,26 +604,20 @@ class SharedReplica:
         await self.catch_up()
 
     async def _rewrite(self) -> None:
-        damaged = self.path
-        if self._log.has_shrunk():  # Readers would miss an end record, and their positions differ.
-            self._leaps, self._phase = True, _Phase.ENDED
-        else:
-            self._end_if_there_is_room()
+        self._log.seal(self._top)
         await self.catch_up()
-        if self.path != damaged:
-            logger.warning("shared_log.mended %s was damaged; %s replaces it", damaged, self.path)
 
     async def leave(self) -> None:
-        """Verify the file, rewrite it if it is damaged, and flush it to disk.
+        """Verify the file, rewrite it if it is damaged or removed, and flush it to disk.
 
         Raises:
             OSError, CacheError: the log cannot be read or written.
         """
         if not self.is_open:
             return
-        await self.catch_up()
+        await self.look_after()
         number = self._log.number
-        if self._log.has_name() and not await in_thread(self._log.checking()):
+        if not await in_thread(self._log.checking()):
             await self.catch_up()
             if self._log.number == number:  # Otherwise the file was rotated during the check.
                 await self._rewrite()

@@ -122,7 +122,7 @@ class SharedState:
             DamagedError: the machine has not rebooted since the write, so no power cut explains it.
         """
         if not may_be_cut:
-            raise DamagedError(f"the record after entry {self.index} has changed")
+            raise DamagedError(f"the record after entry {self.index} has changed or is missing")
         if self.gap is None:
             self.gap = self.index
 

@@ -31,7 +31,7 @@ class FaultyLog(SharedLog):
     """A log on a disk that fails one client."""
 
     def __init__(self, folder: Path, name: str, host: SharedHost) -> None:
-        super().__init__(folder, name)
+        super().__init__(folder, name, "boot")
         self._host = host
         self.is_cut = False
 

@@ -72,7 +72,7 @@ class Machine:
     @property
     def file(self) -> Path:
         """The latest file."""
-        return max(self.folder.glob("main.*"), key=lambda path: int(path.suffix[1:]))
+        return max(self.folder.glob("main.*[0-9]"), key=lambda path: int(path.suffix[1:]))
 
     def change(self, at: int) -> None:
         """Change a byte of the latest file."""
@@ -161,7 +161,10 @@ def test_a_damaged_beginning_is_mended_by_who_has_everything_in_memory(
         assert await newcomer.counter("n").add() == 12
         assert await grids[1].counter("n").get() == 12
         await pause(0.5)  # Flushed.
-        assert [path.name for path in machine.folder.glob("main.*")] == ["main.3"]
+        assert {path.name for path in machine.folder.glob("main.*")} == {
+            "main.3",
+            "main.3.one.witness",
+        }
 
     play(tmp_path, scene)
 

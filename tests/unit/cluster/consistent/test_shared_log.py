@@ -28,18 +28,18 @@ MARK = b"\x01mark..\x02"
 RECORDS = [b"one", b"", b"three" * 40, b"4"]
 
 
-def cut(data: bytes, sizes: list[int]) -> tuple[list[bytes | None], Frames]:
-    """Return what is found in `data` when it is read in pieces of these sizes, and how."""
+def cut(data: bytes, sizes: list[int]) -> list[bytes | None]:
+    """Return what is found in `data` when it is read in pieces of these sizes."""
     frames, found = Frames(MARK), list[bytes | None]()
     for size in [*sizes, len(data)]:
         found += frames.cut(data[:size])
         data = data[size:]
-    return found, frames
+    return found
 
 
 @given(st.lists(st.integers(0, 60)))
 def test_records_are_found_however_the_file_is_read(sizes: list[int]) -> None:
-    assert cut(b"".join(frame(MARK, one) for one in RECORDS), sizes)[0] == RECORDS
+    assert cut(b"".join(frame(MARK, one) for one in RECORDS), sizes) == RECORDS
 
 
 @given(st.integers(0, 2**32), st.lists(st.integers(0, 60)))
@@ -49,7 +49,7 @@ def test_torn_records_are_skipped(seed: int, sizes: list[int]) -> None:
     for record in RECORDS:
         torn = frame(MARK, rng.randbytes(rng.randrange(80)) + b"!")
         data += torn[: rng.randrange(len(torn))] + frame(MARK, record)
-    assert cut(data, sizes)[0] == RECORDS
+    assert cut(data, sizes) == RECORDS
 
 
 @pytest.mark.parametrize("missing", range(1, len(MARK)))
@@ -58,7 +58,7 @@ def test_a_torn_record_that_the_next_mark_completes_hides_no_other(missing: int)
     data = frame(MARK, torn)[:-missing] + frame(MARK, b"next")
 
     for size in range(len(data)):
-        assert [torn, b"next"] == cut(data, [size])[0]
+        assert [torn, b"next"] == cut(data, [size])
 
 
 @given(st.integers(0, 2**32))
@@ -68,23 +68,17 @@ def test_a_changed_byte_loses_one_record_and_is_noticed_unless_it_looks_torn(see
     victim = rng.randrange(3)
     at = rng.randrange(len(frames[victim]))
     frames[victim][at] ^= 1 << rng.randrange(8)
-    found = cut(b"".join(frames), [])[0]
+    found = cut(b"".join(frames), [])
     if None not in found:
         assert at < HEAD_BYTES - 4
         found.insert(victim, None)
     assert found == [one if number != victim else None for number, one in enumerate(RECORDS)]
 
 
-def test_a_damaged_end_is_no_torn_end() -> None:
-    whole = frame(MARK, b"record")
-    assert not cut(whole[:-1], [])[1].has_damaged_end
-    assert cut(whole[:-1] + b"?", [])[1].has_damaged_end
-
-
 def test_a_length_beyond_the_limit_is_not_waited_for() -> None:
     data = frame(MARK, b"x").replace(b"\0\0\0\1", (FRAME_BYTES_MAX + 1).to_bytes(4, "big"), 1)
-    assert cut(data + b"?" * 100, [])[0] == []
-    assert cut(data + frame(MARK, b"next"), [])[0] == [b"next"]
+    assert cut(data + b"?" * 100, []) == []
+    assert cut(data + frame(MARK, b"next"), []) == [b"next"]
 
 
 # -- what is missing -------------------------------------------------------------------------------
@@ -135,7 +129,7 @@ def test_nothing_counts_behind_a_record_that_cannot_be_read() -> None:
 
 
 def test_the_first_to_make_a_file_wins(tmp_path: Path) -> None:
-    one, other = SharedLog(tmp_path, "g"), SharedLog(tmp_path, "g")
+    one, other = SharedLog(tmp_path, "g", "boot"), SharedLog(tmp_path, "g", "boot")
     one.make(1, b"head", b"state")
     other.make(1, b"another head", b"")
     beginning = other.open(1)
@@ -145,7 +139,7 @@ def test_the_first_to_make_a_file_wins(tmp_path: Path) -> None:
 
 
 def test_a_flush_removes_older_files_and_unfinished_ones(tmp_path: Path) -> None:
-    log = SharedLog(tmp_path, "g")
+    log = SharedLog(tmp_path, "g", "boot")
     for number in (1, 2, 3):
         log.make(number, b"", b"")
     (tmp_path / "g.123456.new").touch()
@@ -155,7 +149,7 @@ def test_a_flush_removes_older_files_and_unfinished_ones(tmp_path: Path) -> None
 
 
 def test_a_changed_state_is_not_returned(tmp_path: Path) -> None:
-    log = SharedLog(tmp_path, "g")
+    log = SharedLog(tmp_path, "g", "boot")
     log.make(1, b"head", b"state")
     (tmp_path / "g.1").write_bytes((tmp_path / "g.1").read_bytes().replace(b"state", b"stale"))
     beginning = log.open(1)
@@ -165,7 +159,7 @@ def test_a_changed_state_is_not_returned(tmp_path: Path) -> None:
 
 def test_a_file_with_a_changed_head_is_not_opened(tmp_path: Path) -> None:
     """Later records are no head."""
-    log = SharedLog(tmp_path, "g")
+    log = SharedLog(tmp_path, "g", "boot")
     log.make(1, b"head", b"state")
     assert log.open(1) is not None
     log.append(b"record")
@@ -174,7 +168,7 @@ def test_a_file_with_a_changed_head_is_not_opened(tmp_path: Path) -> None:
         changed = bytearray(data)
         changed[at] ^= 1
         (tmp_path / "g.1").write_bytes(changed)
-        assert SharedLog(tmp_path, "g").open(1) is None
+        assert SharedLog(tmp_path, "g", "boot").open(1) is None
 
 
 def test_the_file_system_of_a_folder_is_found() -> None:
@@ -205,7 +199,7 @@ def test_sessions_of_a_group_whose_name_begins_alike_are_left_alone(tmp_path: Pa
 
 def test_a_log_of_another_user_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Anybody can recreate a folder that a cleaner removed from the temporary directory."""
-    log = SharedLog(tmp_path, "g")
+    log = SharedLog(tmp_path, "g", "boot")
     log.make(1, b"head", b"state")
     monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
 
