@@ -4,7 +4,7 @@ Local commands run inside `data_received`. A command that has to wait gets a tas
 commands behind it. An idle connection has no task. While a client does not read its replies, its commands are
 received but not executed, because redis-py sends a whole pipeline before it reads. `Backlog` bounds all
 bytes held here. A read whose reply finds no room is executed again when there is room.
-A subscriber that falls too far behind is disconnected.
+A subscriber that falls too far behind is disconnected. `Turns` bounds the parsing and the execution.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from cache.cluster.transport.backlog import (
     within_descriptors,
 )
 from cache.cluster.transport.sockets import tune
+from cache.cluster.transport.turns import COPIED_STEP_BYTES, SLICE_BYTES
 
 logger = logging.getLogger(__name__)
 
@@ -35,6 +36,13 @@ BROWSER_WORDS: Final = (b"post", b"host:")
 
 UNREAD_BYTES_MAX: Final = 64 * 1024
 """Bytes received behind a running command, above which reading pauses."""
+
+STRANGER_BYTES_MAX: Final = 32 * 1024
+"""Bytes that a client may send before it authenticates: twice the longest password."""
+
+STEP_BYTES: Final = 64
+STEP_WORDS: Final = 8
+"""Parsed bytes, and lines or words, that count as one step of `Turns`."""
 
 BATCH_BYTES: Final = 64 * 1024
 """Bytes of replies gathered for one write."""
@@ -66,13 +74,16 @@ class RespConnection(asyncio.Protocol):
         self._limits = shared.config.limits
         self._counts = shared.counts
         self._backlog = shared.backlog
+        self._turns = shared.backlog.turns
+        self._awaits_turn = False
+        self._stranger_bytes = 0
         self._scope = scope
         self._number = number
         self._connections = connections
         self._task: asyncio.Task[None] | None = None
         self._late: asyncio.TimerHandle | None = None
         self._unparsed = bytearray()
-        """Commands that came while the client did not read. The parser would copy them at each read."""
+        """Received bytes. The parser gets them in slices, because it cannot be interrupted."""
         self._parser = RequestParser(shared.login_limits)
         self._words: list[bytes] = []
         """The command that is being executed."""
@@ -130,16 +141,33 @@ class RespConnection(asyncio.Protocol):
         if self._ended:
             return
         self.client.active_at = self._shared.clock.monotonic()
-        if self._unparsed or not self._writable:
+        if self._unparsed or self._is_behind() or len(data) > self._slice_bytes():
             self._unparsed += data
         else:
-            self._parser.feed(data)
+            self._feed(data)
+        self._advance()
+
+    def _is_behind(self) -> bool:
+        return self._task is not None or self._awaits_turn or not self._writable
+
+    def _slice_bytes(self) -> int:
+        return self._parser.missing_bytes + SLICE_BYTES
+
+    def _feed(self, data: bytes) -> None:
+        self._parser.feed(data)
+        parsed = data[-SLICE_BYTES:]
+        self._turns.charge(self, max(len(parsed) // STEP_BYTES, parsed.count(b"\n") // STEP_WORDS))
+        self._stranger_bytes = 0 if self.client.authenticated else self._stranger_bytes + len(data)
+
+    def take_turn(self) -> None:
+        """Continue to execute commands."""
+        self._awaits_turn = False
         self._advance()
 
     def eof_received(self) -> bool:
         """Keep the stream open while replies are outstanding."""
         self._at_end = True
-        return not self._ended and (self._task is not None or not self._writable)
+        return not self._ended and self._is_behind()
 
     def pause_writing(self) -> None:
         """Pause execution, because the client does not read its replies."""
@@ -156,7 +184,7 @@ class RespConnection(asyncio.Protocol):
 
     def is_awaited(self) -> bool:
         """Return whether this member waits for the client to send or to read."""
-        is_receiving = self._reading and self._task is None
+        is_receiving = self._reading and self._task is None and not self._awaits_turn
         return is_receiving or self._ended or self._unsent_bytes() >= PROGRESS_BYTES
 
     def proceed(self) -> None:
@@ -240,17 +268,12 @@ class RespConnection(asyncio.Protocol):
         """Execute commands; return the coroutine of the first that has to wait, if any."""
         client = self.client
         while self._writable and not self._ended and not client.closing:
-            self._parser.limits = client.limits
             try:
-                words = self._parser.next()
+                words = self._next_command()
             except ProtocolError as error:
                 self._counts.protocol_errors.add()
                 client.closing = True
                 return self._add(ErrorReply(f"ERR {error}"))
-            if words is None and self._unparsed:
-                self._parser.feed(bytes(self._unparsed[:UNREAD_BYTES_MAX]))
-                del self._unparsed[:UNREAD_BYTES_MAX]
-                continue
             if words is None:
                 return None
             if words[0].lower() in BROWSER_WORDS:
@@ -266,6 +289,25 @@ class RespConnection(asyncio.Protocol):
                 return reply
             if (repeating := self._add(cast(Reply, reply))) is not None:
                 return repeating
+        return None
+
+    def _next_command(self) -> list[bytes] | None:
+        """Return the next command, or None if it is incomplete or the client's turn is over."""
+        self._parser.limits = self.client.limits
+        while self._turns.admit(self):
+            if (words := self._parser.next()) is not None:
+                self._turns.charge(self, 1 + len(words) // STEP_WORDS)
+                if self.client.authenticated:
+                    self._stranger_bytes = 0
+                return words
+            if self._stranger_bytes > STRANGER_BYTES_MAX and not self.client.authenticated:
+                raise ProtocolError("Protocol error: too many bytes before AUTH")
+            if not self._unparsed:
+                return None
+            size = self._slice_bytes()
+            self._feed(bytes(self._unparsed[:size]))
+            del self._unparsed[:size]
+        self._awaits_turn = True
         return None
 
     def _reject_browser(self) -> None:
@@ -290,7 +332,7 @@ class RespConnection(asyncio.Protocol):
             self._late.cancel()
             self._late = None
         self._flush()
-        if (self.client.closing or (self._at_end and self._writable)) and not self._ended:
+        if (self.client.closing or (self._at_end and not self._is_behind())) and not self._ended:
             self._ended = True
             self.stream.close()
 
@@ -299,7 +341,7 @@ class RespConnection(asyncio.Protocol):
         if self not in self._connections:
             return
         unread = self._backlog.count(self) - self._words_bytes
-        busy = self._task is not None and self._writable
+        busy = self._writable and self._is_behind()
         wanted = unread <= UNREAD_BYTES_MAX or (not busy and self._backlog.admit(self))
         if wanted != self._reading and not self._ended and not self.stream.is_closing():
             self._reading = wanted
@@ -332,6 +374,7 @@ class RespConnection(asyncio.Protocol):
         data = encode(reply, self.client.protocol)
         reserved, self._reserved_bytes = self._reserved_bytes, 0
         if len(data) > reserved + SMALL_BYTES:
+            self._turns.charge(self, len(data) // COPIED_STEP_BYTES)
             if not is_read(self._words):
                 if not self._backlog.has_reserve(self, len(data)):
                     return self._add(NO_ROOM)

@@ -80,6 +80,13 @@ class RequestParser:
         announced = max(0, self._length)  # `_size` includes the current string in advance.
         return len(self._data) - self._at + self._size - announced + gathered
 
+    @property
+    def missing_bytes(self) -> int:
+        """Number of bytes that the current bulk string lacks. They need no parsing."""
+        if self._length < 0:
+            return 0
+        return max(0, self._length - len(self._large or b"") - len(self._data) + self._at)
+
     def feed(self, data: bytes) -> None:
         """Append received bytes."""
         if self._large is not None:
@@ -243,6 +250,8 @@ def split_line(line: bytes) -> list[bytes]:
     Raises:
         ProtocolError: a quote does not end, or ends inside a word.
     """
+    if b'"' not in line and b"'" not in line:
+        return line.split()
     words: list[bytes] = []
     at = 0
     while True:

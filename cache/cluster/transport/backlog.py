@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 from cache.cluster.config import LimitsConfig
+from cache.cluster.transport.turns import Turns
 
 CLIENT_HIGH_WATER: Final = 256 * 1024
 """A client's allowance. Above it, the client counts in the budget, and unread replies stop its requests."""
@@ -77,6 +78,7 @@ class Backlog:
 
     def __init__(self, limits: LimitsConfig) -> None:
         self.size_bytes = 0
+        self.turns = Turns()
         self._timeout = limits.client_read_timeout
         self._bytes_max = max(limits.send_buffer_bytes_max, limits.frame_bytes_max)
         self._accounts: dict[ClientConnection, _Account] = {}

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -26,8 +26,9 @@ from cache.cluster.transport.backlog import (
 )
 from cache.cluster.transport.connection import Connection, ConnectionContext, Ending
 from cache.cluster.transport.failures import exception_to_failure
-from cache.cluster.transport.handshake import Handshake
+from cache.cluster.transport.handshake import Handshake, HandshakeState
 from cache.cluster.transport.messages import Hello
+from cache.cluster.transport.turns import COPIED_STEP_BYTES, SLICE_BYTES
 from cache.cluster.wire import frames
 from cache.cluster.wire.detached import DETACHED_BYTES, Detached, bytes_of
 from cache.cluster.wire.encoding import decode_notice, decode_request, encode_message
@@ -43,6 +44,9 @@ from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, CodecError, RemoteProtocolError
 
 logger = logging.getLogger(__name__)
+
+STEP_BYTES: Final = 256
+"""Bytes of requests that count as one step of `Turns`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +95,9 @@ class InboundConnection(Connection):
         backlog: Backlog,
     ) -> None:
         self._backlog = backlog
+        self._turns = backlog.turns
+        self._unparsed = b""
+        """A large read that waits for the client's turn."""
         self._reply_bytes_max = context.limits.send_buffer_bytes_max
         super().__init__(context, handshake, high_water=self._reply_bytes_max)
         self._body_bytes_max = context.limits.frame_bytes_max - frames.ENVELOPE_BYTES
@@ -172,6 +179,7 @@ class InboundConnection(Connection):
     def on_end(self, ending: Ending) -> None:
         """Deregister this connection. Running handlers finish, and their replies are dropped."""
         self._held.clear()
+        self._unparsed = b""
         self._deferred = None
         self._backlog.discard(self)
         self._on_ended(self)
@@ -196,8 +204,29 @@ class InboundConnection(Connection):
 
     # -- back-pressure -----------------------------------------------------------------------------
 
+    def data_received(self, data: bytes) -> None:
+        """Handle received bytes. Only a member may have many of them parsed at once."""
+        if (len(data) > SLICE_BYTES or self._unparsed) and not self._peer.member and not self.ended:
+            if self._handshake.state is not HandshakeState.DONE:
+                for at in range(0, len(data), SLICE_BYTES):  # The first bad frame ends the stream.
+                    super().data_received(data[at : at + SLICE_BYTES])
+                return
+            if self._unparsed or not self._turns.admit(self):
+                self._unparsed += data
+                self._regulate()
+                return
+            self._turns.charge(self, len(data) // STEP_BYTES)
+        super().data_received(data)
+
+    def take_turn(self) -> None:
+        """Continue to parse and handle a client's requests."""
+        data, self._unparsed = self._unparsed, b""
+        if data:
+            self.data_received(data)
+        self.proceed()
+
     def handle(self, received: list[frames.Frame]) -> None:
-        """Handle frames in order until the replies fill the buffer; the rest waits for it to drain."""
+        """Handle frames in order until the replies fill the buffer or a client's turn is over."""
         if self._is_unused:
             self._is_unused = False
             self.on_first_use()
@@ -208,6 +237,11 @@ class InboundConnection(Connection):
         for kind, request_id, body in rest:
             if self.ended:
                 return
+            if self._is_client:
+                if not self._turns.admit(self):
+                    self._held = [(kind, request_id, body), *rest]
+                    break
+                self._turns.charge(self, 1 + len(body) // STEP_BYTES)
             self._dispatch(kind, request_id, body)
             if self.batch_bytes > self._reply_bytes_max:
                 self.flush()
@@ -249,7 +283,7 @@ class InboundConnection(Connection):
         """Count a client's bytes, and read only while there is room for requests and replies."""
         if self.stream is None or self.stream.is_closing():
             return
-        wanted = not (self.congested or self._deferred or self._held)
+        wanted = not (self.congested or self._deferred or self._held or self._unparsed)
         if self._is_client and self._backlog.count(self) > CLIENT_HIGH_WATER:
             wanted = wanted and self._backlog.admit(self)
         if wanted != self._is_reading:
@@ -377,6 +411,7 @@ class InboundConnection(Connection):
         else:
             self.send(frames.REPLY, request_id, body, is_lone=not self._waiting_count)
         if is_counted:
+            self._turns.charge(self, size // COPIED_STEP_BYTES)
             self._backlog.count(self)
 
     def _find_room(self, request_id: int, reply: Reply, size: int, *, may_wait: bool) -> bool:

@@ -6,6 +6,8 @@ import asyncio
 from collections import Counter
 from typing import Any
 
+import pytest
+
 from cache.clock import FrozenClock
 from cache.cluster.config import ClusterConfig, LimitsConfig
 from cache.cluster.ids import MemberId
@@ -15,6 +17,7 @@ from cache.cluster.scope import Scope
 from cache.cluster.topics.service import TopicCounts
 from cache.cluster.topics.subscription import Subscription
 from cache.cluster.transport.backlog import Backlog
+from cache.cluster.transport.turns import ROUND_STEPS
 from cache.metrics import Metrics
 
 OUTPUT_MAX = 1000
@@ -158,7 +161,7 @@ async def test_while_a_command_waits_little_is_read_ahead() -> None:
     assert setting.wire.is_paused
 
     setting.map.answers[0].set_result(b"1")
-    await turns()
+    await turns(30)
     assert not setting.wire.is_paused
 
 
@@ -226,3 +229,42 @@ async def test_the_names_of_a_client_are_short() -> None:
     for command in (b"CLIENT SETNAME", b"CLIENT SETINFO LIB-NAME", b"HELLO 2 SETNAME"):
         setting.connection.data_received(b"%b %b\r\n" % (command, b"x" * 1025))
         assert setting.wire.writes.pop().endswith(b"cannot have over 1024 bytes.\r\n")
+
+
+async def test_pipelines_share_one_round_and_finish_after_the_end_of_their_stream() -> None:
+    setting, wires = Setting(), [Wire() for _ in range(10)]
+
+    for number, wire in enumerate(wires, 2):
+        connection = RespConnection(setting.shared, setting.scope, number, {})
+        connection.connection_made(wire)
+        connection.data_received(b"PING\r\n" * ROUND_STEPS)
+        assert connection.eof_received()
+    await turns(1)
+
+    assert setting.shared.counts.commands.value <= 2 * ROUND_STEPS
+    assert all(wire.writes for wire in wires)
+    await turns(30)
+    assert {b"+PONG\r\n" * ROUND_STEPS} == {b"".join(wire.writes) for wire in wires}
+    assert all(wire.is_aborted for wire in wires)
+
+
+@pytest.mark.parametrize("nothing", [b"    \n", b"*0\r\n"])
+async def test_bytes_without_a_command_take_turns(nothing: bytes) -> None:
+    setting = Setting()
+
+    setting.connection.data_received(nothing * 40_000 + b"PING\r\n")
+
+    assert ([], True) == (setting.wire.writes, setting.wire.is_paused)
+    await turns(30)
+    assert ([b"+PONG\r\n"], False) == (setting.wire.writes, setting.wire.is_paused)
+
+
+async def test_a_stranger_may_send_few_bytes() -> None:
+    setting = Setting()
+    setting.connection.client.authenticated = False
+
+    setting.connection.data_received(b"\n" * 40_000)
+    await turns(30)
+
+    assert [b"-ERR Protocol error: too many bytes before AUTH\r\n"] == setting.wire.writes
+    assert setting.wire.is_aborted
