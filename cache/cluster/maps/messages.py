@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import IntEnum
+from typing import Final
 
 from cache.cluster.wire.messages import (
     Operation,
@@ -11,6 +12,9 @@ from cache.cluster.wire.messages import (
     WireMessage,
     require_equal_lengths,
 )
+
+MANY_BYTES_MAX: Final = 8 * 1024 * 1024
+"""Bytes of the values in one `Many`. All other replies on its stream wait behind it."""
 
 
 class Get(WireMessage, frozen=True, tag=60):
@@ -41,7 +45,7 @@ class GetMany(WireMessage, frozen=True, tag=62):
 
 
 class Many(WireMessage, frozen=True, tag=63):
-    """Values in the order of the requested keys."""
+    """Values in the order of the requested keys. A large reply ends early, after at least one value."""
 
     values: list[bytes | None]
 

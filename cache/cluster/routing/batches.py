@@ -32,7 +32,7 @@ class Batches:
         self._router = router
 
     async def get(self, columns: Columns[K]) -> dict[K, bytes | None]:
-        """Return the encoded values, None for absent keys. Keys whose request failed are left out."""
+        """Return the encoded values, None for absent keys. Keys without a response are left out."""
         batches = self._by_owner(columns)
         replies = await self._router.to_members(
             [
@@ -45,7 +45,7 @@ class Batches:
         for (_, batch), reply in zip(batches, replies, strict=True):
             if not isinstance(reply, CacheError):
                 assert isinstance(reply, Many)
-                found.update(zip(batch.keys, reply.values, strict=True))
+                found.update(zip(batch.keys, reply.values, strict=False))
         return found
 
     async def set(self, columns: Columns[K], encoded: Mapping[K, bytes], seconds: float) -> None:

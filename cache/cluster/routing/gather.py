@@ -2,6 +2,7 @@
 
 A lone request is not delayed: it is sent at once if no other is pending and the last batch had a single key.
 Large values are sent one by one, because batching them saves nothing and makes each wait for all.
+Reads of large values queue here, so that their replies fill neither the stream nor the owner's memory.
 
 Nothing is retried here. When a batch fails, the router retries each of its keys.
 """
@@ -10,13 +11,24 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 from weakref import WeakKeyDictionary
 
 from cache.cluster.ids import Address
-from cache.cluster.maps.messages import Get, GetMany, Many, Outcomes, Set, SetMany, Value
+from cache.cluster.maps.messages import (
+    MANY_BYTES_MAX,
+    Get,
+    GetMany,
+    Many,
+    Outcomes,
+    Set,
+    SetMany,
+    Value,
+)
 from cache.cluster.replication.operations import LOWEST_INTERVAL, OperationIds
 from cache.cluster.replication.usage import MAPS_MAX
 from cache.cluster.routing.routes import Route
@@ -29,6 +41,7 @@ from cache.errors import (
     ClosedError,
     IndeterminateError,
     NotOwnerError,
+    RejectedError,
     RemoteProtocolError,
     UnavailableError,
 )
@@ -40,8 +53,7 @@ BATCH_BYTES_MAX: Final = 64 * 1024
 """Size of the values at which a batch of writes is full. A larger value is not batched."""
 
 ALONE_BYTES: Final = 256 * 1024
-"""Size of a value that stops the batching of its map's reads. A full batch of smaller values fits into a
-frame of the default limit."""
+"""Size of a value that stops the batching of its map's reads."""
 
 Waiter = asyncio.Future[Any]  # Any: an encoded value or None; the reply itself for a lone request
 """The outcome of one key's read or write."""
@@ -55,15 +67,26 @@ P = TypeVar("P")
 class _Batch:
     """The keys of one request, in parallel lists. Only writes have values."""
 
-    __slots__ = ("address", "keys", "partitions", "size", "values", "waiters")
+    __slots__ = ("address", "keys", "opened_at", "partitions", "size", "values", "waiters")
 
-    def __init__(self, address: Address) -> None:
+    def __init__(self, address: Address, opened_at: float) -> None:
         self.address = address
+        self.opened_at = opened_at
         self.partitions: list[int] = []
         self.keys: list[bytes] = []
         self.values: list[bytes] = []
         self.waiters: list[Waiter] = []
         self.size = 0
+
+
+@dataclass(slots=True)
+class _LargeReads:
+    """The reads of one map on one member, while it returns large values. Batches take turns, key by key."""
+
+    waiting: deque[tuple[_Batch, range]] = field(default_factory=deque)
+    under_way: int = 0
+    value_bytes: int = ALONE_BYTES
+    """Expected size of a value. It rises at once and falls slowly."""
 
 
 class _Gatherer(ABC, Generic[P]):
@@ -84,7 +107,7 @@ class _Gatherer(ABC, Generic[P]):
     def _open(self, place: P, address: Address) -> _Batch:
         if not self._gathering:
             self._loop.call_soon(self._flush)
-        batch = self._gathering[place] = _Batch(address)
+        batch = self._gathering[place] = _Batch(address, self._loop.time())
         return batch
 
     def _flush(self) -> None:
@@ -102,12 +125,14 @@ class _Gatherer(ABC, Generic[P]):
 class Reads(_Gatherer[tuple[Address, str]]):
     """Batches reads by member and map."""
 
-    def __init__(self, rpc: RpcEndpoint, *, timeout: float) -> None:
+    def __init__(self, rpc: RpcEndpoint, *, timeout: float, operation_timeout: float) -> None:
         super().__init__(rpc, timeout=timeout)
         self._lone: asyncio.Future[Reply] | None = None
         """The latest lone read. Later reads are batched while it is pending."""
-        self._large_maps: dict[str, None] = {}
-        """Maps that recently returned large values."""
+        self._large: dict[tuple[Address, str], _LargeReads] = {}
+        self._settled: Waiter = self._loop.create_future()
+        self._settled.set_result(None)
+        self._queue_timeout = max(operation_timeout - timeout, operation_timeout / 2)
 
     def begin(self, address: Address, map_name: str, partition: int, key: bytes) -> Reading:
         """Start reading a key from its owner at `address`."""
@@ -143,47 +168,85 @@ class Reads(_Gatherer[tuple[Address, str]]):
             self._lone = None
 
     def _send_batch(self, place: tuple[Address, str], batch: _Batch) -> None:
-        address, map_name = place
-        is_alone = len(batch.keys) == 1 or map_name in self._large_maps
-        count = 1 if is_alone else BATCH_MAX
-        for start in range(0, len(batch.keys), count):
-            end = start + count
-            request: Get | GetMany
-            partitions, keys = batch.partitions[start:end], batch.keys[start:end]
-            if is_alone:
-                request = Get(map_name, partitions[0], keys[0], False)
-            else:
-                request = GetMany(map_name, partitions, keys, False)
-            settle = partial(self._settle, map_name, batch.waiters[start:end])
-            try:
-                answer = self._rpc.call(address, request, timeout=self._timeout)
-            except CacheError as error:
-                _fail(batch.waiters[start:end], error)
-            else:
-                answer.add_done_callback(settle)
+        rows = range(len(batch.keys))
+        if (large := self._large.get(place)) is not None:
+            large.waiting.append((batch, rows))
+            self._send_large(place, large)
+            return
+        for start in rows[::BATCH_MAX]:
+            self._send(place, batch, rows[start : start + BATCH_MAX], None)
+
+    def _send_large(self, place: tuple[Address, str], large: _LargeReads) -> None:
+        """Send queued reads until their expected replies reach `MANY_BYTES_MAX`."""
+        while large.waiting and large.under_way * large.value_bytes < MANY_BYTES_MAX:
+            batch, rows = large.waiting.popleft()
+            if self._loop.time() - batch.opened_at > self._queue_timeout:
+                # The router would retry an `OverloadedError`, past this queue.
+                text = f"{batch.address}: too many large values are being read (operation_timeout)"
+                _fail(batch.waiters[rows.start : rows.stop], RejectedError(text))
+                continue
+            if rows[1:]:
+                large.waiting.append((batch, rows[1:]))
+            if not batch.waiters[rows.start].done():
+                self._send(place, batch, rows[:1], large)
+
+    def _leave(self, place: tuple[Address, str], large: _LargeReads) -> None:
+        """Batch the reads of `place` again, unless a newer queue has replaced `large`."""
+        if self._large.get(place) is large:
+            del self._large[place]
+
+    def _send(
+        self, place: tuple[Address, str], batch: _Batch, rows: range, large: _LargeReads | None
+    ) -> None:
+        (address, map_name), part = place, slice(rows.start, rows.stop)
+        request: Get | GetMany
+        if large is not None or len(batch.keys) == 1:
+            request = Get(map_name, batch.partitions[rows.start], batch.keys[rows.start], False)
+        else:
+            request = GetMany(map_name, batch.partitions[part], batch.keys[part], False)
+        try:
+            answer = self._rpc.call(address, request, timeout=self._timeout)
+        except CacheError as error:
+            _fail(batch.waiters[part], error)
+            return
+        if large is not None:
+            large.under_way += 1
+        answer.add_done_callback(partial(self._settle, place, batch, rows, large))
 
     def _settle(
-        self, map_name: str, readings: Sequence[Waiter], answer: asyncio.Future[Reply]
+        self,
+        place: tuple[Address, str],
+        batch: _Batch,
+        rows: range,
+        large: _LargeReads | None,
+        answer: asyncio.Future[Reply],
     ) -> None:
-        if _pass_error(readings, answer):
-            return
-        reply = answer.result()
-        if isinstance(reply, Value):
-            values: Sequence[bytes | None] = (reply.value,)
+        values = _settle_reads(batch.waiters[rows.start : rows.stop], answer)
+        # The rest of the batch may wait for long, and must not keep these values in memory.
+        batch.waiters[rows.start : rows.start + len(values)] = [self._settled] * len(values)
+        size = max(map(len, filter(None, values)), default=0)
+        rest = rows[len(values) :] if values else None
+        if large is not None:
+            large.under_way -= 1
+        elif rest or size >= ALONE_BYTES:
+            if len(self._large) >= MAPS_MAX:
+                self._large.clear()
+            large = self._large.setdefault(place, _LargeReads())
         else:
-            values = reply.values if isinstance(reply, Many) else ()
-        if len(values) != len(readings):
-            _fail(readings, RemoteProtocolError("a read got an unexpected response"))
             return
-        if values[0] is not None and len(values[0]) >= ALONE_BYTES:
-            if len(self._large_maps) >= MAPS_MAX:
-                self._large_maps.clear()
-            self._large_maps[map_name] = None
-        elif self._large_maps:
-            self._large_maps.pop(map_name, None)
-        for reading, value in zip(readings, values, strict=True):
-            if not reading.done():  # Otherwise its caller was cancelled.
-                reading.set_result(value)
+        if (
+            rest
+        ):  # The reply ended early. Its next value is at least as large as the room that was left.
+            size = max(size, MANY_BYTES_MAX - sum(map(len, filter(None, values))))
+            large.waiting.append((batch, rest))
+        large.value_bytes = max(large.value_bytes * 7 // 8, size)
+        while not values and large.waiting:  # The router tries the backups.
+            batch, rows = large.waiting.popleft()
+            error = UnavailableError(f"{batch.address}: an earlier read failed")
+            _fail(batch.waiters[rows.start : rows.stop], error)
+        self._send_large(place, large)
+        if size < ALONE_BYTES and (not large.under_way or large.value_bytes < BATCH_BYTES_MAX):
+            self._leave(place, large)
 
 
 class Sets(_Gatherer[tuple[Route, str, float]]):
@@ -286,6 +349,26 @@ class Sets(_Gatherer[tuple[Route, str, float]]):
     def number_of(self, writing: object) -> int:
         """Return the operation id of a failed write, or 0 if it was not sent."""
         return self._numbers.get(writing, 0)
+
+
+def _settle_reads(
+    readings: Sequence[Waiter], answer: asyncio.Future[Reply]
+) -> Sequence[bytes | None]:
+    """Pass the first reads their values and return those, or fail all reads and return no values."""
+    if _pass_error(readings, answer):
+        return ()
+    reply = answer.result()
+    if isinstance(reply, Value) and len(readings) == 1:
+        values: Sequence[bytes | None] = (reply.value,)
+    else:
+        values = reply.values if isinstance(reply, Many) else ()
+    if not 0 < len(values) <= len(readings):
+        _fail(readings, RemoteProtocolError("a read got an unexpected response"))
+        return ()
+    for reading, value in zip(readings, values, strict=False):
+        if not reading.done():  # Otherwise its caller was cancelled.
+            reading.set_result(value)
+    return values
 
 
 def _settle_writes(writings: Sequence[Waiter], answer: asyncio.Future[Reply]) -> bool:

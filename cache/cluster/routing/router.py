@@ -85,7 +85,11 @@ class Router:
         self.operations = operations
         self._retries = metrics.counter("router.retries")
         self._backup_reads = metrics.counter("router.backup_reads")
-        self._reads = Reads(site.rpc, timeout=min(READ_PATIENCE, config.operation_timeout))
+        self._reads = Reads(
+            site.rpc,
+            timeout=min(READ_PATIENCE, config.operation_timeout),
+            operation_timeout=config.operation_timeout,
+        )
         self._sets = Sets(site.rpc, operations, timeout=config.operation_timeout)
         self.on_write: Callable[[object], None] | None = None
         """Called with each request that may write, before it is sent and after it ends.

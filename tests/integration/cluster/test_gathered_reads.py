@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from cache.cluster import ClusterConfig, Node
+from cache.cluster.config import LimitsConfig
 from cache.errors import ClosedError, NoQuorumError, WrongLoopError
 from cache.testing import TestCluster, cluster_test
 from tests.integration.inside import node_of, run_on
@@ -143,3 +144,23 @@ async def test_a_read_from_another_thread_is_refused_beside_a_crowd() -> None:
         await asyncio.to_thread(asyncio.run, from_a_thread())
 
         assert [VALUES[key] for key in elsewhere] == await asyncio.gather(*reading)
+
+
+@pytest.mark.slow
+async def test_a_crowd_reads_large_values_a_few_at_a_time() -> None:
+    """The values exceed a frame, and the reads exceed the calls that a link admits."""
+    limits, value = LimitsConfig(in_flight_max=32), bytes(1024 * 1024)
+    async with Node(ClusterConfig.local(bind="127.0.0.1:0")) as owner:
+        config = ClusterConfig.local(
+            bind="127.0.0.1:0", peers=(owner.address,), data=False, limits=limits
+        )
+        async with Node(config) as lite:
+            files = lite.map("files")
+            await files.set_many(dict.fromkeys(KEYS[:10], value))
+
+            found = await asyncio.gather(*(files.get(key) for key in KEYS[:10] * 10))
+
+            assert all(value == one for one in found)
+            assert 0 == owner.stats().readings["rpc.failures"]
+            assert 0 == lite.stats().readings["rpc.overloads"]
+            assert set(KEYS[:10]) == set(await files.get_many(KEYS[:11]))

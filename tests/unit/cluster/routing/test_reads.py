@@ -11,12 +11,18 @@ from typing import Any, cast
 import pytest
 
 from cache.cluster.ids import Address
-from cache.cluster.maps.messages import Get, GetMany, Many, Value
+from cache.cluster.maps.messages import MANY_BYTES_MAX, Get, GetMany, Many, Value
 from cache.cluster.routing.gather import ALONE_BYTES, BATCH_MAX, Reads
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
-from cache.errors import NotOwnerError, RemoteProtocolError, WrongLoopError
+from cache.errors import (
+    NotOwnerError,
+    RejectedError,
+    RemoteProtocolError,
+    UnavailableError,
+    WrongLoopError,
+)
 
 ANN, BOB = Address("127.0.0.1:1"), Address("127.0.0.1:2")
 
@@ -48,7 +54,7 @@ def peers() -> Peers:
 
 @pytest.fixture
 async def reads(peers: Peers) -> Reads:
-    return Reads(cast(RpcEndpoint, peers), timeout=1.0)
+    return Reads(cast(RpcEndpoint, peers), timeout=1.0, operation_timeout=5.0)
 
 
 @pytest.fixture
@@ -223,7 +229,7 @@ async def test_an_error_reaches_every_reader_of_the_batch(peers: Peers, busy: Re
     assert [NotOwnerError, NotOwnerError] == [type(result) for result in results]
 
 
-@pytest.mark.parametrize("reply", [Done(), Many([b"1"]), Many([b"1", b"2", b"3"]), Value(b"1")])
+@pytest.mark.parametrize("reply", [Done(), Many([]), Many([b"1", b"2", b"3"]), Value(b"1")])
 async def test_a_wrong_answer_is_an_error_and_no_silence(
     peers: Peers, busy: Reads, reply: Reply
 ) -> None:
@@ -283,3 +289,41 @@ async def test_large_values_are_not_gathered(peers: Peers, busy: Reads) -> None:
         GetMany("others", [0, 1], [b"k", b"k"], False),
     ]
     assert peers.asked[5:] == [(ANN, GetMany("users", [0, 1], [b"k", b"k"], False))]
+
+
+async def queue_up(peers: Peers, reads: Reads, count: int) -> list[asyncio.Task[bytes | None]]:
+    """Return reads that are left over from a reply that ended early."""
+    first, *rest = await begin(*(ask(reads, ANN, "users", 0, b"k") for _ in range(count + 1)))
+    peers.answers[0].set_result(Many([bytes(MANY_BYTES_MAX)]))
+    await first
+    return rest
+
+
+async def test_queued_reads_fail_with_their_owner(peers: Peers, busy: Reads) -> None:
+    readings = await queue_up(peers, busy, 3)
+
+    peers.answers[1].set_exception(NotOwnerError("moved"))
+
+    results = await asyncio.gather(*readings, return_exceptions=True)
+    assert [NotOwnerError, UnavailableError, UnavailableError] == list(map(type, results))
+
+
+async def test_a_read_that_queues_for_too_long_is_rejected(peers: Peers, busy: Reads) -> None:
+    _, queued = await queue_up(peers, busy, 2)
+    busy._queue_timeout = -1.0
+
+    peers.answers[1].set_result(Value(b"v"))
+
+    with pytest.raises(RejectedError, match="too many large values"):
+        await queued
+
+
+async def test_one_large_value_does_not_slow_a_busy_map_for_ever(peers: Peers, busy: Reads) -> None:
+    readings = await queue_up(peers, busy, 50)
+    for number, reading in enumerate(readings[:-1], 1):
+        peers.answers[number].set_result(Value(b"v"))
+        await reading
+
+    await begin(*(ask(busy, ANN, "users", 0, b"k") for _ in range(2)))
+
+    assert isinstance(peers.asked[-1][1], GetMany)
