@@ -51,7 +51,11 @@ class RemoteMember:
         return await self._ask(Inspect(what), Inspected, self._timeout)
 
     async def drain(self, *, timeout: float = DRAIN_TIMEOUT) -> dict[str, Any]:
-        """Make the member migrate its data and leave; return the drain result."""
+        """Make the member migrate its data and leave; return the drain result.
+
+        Raises:
+            UnavailableError: the member that responds advertises another address.
+        """
         # Any: the fields of `DrainReceipt`.
         receipt: dict[str, Any] = await self._ask(Drain(), Inspected, timeout)
         return receipt
@@ -59,7 +63,9 @@ class RemoteMember:
     async def _ask(
         self, request: Request, expected: type[Called | Inspected], timeout: float
     ) -> Any:
-        reply = await self._rpc.call(self.address, request, timeout=timeout)
+        # An operator may use a host name or a forwarded port, but must not drain the wrong member.
+        anybody = not isinstance(request, Drain)
+        reply = await self._rpc.call(self.address, request, timeout=timeout, anybody=anybody)
         if not isinstance(reply, expected):
             raise RemoteProtocolError(
                 f"{self.address} answered {type(request).__name__} with {type(reply).__name__}"

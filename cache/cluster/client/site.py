@@ -235,7 +235,7 @@ class ClientSite:
         mine = self.table.id
         request = FetchView(TableId(mine.version, mine.coordinator), confirm, hold)
         try:
-            view = await self.rpc.call(address, request, timeout=timeout)
+            view = await self.rpc.call(address, request, timeout=timeout, anybody=True)
         except CacheError as error:
             logger.debug("client.not_answered member=%s error=%s", address, error)
             self._silent_until[address] = self._clock.monotonic() + SILENCE

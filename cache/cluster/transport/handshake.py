@@ -129,11 +129,11 @@ class Handshake:
         match self.state, greeting:
             case ((HandshakeState.EXPECT_HELLO | HandshakeState.EXPECT_PROOF), Refusal()):
                 self.refused_by_peer = True
-                self._end(greeting.reason)
+                self._end(_printable(greeting.reason))
                 return []
             case ((HandshakeState.EXPECT_HELLO | HandshakeState.EXPECT_PROOF), NoPlace()):
                 self.refused_by_peer = self.is_full = True
-                self._end(greeting.reason)
+                self._end(_printable(greeting.reason))
                 return []
             case HandshakeState.EXPECT_HELLO, Hello():
                 return self._receive_hello(greeting, body)
@@ -272,6 +272,11 @@ def new_hello(
 
 def _differs(what: str, theirs: object, ours: object) -> str:
     return f"{what} differs: {quote(theirs)} there, {quote(ours)} at the refusing member"
+
+
+def _printable(reason: str) -> str:
+    """Return an unauthenticated peer's reason, truncated and with control characters escaped."""
+    return "".join(c if c.isprintable() else repr(c)[1:-1] for c in reason[: 4 * QUOTED_MAX])
 
 
 def quote(value: object) -> str:

@@ -194,7 +194,7 @@ class RpcEndpoint:
     ) -> asyncio.Future[Reply]:
         """Send `request` to the member at `to`. The future settles within approximately `timeout` seconds.
 
-        A member's call fails at once if the target is dead or a different member responds at `to`. `anybody`
+        A call fails at once if the target is dead or a different member responds at `to`. `anybody`
         turns both checks off, for finding members and for probing whether a dead one is back.
 
         The future never returns a `Failure`. It raises the handler's error, or:
@@ -221,7 +221,7 @@ class RpcEndpoint:
             link = self._links.get(to)
             if link is None:
                 link = self._connect(to)
-            future = link.call(request, deadline, now, anybody=anybody or self._member is None)
+            future = link.call(request, deadline, now, anybody=anybody)
         except CacheError as error:
             future = asyncio.get_running_loop().create_future()
             future.set_exception(error)

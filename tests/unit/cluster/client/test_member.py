@@ -210,3 +210,13 @@ async def test_one_client_calls_a_chosen_member_before_and_after_its_start() -> 
 
         with pytest.raises(ClosedError):
             await chosen.inspect("status")
+
+
+async def test_a_member_that_advertises_another_address_is_not_drained(
+    member: FakeMember, client: RemoteMember
+) -> None:
+    member._rpc.address = Address("203.0.113.9:7400")
+
+    assert {"asked": "status"} == await client.inspect("status")
+    with pytest.raises(UnavailableError, match="another address"):
+        await client.drain()

@@ -253,3 +253,12 @@ def test_each_direction_of_each_stream_has_a_key_of_its_own() -> None:
         keys += [own, peers]
 
     assert len(set(keys)) == 4
+
+
+def test_a_peers_reason_is_escaped() -> None:
+    hello = new_hello(cluster_name="c", partition_count=0, member="", address="", nonce=b"n" * 16)
+    handshake = Handshake(Side.INITIATOR, hello, None)
+
+    handshake.receive(encode_message(Refusal("x\n\x1b[31m")))
+
+    assert r"x\n\x1b[31m" == handshake.reason
