@@ -127,7 +127,8 @@ class ClusterConfig:
 
     join_timeout: float = 10.0
     """Seconds for which `start` tries to reach peers. If none responds, the node serves alone and keeps
-    trying. A peer that refuses the connection counts as absent at once.
+    trying. A peer that refuses the connection counts as absent at once. If one accepts it and stays silent,
+    `start` raises `UnavailableError`.
     """
 
     leave_timeout: float = 20.0

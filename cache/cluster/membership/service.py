@@ -43,6 +43,7 @@ from cache.cluster.membership.outputs import (
 from cache.cluster.membership.swim import Swim
 from cache.cluster.scope import Scope
 from cache.cluster.transport.base import Transport
+from cache.cluster.transport.link import SilentPeerError
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.packets import Drop, MemberUpdate, Packet, PacketCodec, Part
@@ -71,8 +72,8 @@ LEAVE_INTERVAL: Final = 0.02
 EXCHANGES_MAX: Final = 16
 """Push-pulls under way at once."""
 
-SIGNS_OF_LIFE: Final = (IndeterminateError, OverloadedError)
-"""Errors that prove that a member is running: it accepted the call, or was at its connection limit."""
+SIGNS_OF_LIFE: Final = (IndeterminateError, OverloadedError, SilentPeerError)
+"""Errors that show that a member is running: it accepted the connection or the call, or was at a limit."""
 
 WARNINGS: Final = ("member.cannot_refute", "member.name_conflict", "member.no_room")
 """Events that need an operator's attention."""
@@ -333,7 +334,7 @@ class MembershipService:
         """Raise `UnavailableError` if a peer is a running member, although none admitted this node.
 
         A second, empty cluster would miss every key and add keys that already exist. A peer that does not
-        respond at all may not have started yet.
+        accept the connection may not have started yet.
         """
         signs = [answer for answer in answers if isinstance(answer, SIGNS_OF_LIFE)]
         if signs:

@@ -63,6 +63,10 @@ class ReroutedError(ConnectionLostError):
     """The route of a link was lost or replaced. This is no evidence against the peer."""
 
 
+class SilentPeerError(UnavailableError):
+    """A process listens at the address, but did not complete the handshake in time."""
+
+
 class Link(Connection):
     """One outgoing stream and the calls that wait on it.
 
@@ -99,6 +103,7 @@ class Link(Connection):
         self.was_refused = False
         """Whether the peer's operating system refused the stream. Set before the link ends."""
         self.has_failed_to_open = False
+        self._timeout_error = UnavailableError
         self._open = False
         self._is_elsewhere = False
         """Whether the member that responds at this address advertises a different one."""
@@ -135,19 +140,24 @@ class Link(Connection):
         try:
             async with asyncio.timeout(self.context.limits.handshake_timeout):
                 async with asyncio.timeout(CONNECT_TIMEOUT):
-                    await transport.connect(self.relay or self.address, lambda: self)
+                    await transport.connect(self.relay or self.address, self._on_accepted)
                 self._round_trip = self.context.clock.monotonic() - self._started_at
                 await self._opened
         except ConnectionRefusedError as error:
             self.was_refused = True
             ending = Ending(f"connection refused ({error})")
         except TimeoutError:
-            ending = Ending("the connection or its handshake timed out")
+            ending = Ending("the connection or its handshake timed out", unsent=self._timeout_error)
         except (OSError, ValueError) as error:
             ending = Ending(f"cannot connect: {error}")
         finally:
             if not self._open:
                 self.end(ending)
+
+    def _on_accepted(self) -> Link:
+        if self.relay is None:
+            self._timeout_error = SilentPeerError
+        return self
 
     # -- calls -------------------------------------------------------------------------------------
 
@@ -321,7 +331,7 @@ class Link(Connection):
             self._overdue = True
             future.set_exception(OperationTimeoutError(f"{self.address}: no answer in time"))
         else:
-            future.set_exception(UnavailableError(f"{self.address}: not connected in time"))
+            future.set_exception(self._error(self._timeout_error, "not connected in time"))
 
     def _watch_silence(self, now: float) -> None:
         # A shrinking buffer is a sign of life too: on a slow line a large request takes long to

@@ -24,7 +24,9 @@ from typing import Any, Final, cast
 
 from cache.cluster.config import TlsConfig
 from cache.cluster.ids import Address, format_address, parse_address
+from cache.cluster.scope import Scope
 from cache.cluster.threads import in_thread
+from cache.cluster.transport.backlog import within_descriptors
 from cache.cluster.transport.base import PacketHandler, ProtocolFactory, StreamPaths
 from cache.cluster.transport.inherited import HasDescriptor, let_go
 from cache.cluster.transport.tls import TlsContexts
@@ -64,6 +66,9 @@ KEEPALIVE_SECONDS: Final = 60
 TLS_HANDSHAKE_TIMEOUT: Final = 5.0
 """Seconds for the TLS handshake, the same as the default for the cluster's handshake after it."""
 
+TLS_HANDSHAKES_MAX: Final = 256
+"""Accepted streams in their TLS handshake. The event loop allocates 256 KiB for each."""
+
 TLS_CLOSE_TIMEOUT: Final = 1.0
 """Seconds for the other end to confirm the end of TLS; asyncio's 30 would hold sockets for nothing."""
 
@@ -102,6 +107,8 @@ class SocketTransport:
         self._unix_server: asyncio.Server | None = None
         self._packets: _Packets | None = None
         self._streams: dict[asyncio.Transport, None] = {}
+        self._handshakes: dict[socket.socket, None] = {}
+        self._scope = Scope("tls")
         watch(self, SocketTransport._forked)
         self._prune_at = 64
         self._closed = False
@@ -153,10 +160,11 @@ class SocketTransport:
         self, host: str, port: int, on_packet: PacketHandler, on_stream: ProtocolFactory
     ) -> Address:
         loop = asyncio.get_running_loop()
-        secured = {} if self._tls is None else _secured(self._tls.server)
-        factory = partial(_Tracker, self._track, on_stream)
+        factory: ProtocolFactory = partial(_Tracker, self._track, on_stream)
+        if self._tls is not None:
+            factory = partial(_Detacher, partial(self._accept_tls, self._tls.server, factory))
         self._binding = "TCP"
-        server = await loop.create_server(factory, host, port, **secured)
+        server = await loop.create_server(factory, host, port)
         bound: int = server.sockets[0].getsockname()[1]
         self._binding = "UDP"
         try:
@@ -169,6 +177,38 @@ class SocketTransport:
         self._server = server
         await self._bind_path(on_stream)
         return format_address(host, bound)
+
+    def _accept_tls(
+        self, context: ssl.SSLContext, factory: ProtocolFactory, accepted: socket.socket
+    ) -> None:
+        """Start a TLS handshake. At the limit, it replaces the oldest one."""
+        if self._closed:
+            accepted.close()
+            return
+        if len(self._handshakes) >= within_descriptors(TLS_HANDSHAKES_MAX):
+            self._metrics.counter("tls.refused").add()
+            self._end_handshake(next(iter(self._handshakes)))
+        self._handshakes[accepted] = None
+        self._scope.spawn(self._shake_hands(context, factory, accepted), name="handshake")
+
+    async def _shake_hands(
+        self, context: ssl.SSLContext, factory: ProtocolFactory, accepted: socket.socket
+    ) -> None:
+        if accepted not in self._handshakes:
+            accepted.close()
+            return
+        loop = asyncio.get_running_loop()
+        try:
+            await loop.connect_accepted_socket(factory, accepted, **_secured(context))
+        except OSError as error:  # `TlsContexts` reports failed handshakes.
+            error.__traceback__ = None  # Its cycle would keep the buffer until a collection.
+        finally:
+            self._handshakes.pop(accepted, None)
+
+    def _end_handshake(self, accepted: socket.socket) -> None:
+        del self._handshakes[accepted]
+        with suppress(OSError):
+            accepted.shutdown(socket.SHUT_RDWR)  # The event loop owns the socket, and closes it.
 
     async def _bind_path(self, on_stream: ProtocolFactory) -> None:
         """Also accept streams on a Unix socket, if possible."""
@@ -205,7 +245,11 @@ class SocketTransport:
         loop = asyncio.get_running_loop()
         tls = self.load_tls()
         secured = {} if tls is None else {**_secured(tls.client), "server_hostname": host}
-        factory = partial(_Tracker, self._track, protocol_factory)
+
+        def factory() -> _Tracker:
+            protocol = protocol_factory()  # Before TLS, so the caller learns that somebody listens.
+            return _Tracker(self._track, lambda: protocol)
+
         near = await self._connect_by_path(to, factory, secured)
         if near is not None:
             return near
@@ -249,6 +293,8 @@ class SocketTransport:
             _remove(self._own_path)
         if packets is not None:
             packets.close()
+        for accepted in list(self._handshakes):
+            self._end_handshake(accepted)
         for listening in [one for server in servers for one in server.sockets]:
             asyncio.get_running_loop().remove_reader(listening)
         try:  # asyncio leaks a socket accepted in this iteration if its server is closed before the next.
@@ -261,11 +307,13 @@ class SocketTransport:
         self._streams.clear()
         for _ in range(CLOSING_TURNS):
             await asyncio.sleep(0)
+        await self._scope.close()
 
     def _forked(self) -> None:
         """Release the parent's sockets in a forked child."""
         self._closed = True
-        held: list[HasDescriptor] = []
+        held: list[HasDescriptor] = [*self._handshakes]
+        self._handshakes, self._scope = {}, Scope("tls")
         for server in (self._server, self._unix_server):
             if server is not None:
                 held.extend(server.sockets)
@@ -297,6 +345,18 @@ def _secured(context: ssl.SSLContext) -> dict[str, Any]:  # Any: arguments of th
         "ssl_handshake_timeout": TLS_HANDSHAKE_TIMEOUT,
         "ssl_shutdown_timeout": TLS_CLOSE_TIMEOUT,
     }
+
+
+class _Detacher(asyncio.Protocol):
+    """Takes an accepted socket from the event loop, whose own TLS server cannot limit its handshakes."""
+
+    def __init__(self, take: Callable[[socket.socket], None]) -> None:
+        self._take = take
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        with suppress(OSError):  # No descriptor is left, so the stream is closed.
+            self._take(transport.get_extra_info("socket").dup())
+        cast("asyncio.Transport", transport).abort()  # as in `_Tracker`
 
 
 class _Tracker(asyncio.Protocol):

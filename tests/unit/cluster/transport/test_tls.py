@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
@@ -11,10 +12,11 @@ from pathlib import Path
 import pytest
 import trustme
 
-from cache.cluster.config import TlsConfig
+from cache.cluster import ClusterConfig, Node
+from cache.cluster.config import LimitsConfig, TlsConfig
 from cache.cluster.ids import Address
 from cache.cluster.transport.sockets import SocketTransport
-from cache.errors import ConfigError
+from cache.errors import ConfigError, UnavailableError
 from cache.metrics import Metrics
 from tests.unit.cluster.transport.support import RawPeer, connect_raw, eventually
 
@@ -273,3 +275,36 @@ def test_encrypted_key_is_refused_without_asking(issue: Issue, tmp_path: Path) -
 
     with pytest.raises(ConfigError, match=r"^tls\.key=.*unencrypted"):
         SocketTransport(LOOPBACK, tls=replace(tls, key=locked)).load_tls()
+
+
+async def test_a_handshake_over_the_limit_replaces_the_oldest(
+    sides: _Sides, issue: Issue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cache.cluster.transport.sockets.TLS_HANDSHAKES_MAX", 2)
+    server = await sides.listening(issue())
+    idle = [await connect_raw(server.address) for _ in range(2)]
+
+    await sides.caller(issue()).transport.connect(server.address, RawPeer)
+
+    await eventually(lambda: idle[0].lost and bool(server.streams))
+    assert (1, False) == (server.refused, idle[1].lost)
+    await server.transport.close()
+    await eventually(lambda: idle[1].lost)
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+async def test_a_member_whose_seed_accepts_and_stays_silent_does_not_serve_alone(
+    issue: Issue, *, has_tls: bool
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as seed:
+        config = ClusterConfig.local(
+            bind=LOOPBACK,
+            peers=(f"127.0.0.1:{seed.getsockname()[1]}",),
+            tls=issue() if has_tls else None,
+            join_timeout=0.1,
+            limits=LimitsConfig(handshake_timeout=0.5),
+        )
+
+        with pytest.raises(UnavailableError, match="none admitted this one"):
+            async with Node(config):
+                pass
