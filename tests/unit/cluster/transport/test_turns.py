@@ -1,9 +1,10 @@
 """Clients of the member port take turns."""
 
 import asyncio
+from unittest.mock import Mock
 
 from cache.cluster.maps.messages import Get, Value
-from cache.cluster.transport.turns import ROUND_STEPS
+from cache.cluster.transport.turns import ROUND_CLIENTS, ROUND_STEPS, Turns
 from tests.unit.cluster.transport.support import GET, Endpoints
 
 
@@ -24,3 +25,24 @@ async def test_clients_together_get_few_requests_in_one_iteration(endpoints: End
 
     assert len(clients) == sum(counts)
     assert max(counts) <= 2 * ROUND_STEPS
+
+
+async def test_later_rounds_pay_for_a_large_request() -> None:
+    turns, client = Turns(), Mock()
+    turns.charge(client, 4 * ROUND_STEPS)
+
+    assert not turns.admit(client)
+    for expected in (0, 0, 0, 1):
+        await asyncio.sleep(0)
+        assert expected == client.take_turn.call_count
+
+
+async def test_an_arrival_passes_a_crowd() -> None:
+    turns, clients = Turns(), [Mock() for _ in range(2 * ROUND_CLIENTS + 1)]
+    turns.charge(clients[0], ROUND_STEPS)
+    assert not any(map(turns.admit, clients))
+
+    await asyncio.sleep(0)
+    await asyncio.sleep(0)
+
+    assert [1, 0, 1] == [one.take_turn.call_count for one in clients[::ROUND_CLIENTS]]
