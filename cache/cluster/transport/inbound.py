@@ -238,7 +238,9 @@ class InboundConnection(Connection):
             if self.ended:
                 return
             if self._is_client:
-                if not self._turns.admit(self):
+                # A large request had its turn when it began to arrive. Serving it frees its memory.
+                is_large = self._detached or len(body) > CLIENT_HIGH_WATER
+                if not is_large and not self._turns.admit(self):
                     self._held = [(kind, request_id, body), *rest]
                     break
                 self._turns.charge(self, 1 + len(body) // STEP_BYTES)
