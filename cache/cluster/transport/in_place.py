@@ -65,8 +65,9 @@ class InPlace(asyncio.BufferedProtocol):
         """
         body = self._parser.body
         if body is not None and not body.is_complete:
+            is_complete = body.advance(nbytes)
             self._on_progress()
-            if body.advance(nbytes) and body.kind != DETACHED:
+            if is_complete and body.kind != DETACHED:
                 self._protocol.data_received(b"")
             return
         self._protocol.data_received(bytes(memoryview(self._between)[:nbytes]))
