@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
+from functools import partial
 from typing import Any
 
 from cache.cluster.ids import MemberId
@@ -94,11 +95,11 @@ class FanOut:
         todo = list(range(self._partition_count))
         replies: list[Reply | CacheError] = []
 
-        async def advance() -> int | None:
+        async def advance(left: float) -> int | None:
             nonlocal todo, replies
             members, todo = self._by_owner(todo), []
             requests = [(member, request(owned)) for member, owned in members]
-            replies = await self._router.to_members(requests, share=share)
+            replies = await self._router.to_members(requests, share=min(share, left))
             for (_, partitions), reply in zip(members, replies, strict=True):
                 if isinstance(reply, CacheError):
                     progress.is_unknown |= isinstance(reply, IndeterminateError)
@@ -133,13 +134,14 @@ class FanOut:
         # Any: a map request.
         every = range(self._partition_count)
         cursors = dict.fromkeys(every if partitions is None else partitions, b"")
+        advance = partial(self._round, cursors, request)
         while cursors:
-            for page in await self._router.until_done(lambda: self._round(cursors, request), what):
+            for page in await self._router.until_done(advance, what):
                 yield page
             await asyncio.sleep(0)  # Local pages may never have yielded to the event loop.
 
     async def _round(
-        self, cursors: dict[int, bytes], request: Callable[[list[int], bytes], Any]
+        self, cursors: dict[int, bytes], request: Callable[[list[int], bytes], Any], share: float
     ) -> list[EntriesPage] | None:
         """Request a page from every owner; return None if none made progress.
 
@@ -154,7 +156,7 @@ class FanOut:
             listed = [*started[:1], *(p for p in partitions if not cursors[p])]
             requests.append((member, request(listed, cursors[listed[0]])))
         pages = []
-        for reply in await self._router.to_members(requests):
+        for reply in await self._router.to_members(requests, share=share):
             if isinstance(reply, CacheError):
                 if isinstance(reply, RemoteProtocolError):
                     raise reply  # A retry would fail in the same way.

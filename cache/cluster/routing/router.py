@@ -487,15 +487,17 @@ class Router:
         """Wait up to `seconds` for a new table, because an outdated table causes most retries."""
         await asyncio.wait([self.next_table()], timeout=seconds)
 
-    async def until_done(self, advance: Callable[[], Awaitable[T | None]], what: str) -> T:
+    async def until_done(self, advance: Callable[[float], Awaitable[T | None]], what: str) -> T:
         """Repeat the rounds of an operation on many partitions, until `advance` returns a result.
+
+        `advance` takes the share of the operation timeout that is left.
 
         Raises:
             UnavailableError: the operation timeout passed.
         """
 
-        async def ask(_: float) -> T:
-            if (result := await advance()) is None:
+        async def ask(remaining: float) -> T:
+            if (result := await advance(remaining / self.config.operation_timeout)) is None:
                 raise NotOwnerError(f"{what}: {self._no_owner()}")  # The retry fetches the table.
             return result
 

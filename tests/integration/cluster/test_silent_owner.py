@@ -13,6 +13,7 @@ from typing import Any, Final
 import pytest
 
 from cache.cluster import DistributedMap
+from cache.errors import CacheError
 from cache.testing import TestCluster, run_cluster
 from tests.integration.counting import Counter, consensus_test
 from tests.integration.inside import node_of, run_on
@@ -140,3 +141,19 @@ async def test_a_consistent_call_goes_to_the_next_leader(cluster: TestCluster) -
     assert max(await answering) - led_at <= IN_TIME
     assert 5 == await counters[0].add(0)
     await cluster.resume(leader)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("name", ["size", "clear"])
+def test_the_last_round_of_a_call_to_all_owners_ends_at_the_deadline(name: str) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        users = (await cluster.client(operation_timeout=8.0)).map("users")
+        await cluster.pause(0)
+        began_at = cluster.now()
+
+        with pytest.raises(CacheError):
+            await CALLS[name](users, KEY)
+
+        assert cluster.now() - began_at <= 8.01
+
+    run_cluster(scenario, size=1, partition_count=8)
