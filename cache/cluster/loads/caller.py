@@ -50,6 +50,9 @@ RENEW_SECONDS: Final = 2.0
 LOAD_PATIENCE: Final = WAIT_SECONDS + READ_PATIENCE
 """Seconds that an owner has to respond, including its long poll while another caller loads."""
 
+LOADS_MAX: Final = 5
+"""Maximum number of times that one call runs its factory, if the key's owner changes during each load."""
+
 NO_RESPONSE: Final = (IndeterminateError, NotOwnerError, UnavailableError)
 """The errors of an operation to which no owner responded."""
 
@@ -80,7 +83,7 @@ class Loader:
         return await self._flights.run(key, load, _nothing, tags)
 
     def _patience_ends(self) -> float:
-        """Return the deadline for the owner's response. After it, the caller loads without a lease."""
+        """Return the deadline for the owner's response. After it, the caller goes on without the owner."""
         return min(self._access.router.deadline(), self._access.now() + LOAD_PATIENCE)
 
     async def _load(
@@ -98,9 +101,8 @@ class Loader:
         The next owner therefore does not store the result, and without a reload an old value would stay.
         """
         access = self._access
-        repeat_until = access.router.deadline()
         loaded: Loaded[Any] | None = None  # Any: a value of the map
-        while True:
+        for _ in range(LOADS_MAX):
             load = self._attempt(key, tags)
             try:
                 turn = await load.turn(max(0.0, min_ttl), until)
@@ -123,14 +125,14 @@ class Loader:
                 load.give_up()
                 raise
             try:
-                if await load.keep(raw, ttl, store=loaded.store):
+                if await load.keep(raw, ttl, store=loaded.store, until=self._patience_ends()):
                     self._counts.sets += loaded.store
                     return loaded.value
             except CacheError as error:
                 return self._not_stored(loaded, error)
-            if access.now() >= repeat_until:
-                return self._not_stored(loaded, "the key's owner changed during the load")
             until = self._patience_ends()
+        assert loaded is not None
+        return self._not_stored(loaded, "the key's owner changed during the load")
 
     def _attempt(self, key: Key, tags: tuple[str, ...]) -> Load:
         access = self._access
@@ -232,14 +234,15 @@ class Load:
                 on_outdated()
                 return
 
-    async def keep(self, encoded: bytes, ttl: float, *, store: bool) -> bool:
+    async def keep(self, encoded: bytes, ttl: float, *, store: bool, until: float) -> bool:
         """Send the loaded value to the owner, which stores it unless the key changed during the load.
 
         Returns:
             False if the partition's ownership changed. The caller must then reload.
         """
         outcome = LoadOutcome.STORE if store else LoadOutcome.PASS
-        reply = await self._router.call_owner(self._partition, self._end(outcome, encoded, ttl))
+        request = self._end(outcome, encoded, ttl)
+        reply = await self._router.call_owner(self._partition, request, until)
         return not store or isinstance(reply, Done)
 
     def give_up(self) -> None:

@@ -142,6 +142,7 @@ async def test_a_value_loaded_anew_while_its_owner_changes_replaces_the_old_one(
 
         await end(owner)
         await cluster.wait_for_convergence()
+        await cluster.sleep(6.0)  # The load outlasts the operation timeout.
         loads.released.set()
 
         assert "new" == await caller
@@ -376,3 +377,19 @@ async def test_a_refresh_is_repeated_when_the_load_at_the_next_owner_is_cancelle
     cancelled.cancel()
 
     assert "new" == await refreshing == await cluster.member(one).map("users").get(KEY)
+
+
+@cluster_test("simulated", size=3, partition_count=8)
+async def test_an_owner_that_hangs_during_a_load_delays_it_briefly(cluster: TestCluster) -> None:
+    _, owner, (first, _) = await _placed(cluster)
+    loads = Loads(released=False)
+    caller = _get(cluster, first, loads)
+    await _begun(cluster, loads)
+    await cluster.pause(owner)
+    began_at = cluster.now()
+
+    loads.released.set()
+
+    assert "loaded" == await caller
+    assert cluster.now() - began_at <= LOAD_PATIENCE + 0.01
+    await cluster.resume(owner)
