@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from random import Random
 from typing import Final
 
@@ -56,6 +56,9 @@ from polling all at once.
 ASK_TIMEOUT: Final = 1.0
 """Seconds a member has to send its table."""
 
+HEDGE_DELAY: Final = 0.25
+"""Seconds a member has to send its table before the client asks the others, too."""
+
 CONFIRM_TIMEOUT: Final = 0.5
 """Seconds a member has to confirm that its table is current, before the client tries another."""
 
@@ -87,6 +90,7 @@ class ClientSite:
         self.member = MemberId("")
         self.rpc = rpc
         rpc.detours.members = lambda: list(self.table.addresses.values())
+        rpc.on_silent = self._on_silent
         self.scope = scope
         self.table = empty_table(0)
         self.serving: list[PartitionReplica | None] = []
@@ -100,7 +104,8 @@ class ClientSite:
         self._guard = guard
         self._hooks: list[Callable[[Table, Table], None]] = []
         self._silent_until: dict[Address, float] = {}
-        self._followed: dict[Address, None] = {}
+        self._followed: dict[Address, asyncio.Task[None]] = {}
+        """The long poll of each followed member."""
         self._refreshing: asyncio.Task[None] | None = None
         self._adopted = metrics.counter("client.tables_adopted")
         self._asked = metrics.counter("client.tables_asked")
@@ -135,7 +140,7 @@ class ClientSite:
         deadline = self._clock.monotonic() + timeout
         while True:
             seeds = (await self._finder.find())[:ASKED_MAX]
-            views = await self._ask_all(seeds)
+            views = await asyncio.gather(*(self._ask(seed, timeout=ASK_TIMEOUT) for seed in seeds))
             for view in views:
                 if isinstance(view, ClusterView) and view.table is not None:
                     count = len(view.table.rows)
@@ -158,25 +163,35 @@ class ClientSite:
     async def _follow(self) -> None:
         """Long-poll one member after another for new tables."""
         while True:
-            mine = self.table
             address = next((a for a in self._known() if a not in self._followed), None)
-            table = None if address is None else await self._next_table(mine, address)
-            if table is not None and table.descends_from(mine.id):
-                self._adopt(table)
-                if table.id != mine.id:
-                    await asyncio.sleep(NEWS_INTERVAL)
+            if address is None:
+                await self._pause()
                 continue
-            if address is not None:
-                await self.refresh()
-            await asyncio.sleep(FOLLOW_INTERVAL * self._rng.uniform(0.75, 1.25))
-
-    async def _next_table(self, mine: Table, address: Address) -> Table | None:
-        self._followed[address] = None
-        try:
-            timeout = HOLD + ASK_TIMEOUT
-            return self._table_in(mine, await self._ask(address, timeout=timeout, hold=HOLD))
-        finally:
+            async with asyncio.TaskGroup() as group:
+                poll = self._followed[address] = group.create_task(self._poll(address), name="poll")
             del self._followed[address]
+            if poll.cancelled():
+                await self.refresh()
+
+    async def _poll(self, address: Address) -> None:
+        mine = self.table
+        view = await self._ask(address, timeout=HOLD + ASK_TIMEOUT, hold=HOLD)
+        table = self._table_in(mine, view)
+        if table is None or not table.descends_from(mine.id):
+            await self.refresh()
+            await self._pause()
+        elif table.id != mine.id:
+            self._adopt(table)
+            await asyncio.sleep(NEWS_INTERVAL)
+
+    async def _pause(self) -> None:
+        await asyncio.sleep(FOLLOW_INTERVAL * self._rng.uniform(0.75, 1.25))
+
+    def _on_silent(self, address: Address) -> None:
+        """Move a long poll away from an unresponsive member, because all followed ones may hang at once."""
+        self._silent_until[address] = self._clock.monotonic() + SILENCE
+        if address in self._followed and len(self.table.addresses) > FOLLOWED:
+            self._followed[address].cancel()
 
     async def refresh(self) -> None:
         """Request a newer table. Concurrent callers share one request."""
@@ -193,14 +208,27 @@ class ClientSite:
         """Request the table from one member, and from the other known members if that does not help."""
         mine = self.table
         known = self._known()
-        first = [self._table_in(mine, view) for view in await self._ask_all(known[:1])]
-        if first and first[0] is not None and first[0].descends_from(mine.id):
-            self._adopt(first[0])
-            return
-        rest = list(dict.fromkeys((*known[1:], *await self._finder.find())))[:ASKED_MAX]
-        views = await self._ask_all([address for address in rest if address not in known[:1]])
-        tables = [*first, *(self._table_in(mine, view) for view in views)]
-        self._adopt(follow(mine, [table for table in tables if table is not None]))
+        tables: list[Table] = []
+        asking: list[asyncio.Task[None]] = []
+
+        async def ask(address: Address) -> None:
+            table = self._table_in(mine, await self._ask(address, timeout=ASK_TIMEOUT))
+            if table is not None:
+                tables.append(table)
+                if table.descends_from(mine.id):  # The other responses are not needed.
+                    for task in asking:
+                        task.cancel()
+
+        async def ask_others(first: list[asyncio.Task[None]]) -> None:
+            if first:
+                await asyncio.wait(first, timeout=HEDGE_DELAY)
+            rest = list(dict.fromkeys((*known[1:], *await self._finder.find())))[:ASKED_MAX]
+            asking.extend(group.create_task(ask(a), name="ask") for a in rest if a not in known[:1])
+
+        async with asyncio.TaskGroup() as group:
+            asking.extend(group.create_task(ask(address), name="ask") for address in known[:1])
+            asking.append(group.create_task(ask_others(asking.copy()), name="ask_others"))
+        self._adopt(follow(mine, tables))
 
     async def confirm(self, timeout: float) -> bool:
         """Adopt a table that a member confirms as current; return whether that succeeded."""
@@ -223,10 +251,6 @@ class ClientSite:
         addresses = sorted(dict.fromkeys(self.table.addresses.values()))
         self._rng.shuffle(addresses)
         return sorted(addresses, key=lambda address: self._silent_until.get(address, 0.0) > now)
-
-    async def _ask_all(self, addresses: Sequence[Address]) -> list[ClusterView | CacheError]:
-        asking = (self._ask(address, timeout=ASK_TIMEOUT) for address in addresses)
-        return list(await asyncio.gather(*asking))
 
     async def _ask(
         self, address: Address, *, timeout: float, confirm: bool = False, hold: float = 0.0

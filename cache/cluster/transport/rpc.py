@@ -75,6 +75,8 @@ class RpcEndpoint:
         """Called with an address when a connection to it is refused by the operating system."""
         self.on_lost: Callable[[Address], None] | None = None
         """Called with the address when an open link to it broke: a hint, not a proof."""
+        self.on_silent: Callable[[Address], None] = lambda address: None
+        """Called repeatedly with an address whose response to a ping or a handshake is overdue."""
         self._transport = transport
         self._config = config
         self._member = member
@@ -380,6 +382,7 @@ class RpcEndpoint:
         for link in list(self._links.values()):
             soonest = min(soonest, link.sweep(now))
             if link.is_search_due(now):
+                self.on_silent(link.address)
                 self.detours.search(link)
         if soonest < math.inf:
             self._arm_sweep(now, soonest)

@@ -157,3 +157,26 @@ def test_the_last_round_of_a_call_to_all_owners_ends_at_the_deadline(name: str) 
         assert cluster.now() - began_at <= 8.01
 
     run_cluster(scenario, size=1, partition_count=8)
+
+
+@pytest.mark.sim
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+def test_a_client_gets_the_next_table_although_all_followed_members_hang(seed: int) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        client: Any = await cluster.client()  # Any: the test looks inside
+        site = client._backend.client.map("users")._access.router.site
+        await cluster.sleep(1.0)
+        hung = [one for one in cluster.members if one.address in site._followed]
+        node = node_of(cluster, next(one.index for one in cluster.members if one not in hung))
+        old = site.table.id
+
+        for member in hung:
+            await cluster.pause(member.index)
+        while node.partition_table().id == old:
+            await cluster.sleep(0.01)
+        await cluster.sleep(IN_TIME)
+
+        assert old != site.table.id
+
+    run_cluster(scenario, size=6, replica_count=3, partition_count=16, seed=seed)
