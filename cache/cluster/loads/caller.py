@@ -29,7 +29,7 @@ from cache.cluster.loads.owner import WAIT_SECONDS
 from cache.cluster.owner.operations import wire_ttl
 from cache.cluster.owner.remote_errors import pack_error, unpack_error
 from cache.cluster.routing.access import MapAccess
-from cache.cluster.routing.router import READ_PATIENCE, Router
+from cache.cluster.routing.router import ATTEMPT_MIN, READ_PATIENCE, Router
 from cache.cluster.routing.state import MapState
 from cache.cluster.wire.messages import Done
 from cache.errors import (
@@ -190,6 +190,8 @@ class Load:
         request = BeginLoad(
             self._map, self._partition, self._key, self._token, min_ttl, list(self._tags)
         )
+        # A local owner responds at once, even if the caller has spent its patience on another flight.
+        until = max(until, self._router.clock.monotonic() + ATTEMPT_MIN)
         while True:
             reply = await self._router.call_owner(self._partition, request, until)
             assert isinstance(reply, LoadTurn)

@@ -1,7 +1,8 @@
 """Sends a request to the owner of its key, and retries until it gets a response or the deadline passes.
 
 A call ends with a reply, with `RejectedError` (applied nowhere), or with `IndeterminateError` (an attempt was
-sent and its outcome is unknown). Every attempt of one operation carries the same operation id.
+sent and its outcome is unknown). Every attempt of one operation carries the same operation id. No retry
+starts after the deadline, because the process may have been paused until owners discarded the result.
 """
 
 from __future__ import annotations
@@ -44,6 +45,9 @@ T = TypeVar("T")
 BACKOFF_FIRST: Final = 0.002
 BACKOFF_MAX: Final = 0.1
 """Seconds between attempts. The pause doubles from `BACKOFF_FIRST` up to this limit."""
+
+ATTEMPT_MIN: Final = 0.001
+"""Minimum timeout of an attempt, in seconds."""
 
 RETRIED: Final = (IndeterminateError, NotOwnerError, OverloadedError, UnavailableError)
 """Errors after which another attempt may succeed."""
@@ -99,6 +103,7 @@ class Router:
         self._next_table: asyncio.Future[None] | None = None
         site.on_table(self._on_table)
         self._closed = False
+        self._has_peers = True
         self._routes: Sequence[Route | None] | None = None
         """The route of each partition; None until the first use after a change."""
 
@@ -194,6 +199,8 @@ class Router:
                 operations.last = operation = operations.last + 1
                 finished_below = 0 if operation % LOWEST_INTERVAL else operations.lowest()
                 request = Set(map_name, partition, key, value, ttl, operation, finished_below)
+                # The timeout starts before the write can reach a backup. A lone member saves the call.
+                began_at = self._now() if self._has_peers else 0.0
                 try:
                     answer = self._dispatch(request)
                 except RETRIED as error:
@@ -201,14 +208,14 @@ class Router:
                     await self._retry_set(request, self._now(), error)
                 else:
                     if type(answer) is not Done:
-                        await self._confirm_set(request, cast("Awaitable[Reply]", answer))
+                        pending = cast("Awaitable[Reply]", answer)
+                        await self._confirm_set(request, pending, began_at or self._now())
         finally:
             if self.on_write is not None:
                 self.on_write(Set(map_name, partition, key, value, ttl, 0))
 
-    async def _confirm_set(self, request: Set, answer: Awaitable[Reply]) -> None:
+    async def _confirm_set(self, request: Set, answer: Awaitable[Reply], began_at: float) -> None:
         """Wait until the backups confirm a write that was applied here, and retry it if they do not."""
-        began_at = self._now()
         self.operations.under_way[request.operation] = None
         try:
             await answer
@@ -258,7 +265,7 @@ class Router:
 
     def _find_routes(self) -> Sequence[Route | None]:
         routes = routes_of(self._tables.table, self.site.member, self.site.address_of)
-        self._routes = routes
+        self._routes, self._has_peers = routes, len(self.addresses) > 1
         return routes
 
     async def _read_patiently(self, request: Get, deadline: float, *, attempt: int) -> bytes | None:
@@ -445,11 +452,14 @@ class Router:
         unknown: IndeterminateError | None = None
         backoff = BACKOFF_FIRST
         last = failed
+        remaining = deadline - self.clock.monotonic()
+        if last is None and remaining <= 0 and not idempotent:  # A batch made the first attempt.
+            last = UnavailableError("no time was left to send the request")
         while True:
             if last is None:
                 try:
                     self.check()
-                    return await ask(self._remaining(deadline))
+                    return await ask(max(ATTEMPT_MIN, remaining))
                 except RETRIED as error:
                     last = error
                 except RejectedError as error:
@@ -461,13 +471,16 @@ class Router:
                 unknown = last
             self._retries.add()
             if self.clock.monotonic() + backoff >= deadline:
-                raise gave_up(unknown, last, self.config.operation_timeout) from last
+                break
             await self._wait_for_table(backoff)
             backoff = min(2 * backoff, BACKOFF_MAX)
             # A member is notified when an owner dies, but a client has to ask.
             if isinstance(last, NotOwnerError) or not self.site.member:
                 await self._refresh(deadline)
+            if (remaining := deadline - self.clock.monotonic()) <= 0:
+                break
             last = None
+        raise gave_up(unknown, last, self.config.operation_timeout) from last
 
     def _no_owner(self) -> UnavailableError:
         if any(row.replicas for row in self._tables.table.rows):
@@ -475,7 +488,7 @@ class Router:
         return UnavailableError("no member holds data: start one with data=True, the default")
 
     def _remaining(self, deadline: float) -> float:
-        return max(0.001, deadline - self.clock.monotonic())
+        return max(ATTEMPT_MIN, deadline - self.clock.monotonic())
 
     async def _refresh(self, deadline: float) -> None:
         """Fetch the table, but stop waiting for the coordinator at `deadline`."""

@@ -112,6 +112,7 @@ class InboundConnection(Connection):
         self.on_tunnel: Callable[[Address], None] = lambda to: self.end(Ending("not a relay"))
         """Called with the paused stream's destination if the caller requests a tunnel."""
         self._is_unused = False
+        self._silent_count = 0
         self._waiting_count = 0
         self._is_client = False
         self._is_reading = True
@@ -197,6 +198,12 @@ class InboundConnection(Connection):
         if self.stream is not None:
             self.stream.abort()
 
+    def count_silence(self) -> int:
+        """Return how many calls of this method in a row have found that nothing arrived."""
+        self._silent_count = 0 if self.heard else self._silent_count + 1
+        self.heard = False
+        return self._silent_count
+
     def _stop_timer(self) -> None:
         if self._handshake_timer is not None:
             self._handshake_timer.cancel()
@@ -254,6 +261,7 @@ class InboundConnection(Connection):
             self._regulate()
 
     def _note_progress(self) -> None:
+        super()._note_progress()
         if self._is_client:
             self._regulate()
 

@@ -261,6 +261,9 @@ class Link(Connection):
         self.on_open()
 
     def _send_unsent(self) -> None:
+        now = self.context.clock.monotonic()
+        for request_id in [one for one in self._unsent if self._pending[one][1] <= now]:
+            self._time_out(request_id)  # After a pause, the link may open before the next sweep.
         for request_id, (body, detached, anybody) in self._unsent.items():
             if self._is_elsewhere and not anybody:
                 future, _ = self._pending.pop(request_id)
@@ -333,6 +336,11 @@ class Link(Connection):
         else:
             future.set_exception(self._error(self._timeout_error, "not connected in time"))
 
+    def ping(self) -> None:
+        """Send a PING if the link is open."""
+        if self._open:
+            self.send(frames.PING, self._notice_count, b"")
+
     def _watch_silence(self, now: float) -> None:
         # A shrinking buffer is a sign of life too: on a slow line a large request takes long to
         # leave, and the ping waits behind it.
@@ -346,7 +354,7 @@ class Link(Connection):
             if now - self._heard_at >= SILENCE_BEFORE_PING:
                 self._pinged_at = now
                 self._search_at = now + self._round_trip + SILENCE_BEFORE_SEARCH
-                self.send(frames.PING, self._notice_count, b"")
+                self.ping()
         elif now - self._pinged_at >= SILENCE_AFTER_PING:
             self.context.links_silent.add()
             self.end(Ending(f"not responding for {now - self._heard_at:.1f} s"))

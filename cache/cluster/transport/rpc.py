@@ -42,6 +42,10 @@ SWEEP_DELAY_MIN: Final = 0.001
 SWEEP_LATENESS_MAX: Final = 0.1
 """Seconds a sweep may be late before it lets the loop read its sockets first, see `_sweep`."""
 
+KEEPALIVE_INTERVAL: Final = 10.0
+KEEPALIVES_MISSED_MAX: Final = 4
+"""An inbound stream ends after 40 to 50 s of silence. Results outlast a call's deadline by at least 60 s."""
+
 CLOSE_TIME: Final = 0.25
 """Seconds that `close` gives to bytes still to be written."""
 
@@ -99,6 +103,7 @@ class RpcEndpoint:
         """Inbound streams whose handshake is not complete, in the order of their arrival."""
         self._clients: dict[InboundConnection, None] = {}
         self._closed = False
+        self._keepalive_timer: asyncio.TimerHandle | None = None
         self._sweep_timer: asyncio.TimerHandle | None = None
         self._sweep_at = math.inf
         self._sweep_was_late = False
@@ -147,6 +152,7 @@ class RpcEndpoint:
             self._context.warn("rpc.connection_rejected newcomers=%d", len(self._newcomers))
             next(iter(self._newcomers)).end(Ending("too many streams without a handshake"))
         self._inbound[connection] = self._newcomers[connection] = None
+        self._arm_keepalive()
         return connection
 
     def _admit(self, connection: InboundConnection, caller: Hello) -> str | None:
@@ -287,6 +293,8 @@ class RpcEndpoint:
         """Fail every call with `ClosedError`, flush finished replies and close every stream. Idempotent."""
         self._closed = True
         self.detours.members = tuple
+        if self._keepalive_timer is not None:
+            self._keepalive_timer.cancel()
         self._stop_sweep()
         connections: list[Connection] = [*self._links.values(), *self._inbound]
         ending = Ending("this endpoint was closed", sent=ClosedError, unsent=ClosedError)
@@ -313,6 +321,7 @@ class RpcEndpoint:
             link.start(self._transport)
         except RuntimeError as error:
             raise ClosedError("this endpoint's scope was closed") from error
+        self._arm_keepalive()
         return link
 
     def _handshake(self, role: Side, **route: str | bool) -> Handshake:
@@ -343,6 +352,29 @@ class RpcEndpoint:
             self.detours.search(link)
 
     # -- deadlines ---------------------------------------------------------------------------------
+
+    def _arm_keepalive(self) -> None:
+        if self._keepalive_timer is None:
+            loop = asyncio.get_running_loop()
+            self._keepalive_timer = loop.call_later(KEEPALIVE_INTERVAL, self._keep_alive)
+
+    def _keep_alive(self) -> None:
+        """Ping every link, and end the inbound streams whose pings have stopped.
+
+        Otherwise a write could take effect twice:
+
+        1. A retry waits in a buffer of a paused caller or relay, or behind a broken link.
+        2. Minutes pass, and the owner discards the result of the first attempt.
+        3. The retry arrives.
+        """
+        self._keepalive_timer = None
+        for link in self._links.values():
+            link.ping()
+        for connection in [one for one in self._inbound if one not in self._relayed]:
+            if connection.count_silence() >= KEEPALIVES_MISSED_MAX:
+                connection.end(Ending("the caller has stopped sending pings"))
+        if self._links or self._inbound:
+            self._arm_keepalive()
 
     def _arm_sweep(self, now: float, deadline: float) -> None:
         at = min(max(deadline, now + SWEEP_DELAY_MIN), now + SWEEP_INTERVAL)

@@ -152,7 +152,7 @@ def test_the_last_round_of_a_call_to_all_owners_ends_at_the_deadline(name: str) 
         began_at = cluster.now()
 
         with pytest.raises(CacheError):
-            await CALLS[name](users, KEY)
+            await getattr(users, name)()
 
         assert cluster.now() - began_at <= 8.01
 

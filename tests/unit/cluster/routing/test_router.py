@@ -12,7 +12,8 @@ from cache.clock import SystemClock
 from cache.cluster.routing.router import Router
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
-from cache.errors import IndeterminateError, NoQuorumError
+from cache.errors import IndeterminateError, NoQuorumError, UnavailableError
+from tests.unit.cluster.transport.support import PushedClock
 
 
 def a_router() -> Router:
@@ -62,3 +63,19 @@ async def test_an_attempt_that_is_answered_ends_it() -> None:
 
     router = a_router()
     assert Done() == await router._until_answered(ask, router.deadline())
+
+
+async def test_no_write_is_sent_after_its_deadline() -> None:
+    """The process pauses before a retry, or between a batch and the retry of its keys."""
+    router, clock = a_router(), PushedClock()
+    router.clock = clock
+    deadline = router.deadline()
+
+    async def ask(remaining: float) -> Reply:
+        assert clock.monotonic() < deadline
+        asyncio.get_running_loop().call_soon(setattr, clock, "pushed", 400.0)
+        raise IndeterminateError("sent")
+
+    for error in (IndeterminateError, UnavailableError):
+        with pytest.raises(error):
+            await router._until_answered(ask, deadline)
