@@ -106,7 +106,9 @@ async def test_a_client_that_sends_half_a_frame_is_disconnected(endpoints: Endpo
     server = await endpoints.member({"client_read_timeout": 0.1})
     _, stream = await connect(endpoints, server)
 
-    stream.write(frames.encode_header(frames.REQUEST, 1, 2 * MIB) + bytes(MIB))
+    stream.write(frames.encode_header(frames.REQUEST, 1, 2 * MIB) + bytes(255 * KIB))
+    await eventually(lambda: any(one.held_bytes()[0] >= 255 * KIB for one in server.rpc._inbound))
+    stream.write(bytes(2 * KIB))  # Only the last read exceeds the client's allowance.
 
     await eventually(lambda: server.count("clients_dropped") == 1)
     assert 0 == server.count("client_bytes")
