@@ -358,14 +358,15 @@ class InboundConnection(Connection):
             result.add_done_callback(partial(self._future_done, request_id, request))
             return
         try:
-            self.context.scope.spawn(
+            task = self.context.scope.spawn(
                 self._finish(request_id, request, result), name=f"rpc.{type(request).__name__}"
             )
         except RuntimeError:
             self._waiting_count -= 1
-            if asyncio.iscoroutine(result):
-                result.close()
+            _discard(result)
             self._fail(request_id, Failure(CODE_CLOSED, "this member is closing"))
+        else:  # A task that is cancelled before its first step never awaits the handler.
+            task.add_done_callback(lambda _: _discard(result))
 
     def _future_done(self, request_id: int, request: object, future: asyncio.Future[Reply]) -> None:
         self._waiting_count -= 1
@@ -444,3 +445,8 @@ class InboundConnection(Connection):
         self.context.failures.add()
         if not self.ended:
             self.send(frames.REPLY, request_id, encode_message(failure))
+
+
+def _discard(result: Awaitable[Reply]) -> None:
+    if asyncio.iscoroutine(result):
+        result.close()

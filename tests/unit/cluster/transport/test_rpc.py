@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from typing import Any
 
 import pytest
@@ -668,6 +669,22 @@ async def test_closed_scope_is_a_closed_endpoint(endpoints: Endpoints) -> None:
     await caller.scope.close()
     with pytest.raises(ClosedError):
         await caller.rpc.call(LOOPBACK, GET, timeout=5)
+
+
+async def test_a_handler_that_a_close_overtakes_is_closed(endpoints: Endpoints) -> None:
+    """Otherwise Python warns at shutdown that a coroutine was never awaited."""
+    caller, server = await _pair(endpoints)
+    handling = asyncio.Queue[Value]().get()
+
+    def close_first(request: Get, peer: Peer) -> Any:  # Any: the coroutine
+        caller.scope.spawn(server.scope.close(), name="close")
+        return handling
+
+    server.rpc.register(Get, close_first)
+    call = caller.rpc.call(server.address, GET, timeout=60)
+
+    await eventually(lambda: inspect.getcoroutinestate(handling) == inspect.CORO_CLOSED)
+    call.cancel()
 
 
 def test_heartbeat_kinds_are_distinct() -> None:
