@@ -396,7 +396,11 @@ def _check_owners(directory: Path) -> None:
     for path in (*files, real, *real.parents, directory, *directory.absolute().parents):
         if not any(above.stat().st_mode & stat.S_IWOTH for above in path.absolute().parents):
             continue  # An administrator chose the owner, as with a volume of a container.
-        if (owner := path.lstat().st_uid) not in (0, os.geteuid()):
+        try:
+            owner = path.lstat().st_uid
+        except FileNotFoundError:
+            continue  # The process that has the store open has just removed its journal.
+        if owner not in (0, os.geteuid()):
             raise StorageMismatchError(
                 f"{path} belongs to user {owner}, who could read or change the log; give it to user"
                 f" {os.geteuid()} with chown, or choose another data_dir"
