@@ -11,6 +11,7 @@ import pytest
 
 from cache.cluster.ids import Address, parse_address
 from cache.cluster.transport.sockets import SocketTransport
+from tests.redis_servers import free_port
 from tests.unit.cluster.transport.support import RawPeer, eventually
 
 
@@ -160,7 +161,7 @@ async def test_taken_port_is_an_error(sides: tuple[_Side, _Side]) -> None:
 async def test_a_port_that_is_taken_for_packets_only_is_an_error_too() -> None:
     """The error names protocol and address."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
-        other.bind(("127.0.0.1", 0))
+        other.bind(("127.0.0.1", free_port()))
         address = Address(f"127.0.0.1:{other.getsockname()[1]}")
         transport = SocketTransport(address)
 
