@@ -4,6 +4,7 @@ Every member has a `Coordinator`, but only the member chosen by `elect` publishe
 
 * Data moves before roles do. A member is listed as a replica only when its data is complete (`caught_up`).
   A live owner loses a partition only after it has stopped serving it (`released`).
+* A new coordinator publishes a table even if no row changes. This ends the handovers of its predecessor.
 * When an owner dies, the first complete backup is promoted immediately.
 * While fewer than `replica_count` members stay, leaving members keep their replicas until they are gone.
 * Tables form a tree. A member adopts only a descendant of its own table. A split forks the tree, and `absorb`
@@ -281,8 +282,9 @@ class Coordinator:
     def _publish(
         self, rows: tuple[Row, ...], addresses: dict[MemberId, Address], version: int
     ) -> Table | None:
-        thaw = bool(self._released)  # An owner that stopped serving waits for a newer table.
         previous = self.table
+        # An owner that stopped serving waits for a newer table, also if the previous coordinator asked it.
+        thaw = bool(self._released) or previous.id.coordinator != self._me
         changed = rows != previous.rows or addresses != dict(previous.addresses)
         self._released.clear()
         self._struck.clear()

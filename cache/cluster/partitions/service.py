@@ -434,7 +434,7 @@ class PartitionService:
         members = self._membership.members()
         await self._collect(members)
         members = self._membership.members()
-        if self._is_minority(members):
+        if self.coordinator_id() != self._me or self._is_minority(members):
             return
         old = self.table
         plan = self._coordinator.advance(members)

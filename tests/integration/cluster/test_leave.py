@@ -6,7 +6,9 @@ from pathlib import Path
 import pytest
 
 from cache.cluster import ConsistentConfig
+from cache.cluster.partitions.service import RELEASE_BATCH
 from cache.cluster.partitions.table import Table
+from cache.cluster.replication.handover import THAW_TIMEOUT
 from cache.errors import CacheError
 from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of
@@ -136,3 +138,40 @@ async def test_a_leave_over_slow_links_is_complete_in_time(cluster: TestCluster)
         cluster.link(2, other, latency=0.05)
 
     assert (await cluster.remove_member(2))["complete"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("leaver_count", [2, 3])
+@pytest.mark.parametrize("milliseconds", range(0, 24, 2))
+def test_coordinators_that_leave_in_quick_succession_hand_over_everything(
+    leaver_count: int, milliseconds: int
+) -> None:
+    """A leaver may coordinate just long enough to request releases, and never publish their result."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.add_member(host="stays")
+        await cluster.add_member(data=False)
+        await cluster.wait_for_convergence()
+        users, some = cluster.member(leaver_count).map("users"), dict(list(KEYS.items())[:30])
+        await users.set_many(some)
+
+        async def leave(index: int) -> None:
+            await cluster.sleep(index * milliseconds / 1000)
+            receipt = await cluster.remove_member(index)
+            assert receipt["complete"]
+            assert receipt["seconds"] < THAW_TIMEOUT
+
+        async with asyncio.TaskGroup() as group:
+            leaves = [group.create_task(leave(index)) for index in range(leaver_count)]
+            while not all(task.done() for task in leaves):
+                await users.set_many(some)
+                await cluster.sleep(0.05)
+        assert some == await users.get_many(list(some))
+
+    run_cluster(
+        scenario,
+        size=leaver_count,
+        host="leaves",
+        partition_count=(leaver_count + 1) * (RELEASE_BATCH + 8),
+        consistent=ConsistentConfig(votes=False),
+    )

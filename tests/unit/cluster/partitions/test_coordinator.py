@@ -162,7 +162,7 @@ def test_reports_to_a_coordinator_end_with_another_ones_table() -> None:
 
     coordinator.adopt(table(Row(1, (A,), (B,)), version=6, by=C, ancestors=(TableVersion(5, A),)))
 
-    assert coordinator.advance(alive(A, B)).table is None
+    assert [((A,), (B,))] == rows_of(coordinator.advance(alive(A, B)))
 
 
 # -- dying -----------------------------------------------------------------------------------
@@ -226,16 +226,25 @@ def test_a_lost_partition_is_reported_once_and_remembered() -> None:
 
 def test_a_living_owner_is_asked_to_stop_before_it_is_replaced() -> None:
     """Two members must never serve one partition."""
-    coordinator = coordinating(Row(1, (A, B), ()), me=B, copies=1)
+    coordinator = coordinating(Row(1, (A, B), ()), me=B, by=B, copies=1)
 
     plan = coordinator.advance(alive(A, B, leaving=(A,)))
 
     assert Plan(table=None, releases={A: [0]}) == plan
 
 
+def test_a_new_coordinator_publishes_one_table_even_if_no_row_changes() -> None:
+    """Owners may have stopped serving at the request of its predecessor."""
+    coordinator = coordinating(Row(1, (A, B), ()), me=B, by=A, copies=1)
+    members = alive(A, B, leaving=(A,))
+
+    assert [((A, B), ())] == rows_of(coordinator.advance(members))
+    assert coordinator.advance(members).table is None
+
+
 def test_an_owner_that_stopped_serving_is_replaced() -> None:
     """In a later epoch."""
-    coordinator = coordinating(Row(1, (A, B), ()), me=B, copies=1)
+    coordinator = coordinating(Row(1, (A, B), ()), me=B, by=B, copies=1)
     coordinator.advance(alive(A, B, leaving=(A,)))
 
     coordinator.released(A, [0])
@@ -248,7 +257,7 @@ def test_an_owner_that_stopped_serving_is_replaced() -> None:
 
 def test_nobody_else_can_stop_serving_for_an_owner() -> None:
     """A late answer of an earlier owner does not count."""
-    coordinator = coordinating(Row(1, (A, B), ()), me=B, copies=1)
+    coordinator = coordinating(Row(1, (A, B), ()), me=B, by=B, copies=1)
 
     coordinator.released(C, [0])
     plan = coordinator.advance(alive(A, B, leaving=(A,)))
@@ -259,7 +268,7 @@ def test_nobody_else_can_stop_serving_for_an_owner() -> None:
 
 def test_an_owner_is_not_asked_to_stop_before_its_successor_caught_up() -> None:
     """The partition would have nobody."""
-    coordinator = coordinating(Row(1, (A,), (B,)), me=B, copies=1)
+    coordinator = coordinating(Row(1, (A,), (B,)), me=B, by=B, copies=1)
 
     plan = coordinator.advance(alive(A, B, leaving=(A,)))
 
