@@ -67,6 +67,10 @@ class Header(_Record, frozen=True, tag=1):
     """Seconds before the dump for which all tombstones exist; infinite if none was ever discarded."""
     owned: list[int] = []
     """Partitions of which no other host can have later entries, because the writer's host owned them."""
+    others: list[str] = []
+    """Names of the dumps of the members that ran while the writer left, if there are other hosts."""
+    awaited: dict[str, float] = {}
+    """The `AwaitedDumps.report` of the writer. Downtime does not count against its seconds."""
 
     def age(self, boot: str, clock: Clock) -> float:
         """Return the seconds since the dump was written.

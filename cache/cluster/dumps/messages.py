@@ -60,3 +60,5 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """The shares of the dumps that the member has loaded."""
     settled_version: int = UNSETTLED
     """Version of the member's table, if no replica is being copied and the member has no orphans."""
+    awaited: dict[str, SecondsRemaining] = msgspec.field(default_factory=dict)
+    """The `AwaitedDumps.report` of the member."""

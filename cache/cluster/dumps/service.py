@@ -30,6 +30,7 @@ from typing import BinaryIO, Final
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.finder import Finder
+from cache.cluster.dumps.awaited import AwaitedDumps
 from cache.cluster.dumps.file import (
     FIRST_LINE,
     READ,
@@ -192,6 +193,11 @@ class Dumps:
         """The names and shares of the dumps that were found, until this member serves."""
         self._owned: set[int] = set()
         """Partitions that the writers of the dumps owned."""
+        self._awaited = AwaitedDumps()
+        self._last_run: list[str] = []
+        """Names of the other dumps that the found ones mention."""
+        self._this_run: set[str] = set()
+        """Names of the dumps of the other members since this one began to leave."""
         self._stage = Stage.STARTING
         self._start: Start | None = None
         self._leaving_since: float = math.inf
@@ -246,6 +252,7 @@ class Dumps:
 
     def _open_dump(self, path: Path, file: BinaryIO) -> None:
         """Queue a locked file for loading if it is a usable dump; otherwise remove or ignore it."""
+        self._awaited.mark_found([path.stem])
         header = next(_read(path, file), None)
         age = age_of(file, header, self._boot, self._clock)
         expected = (self._config.cluster_name, self._config.partition_count)
@@ -265,6 +272,8 @@ class Dumps:
         else:
             self._names.append(path.stem)
             self._owned.update(header.owned)
+            self._last_run += header.others
+            self._awaited.merge(header.awaited, self._clock.monotonic())
             self._found.append(_Dump(path, file, header, self._clock.monotonic() - age))
             return
         file.close()
@@ -408,6 +417,7 @@ class Dumps:
                 break
             await asyncio.sleep(PROGRESS_INTERVAL)
         if start.phase is Phase.INCOMPLETE:
+            self._awaited.merge(dict.fromkeys(self._last_run, config.tombstone_lifetime), now)
             logger.warning(
                 "dumps.incomplete: entries of the last run may be missing, and no other host brought them"
                 " within %.0f s; serving without them. Other hosts join at their first call, unless they"
@@ -489,6 +499,7 @@ class Dumps:
             dumps=tuple(self._names),
             shares=tuple(self._shares),
             settled_version=self._settled_version(),
+            awaited=self._awaited.report(self._clock.monotonic()),
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
@@ -534,6 +545,8 @@ class Dumps:
             logger.debug("dumps.no_progress member=%s error=%s", member.id, error)
             return None
         assert isinstance(answer, StartProgress)
+        self._awaited.merge(answer.awaited, self._clock.monotonic())
+        self._awaited.mark_found(answer.dumps)
         if self._start is not None:
             version = epoch_of(self._replication.partitions.table.id)
             self._start.receive(member.id, answer, version=version)
@@ -550,7 +563,7 @@ class Dumps:
             self.discard_copied()
             if self._stage is Stage.SERVING:
                 self.find()
-                if self._found:
+                if self._found or self._awaited.is_waiting(self._clock.monotonic()):
                     await self._ask_others(is_late=True)
                     await self._bring()
 
@@ -600,6 +613,8 @@ class Dumps:
 
     def _follow(self, table: Table) -> None:
         """Record the replicas of this leaving member. Stop serving if one replaces a dumped partition."""
+        if not self._is_only_host:
+            self._this_run.update(_name(member.id) for member in self._others())
         for partition, row in enumerate(table.rows):
             if self._replication.member not in row.replicas:
                 continue
@@ -662,7 +677,9 @@ class Dumps:
             monotonic=now,
             wall=self._clock.wall(),
             remembered=self._history.reach(now, self._config.tombstone_lifetime),
-            owned=owned,
+            owned=[] if self._awaited.is_waiting(now) else owned,
+            others=sorted(self._this_run),
+            awaited=self._awaited.report(now),
         )
         try:
             with create(folder, name) as file:

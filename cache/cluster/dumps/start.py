@@ -122,6 +122,7 @@ class Start:
             (Stage.MIGRATING in stages and not self.saw_dumping, Phase.COMPLETE),
             (not is_restart, Phase.AWAITING_MEMBER if is_folder_busy else Phase.COMPLETE),
             (len(recovered(members)) < self._partition_count, Phase.AWAITING_HOST),
+            (any(members[self._me].awaited.values()), Phase.AWAITING_HOST),
             (is_moving and not self._is_only_host, Phase.MERGING),
         )
         return next((phase for applies, phase in rules if applies), Phase.COMPLETE)

@@ -14,6 +14,8 @@ from cache.testing import TestCluster, run_cluster
 from tests.integration.inside import node_of, run_on
 from tests.simulations.reloads import simulated
 
+COUNTERS = {f"counter-{number}": 1 for number in range(30)}
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
@@ -102,3 +104,66 @@ def test_a_member_without_data_warns_only_of_a_crash(
     run_cluster(scenario, world="simulated", size=1, partition_count=8)
 
     assert was_leaving != ("partitions.lost" in caplog.text)
+
+
+async def count_and_stop(cluster: TestCluster, folder: Path, *, pause: float) -> None:
+    """Start three hosts, increment every counter, and stop the hosts `pause` seconds apart."""
+    await add_hosts(cluster, folder, 3)
+    peers = tuple(member.address for member in cluster.members)
+    for key in COUNTERS:
+        await cluster.member(0).map("shop").incr(key)
+
+    async def stop(index: int) -> None:
+        await cluster.sleep(index * pause)
+        await cluster.remove_member(index)
+        cluster._configs[index] = cluster._configs[index].with_changes(peers=peers)
+
+    await asyncio.gather(*map(stop, range(3)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pause", [0.0, 1.0])
+@pytest.mark.parametrize("replica_count", [1, 2])
+@pytest.mark.parametrize("scripts", [(0,), (0, 0), (0, 1), (2,), (0, 1, 2)], ids=str)
+def test_a_host_still_waits_for_the_others_after_a_script_ran_alone(
+    tmp_path: Path, pause: float, replica_count: int, scripts: tuple[int, ...]
+) -> None:
+    """The script's member gave up the wait, owned every partition, and replaced the host's dump."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await count_and_stop(cluster, tmp_path, pause=pause)
+        for index in scripts:
+            await cluster.restart(index)
+            await cluster.remove_member(index)
+
+        async def read(index: int) -> object:
+            await cluster.sleep(1.5 * index)
+            return await (await cluster.restart(index)).map("shop").get_many(list(COUNTERS))
+
+        found = await asyncio.gather(*map(read, range(3)))
+        await asyncio.gather(*map(cluster.remove_member, range(3)))
+        assert [COUNTERS] * 3 == found
+
+    run_cluster(scenario, size=0, partition_count=8, replica_count=replica_count)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("others_return", [False, True])
+def test_missing_dumps_are_awaited_until_they_arrive_or_are_outlived(
+    tmp_path: Path, others_return: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await count_and_stop(cluster, tmp_path, pause=1.0)
+        await cluster.restart(0)
+        if others_return:
+            await asyncio.gather(*map(cluster.restart, (1, 2)))
+            await cluster.sleep(3.0)
+            await asyncio.gather(*map(cluster.remove_member, (1, 2)))
+        else:
+            await cluster.sleep(61.0)
+        await cluster.remove_member(0)
+        await cluster.restart(0)
+
+    run_cluster(scenario, size=0, partition_count=8, tombstone_lifetime=60.0)
+
+    assert 1 == caplog.text.count("dumps.incomplete")
