@@ -167,3 +167,26 @@ def test_missing_dumps_are_awaited_until_they_arrive_or_are_outlived(
     run_cluster(scenario, size=0, partition_count=8, tombstone_lifetime=60.0)
 
     assert 1 == caplog.text.count("dumps.incomplete")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("delay", "is_loaded"), [(30.0, True), (90.0, False)])
+def test_the_dump_of_a_late_host_is_loaded_only_while_deletes_are_remembered(
+    tmp_path: Path, delay: float, is_loaded: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    """This holds even for the host that stopped last, because its dump would restore a deleted key."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await count_and_stop(cluster, tmp_path, pause=1.0)
+        shop = (await cluster.restart(0)).map("shop")
+        await shop.set("counter-0", 2)
+        await shop.delete("counter-0")
+        await cluster.sleep(delay)
+        await cluster.restart(2)
+        found = await shop.get_many(["counter-0", "counter-1"])
+        await cluster.remove_member(2)
+        assert ({"counter-1": 1} if is_loaded else {}) == found
+
+    run_cluster(scenario, size=0, partition_count=8, tombstone_lifetime=60.0)
+
+    assert is_loaded != ("dumps.outlived" in caplog.text)
