@@ -155,7 +155,7 @@ class Dumps:
 
     Args:
         folder: the folder of the dumps; None if this member has none.
-        has_siblings: whether the worker processes of this host find each other through a folder.
+        is_only_host: whether all members are siblings, because this host has no address for other hosts.
         boot: identifies the current boot of this machine.
         clock: the machine's clock, because the cluster's agreed time is unknown at the next start.
     """
@@ -165,7 +165,7 @@ class Dumps:
         *,
         config: ClusterConfig,
         folder: Path | None,
-        has_siblings: bool,
+        is_only_host: bool,
         boot: str,
         clock: Clock,
         membership: MembershipService,
@@ -176,7 +176,7 @@ class Dumps:
         self._config = config
         self._lifetime = config.dump_lifetime or 0.0
         self._folder = folder
-        self._is_only_host = has_siblings and not config.peers
+        self._is_only_host = is_only_host
         self._boot = boot
         self._membership = membership
         self._replication = replication

@@ -1101,3 +1101,22 @@ async def test_a_worker_does_not_join_the_last_holder_of_its_port(
 
     async with shop:
         assert config.bind == shop.node.address
+
+
+@pytest.mark.slow
+async def test_siblings_that_other_hosts_join_wait_for_them_without_peers(
+    folder: Path, ports: list[int]
+) -> None:
+    """The first host only advertises its address, and it stops first."""
+
+    def hosts() -> list[Node]:
+        seed, secret = f"127.0.0.1:{ports[0]}", "a shared secret"
+        return [
+            worker(folder, advertise=seed, secret=secret, replica_count=1, join_timeout=20.0),
+            host(folder, ports, 1, peers=(seed,), secret=secret),
+        ]
+
+    for node in await filled(hosts()):
+        await node.close()
+
+    assert (True, [(True, 11), (True, 12)]) == await first_looks(hosts())
