@@ -204,9 +204,9 @@ class MemberList:
         return sum(member.state is state for member in self._members.values())
 
     def namesake(self, member: Member) -> Member | None:
-        """Return another live member of the same name, this one included; None if there is none."""
+        """Return a live member of the same name at another address, this one included, or None."""
         same = (m for m in self._members.values() if m.live and m.name == member.name)
-        return next((m for m in same if m.id != member.id), None)
+        return next((m for m in same if m.address != member.address), None)
 
     def at(self, address: Address) -> Member | None:
         """Return the live member that listens at `address`, if another one does."""

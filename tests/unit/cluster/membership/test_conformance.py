@@ -192,6 +192,15 @@ def test_a_name_that_two_live_members_use_is_told_to_everybody(name: str) -> Non
     )
 
 
+def test_a_predecessor_at_the_own_address_is_no_conflict_of_names() -> None:
+    """The others may still list the host member that this one has taken over from."""
+    view = a_view(B)
+
+    view.receive(an_update(a_member("a", generation=2)), 1.0)
+
+    assert "member.name_conflict" not in dict(notes(view.outputs))
+
+
 def test_a_restart_at_the_same_address_is_no_conflict_of_names() -> None:
     """S15: the older life is over, however recently it died."""
     view = a_view(B)
