@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from functools import partial
 from random import Random
 from typing import Final
@@ -16,6 +17,7 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.driver import Driver
 from cache.cluster.ids import Address, MemberId
+from cache.cluster.membership.gossip import LEAVE_DIRECT_MAX
 from cache.cluster.membership.lag import to_tenths
 from cache.cluster.membership.members import SENIORITY_MAX, Member, MemberState, member_from_record
 from cache.cluster.membership.messages import (
@@ -69,6 +71,9 @@ LEAVE_ROUNDS: Final = 3
 """Number of times that the leave message is sent, because packets may be lost."""
 
 LEAVE_INTERVAL: Final = 0.02
+LEAVE_ANSWER_TIMEOUT: Final = 0.25
+"""Seconds for which a member that does not respond can delay a leave."""
+
 EXCHANGES_MAX: Final = 16
 """Push-pulls under way at once."""
 
@@ -379,13 +384,22 @@ class MembershipService:
         self._driver.flush()
 
     async def leave(self) -> None:
-        """Send leave messages and stop taking part in membership."""
+        """Send leave messages and stop taking part in membership.
+
+        The message also goes by stream. A busy member could otherwise find the port closed before it has
+        read the packets, and declare this one dead.
+        """
         for _ in range(LEAVE_ROUNDS):
             self._swim.leave(self._clock.monotonic())
             self._driver.flush()
             await asyncio.sleep(LEAVE_INTERVAL)
-        self._joined = False
-        self._driver.close()
+        await asyncio.gather(*map(self._send_leave, self.other_addresses()[:LEAVE_DIRECT_MAX]))
+        self.close()
+
+    async def _send_leave(self, address: Address) -> None:
+        message = PushPull(join=False, records=[self.local().to_record()])
+        with suppress(CacheError):
+            await self._rpc.call(address, message, timeout=LEAVE_ANSWER_TIMEOUT)
 
     def close(self) -> None:
         """Stop at once, without leave messages."""

@@ -2,6 +2,7 @@
 
 import asyncio
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -11,7 +12,7 @@ from cache.cluster.partitions.table import Table
 from cache.cluster.replication.handover import THAW_TIMEOUT
 from cache.errors import CacheError
 from cache.testing import TestCluster, cluster_test, run_cluster
-from tests.integration.inside import node_of
+from tests.integration.inside import node_of, run_on
 
 KEYS = {f"key-{number}": number for number in range(1000)}
 
@@ -175,3 +176,17 @@ def test_coordinators_that_leave_in_quick_succession_hand_over_everything(
         partition_count=(leaver_count + 1) * (RELEASE_BATCH + 8),
         consistent=ConsistentConfig(votes=False),
     )
+
+
+@cluster_test("simulated", size=2)
+async def test_a_leaver_is_not_declared_dead_if_its_packets_are_not_read(
+    cluster: TestCluster,
+) -> None:
+    """A busy member can find the leaver's port closed before it has read its backlog of packets."""
+    leaver, other = (node_of(cluster, index) for index in (1, 0))
+    with patch.object(other._services.membership, "receive_packet"):
+        await run_on(cluster, 1, leaver._services.membership.leave)
+        await cluster.kill(1)
+        await cluster.wait_for_convergence(1)
+
+    assert "member.dead" not in other.stats().readings
