@@ -106,6 +106,9 @@ class Loader:
             load = self._attempt(key, tags)
             try:
                 turn = await load.turn(max(0.0, min_ttl), until)
+            except asyncio.CancelledError:
+                load.give_up()  # The owner may hold the lease for this attempt while it queries a store.
+                raise
             except CacheError as error:
                 if loaded is None:
                     if not isinstance(error, NO_RESPONSE):

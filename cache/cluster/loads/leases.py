@@ -43,6 +43,8 @@ class Lease:
     """Called with a `LOAD_…` turn and its value when the lease ends."""
     query: Any = None  # Any: `stores.StoreQuery`, which a pure module cannot import
     """The query of the map's store that runs under this lease, if any."""
+    check: Any = None  # Any: as above
+    """The query that decides whether the holder may run its factory. It stays here after it ends."""
 
     def end(self, turn: int, value: bytes) -> None:
         """Notify the waiters."""

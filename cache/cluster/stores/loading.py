@@ -6,6 +6,7 @@ from collections.abc import Awaitable
 from functools import partial
 from typing import Any, Final
 
+from cache.cluster.loads.messages import LOAD_YOURS, BeginLoad, LoadTurn
 from cache.cluster.maps.messages import (
     Execute,
     Get,
@@ -42,6 +43,19 @@ class Loading:
             for kind in LOADING:
                 handlers[kind] = partial(self._one, handlers[kind])
             handlers[GetMany] = partial(self._many, handlers[GetMany])
+            handlers[BeginLoad] = partial(self._begin, handlers[BeginLoad])
+
+    def _begin(self, handler: Handler, message: BeginLoad, peer: Peer | None) -> Answer:
+        answer = handler(message, peer)
+        if message.map not in self._stores.reading:
+            return answer
+        if isinstance(answer, LoadTurn) and answer.turn == LOAD_YOURS:
+            return self._checked(message, answer)
+        return answer
+
+    async def _checked(self, message: BeginLoad, granted: LoadTurn) -> Reply:
+        turn = await self._stores.check_lease(message, granted)
+        return await confirmed(once_committed(self._replication, message, turn), None)
 
     def _one(self, handler: Handler, message: Any, peer: Peer | None) -> Answer:
         # Any: one of `LOADING`.

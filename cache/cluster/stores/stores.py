@@ -22,7 +22,8 @@ from typing import Any, Final, NamedTuple
 from cache.cluster.config.maps import QUEUE
 from cache.cluster.config.stores import BEHIND, THROUGH, StoreConfig, overrides
 from cache.cluster.loads.leases import Lease, LeaseKey, Leases
-from cache.cluster.loads.messages import LOAD_PRESENT
+from cache.cluster.loads.messages import LOAD_BUSY, LOAD_PRESENT, BeginLoad, LoadTurn
+from cache.cluster.loads.owner import WAIT_SECONDS
 from cache.cluster.maps.messages import Execute, Modify
 from cache.cluster.owner.operations import wire_ttl
 from cache.cluster.replication.commits import Commits
@@ -363,6 +364,34 @@ class Stores:
             raise UnavailableError(
                 f"a value loaded into {request.map!r} was removed before its use"
             )
+
+    async def check_lease(self, request: BeginLoad, granted: LoadTurn) -> LoadTurn:
+        """Return `granted` if the store has no row; otherwise the row, or `LOAD_BUSY` during the query.
+
+        Raises:
+            StoreError: the store failed.
+        """
+        at = partition, name, key = request.partition, request.map, request.key
+        place, ownership = (partition, key), self._replication.serve(partition)
+        busy = LoadTurn(LOAD_BUSY, b"")
+        if (lease := self._leases.held(at, request.token, ownership)) is None:
+            return busy
+        waiting = ownership.replica.entry(queue_of(name), key)
+        if waiting is not None and waiting.value is not None:
+            if waiting.value == DELETED:
+                return granted
+            self._leases.finish(at)
+            return LoadTurn(LOAD_PRESENT, waiting.value[1:])
+        lease.renewed_at = self._replication.clock.monotonic()
+        lease.check = lease.check or self._queries(name, {place: ownership})[place]
+        await asyncio.wait([lease.check.task], timeout=WAIT_SECONDS)
+        if place not in lease.check.rows:
+            return busy
+        if isinstance(row := lease.check.rows[place], StoreError):
+            if self._leases.held(at, request.token, ownership) is lease:
+                self._leases.finish(at)
+            raise StoreError(str(row)) from row.__cause__
+        return granted if row is None else LoadTurn(LOAD_PRESENT, row[0])
 
     def _from_queue(
         self, map_name: str, place: Place, ownership: Ownership, waiting: Entry
