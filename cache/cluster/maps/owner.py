@@ -52,7 +52,7 @@ from cache.cluster.owner.operations import Outcome, modify, pack_reply, unpack_r
 from cache.cluster.owner.processors import ExecutionError, MutableEntry, Processors
 from cache.cluster.owner.quorum import read_quorum
 from cache.cluster.replication.commits import Commits
-from cache.cluster.replication.entries import Entry, Stamper, expiry_of
+from cache.cluster.replication.entries import Entry, Stamper, expiry_of, is_loaded
 from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.replica import PartitionReplica
@@ -283,7 +283,7 @@ class MapOwner:
         if entry is None:
             return reply
         changes = self._stores.changes(message.map, message.key, entry)
-        pending = self._commits.commit(ownership, changes, records)
+        pending = self._commits.commit(ownership, changes, records, merging=is_loaded(entry))
         if self._leases.granted:
             self._leases.outdate((message.partition, message.map, message.key))
         return reply if pending is None else after(reply, pending)

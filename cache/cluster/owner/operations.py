@@ -53,9 +53,10 @@ def modify(message: Modify, replica: PartitionReplica, stamper: Stamper) -> Outc
             return (None, None) if held is None else (stamper.tombstone(), held)
         case Modification.TOUCH | Modification.PERSIST:
             ttl = ENDLESS if message.name == Modification.PERSIST else message.ttl
-            if held is None:
+            entry = replica.entry(message.map, message.key)
+            if held is None or entry is None:
                 return None, None
-            return stamper.live(held, stamper.expires_at(ttl)), APPLIED
+            return stamper.touched(entry, stamper.expires_at(ttl)), APPLIED
         case _:
             raise RemoteProtocolError(f"unknown operation {message.name}")
 

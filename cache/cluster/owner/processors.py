@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from cache.cluster.owner.operations import Outcome
 from cache.cluster.owner.remote_errors import pack_error
-from cache.cluster.replication.entries import Entry, Stamper
+from cache.cluster.replication.entries import Entry, Stamper, is_loaded
 from cache.codec import (
     check_value,
     decode_key,
@@ -122,9 +122,14 @@ class MutableEntry:
 
     def touch(self, ttl: Ttl) -> None:
         """Set a new time to live, if the key is present."""
-        if self._outcome is not None:
-            assert self._outcome.value is not None, "a live entry has a value"
+        if self._outcome is None:
+            return
+        assert self._outcome.value is not None, "a live entry has a value"
+        if self._changed and not is_loaded(self._outcome):
             self.set_raw(self._outcome.value, self._ends_at(ttl), keep_tags=False)
+        else:
+            self._outcome = self._stamper.touched(self._outcome, self._ends_at(ttl))
+            self._changed = True
 
     def delete(self) -> None:
         """Remove the key."""

@@ -13,7 +13,7 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
-from cache.cluster.hlc import loaded_above
+from cache.cluster.hlc import LOADED, loaded_above
 from cache.cluster.replication.messages import EntryRecord
 from cache.cluster.wire.messages import NEVER
 
@@ -70,7 +70,7 @@ Measured by `benchmarks/bench_memory.py`.
 class Stamper:
     """Creates the entries and tombstones of one operation, with their versions and expiry times."""
 
-    __slots__ = ("_origin", "_stamp", "_tombstone_lifetime", "default_ttl", "now")
+    __slots__ = ("_origin", "_stamp", "_tombstone_lifetime", "default_ttl", "has_store", "now")
 
     def __init__(
         self,
@@ -83,6 +83,8 @@ class Stamper:
         self.now = now
         self.default_ttl = default_ttl
         """Time to live, in seconds, of a write that specifies none."""
+        self.has_store = False
+        """Whether the map writes to a store."""
         self._stamp = stamp
         self._origin = origin
         self._tombstone_lifetime = tombstone_lifetime
@@ -97,6 +99,13 @@ class Stamper:
         hlc, origin = loaded_above(version, self._stamp(), self._origin)
         return Entry(value, hlc, origin, self.expires_at(ttl))
 
+    def touched(self, held: Entry, expires_at: float) -> Entry:
+        """Return `held` with a new expiry. With a store, this counts as a load, because the row may be newer."""
+        version = self._stamp(), self._origin
+        if self.has_store:
+            version = loaded_above(held.version, *version)
+        return Entry(held.value, *version, expires_at)
+
     def tombstone(self) -> Entry:
         """Return a new version that marks a key as deleted."""
         return Entry(None, self._stamp(), self._origin, self.now + self._tombstone_lifetime)
@@ -104,6 +113,11 @@ class Stamper:
     def expires_at(self, ttl: float) -> float:
         """Return the instant at which an entry with `ttl` expires; `ttl` is in wire form."""
         return expiry_of(ttl, self.default_ttl, self.now)
+
+
+def is_loaded(entry: Entry) -> bool:
+    """Return whether an entry has the version of a load. Such an entry is never written to a store."""
+    return entry.origin >= LOADED
 
 
 def expiry_of(ttl: float, default_ttl: float, now: float) -> float:

@@ -27,7 +27,7 @@ from cache.cluster.loads.owner import WAIT_SECONDS
 from cache.cluster.maps.messages import Execute, Modify
 from cache.cluster.owner.operations import wire_ttl
 from cache.cluster.replication.commits import Commits
-from cache.cluster.replication.entries import Entry, Stamper
+from cache.cluster.replication.entries import Entry, Stamper, is_loaded
 from cache.cluster.replication.ownership import Change, Ownership
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.retries import Place
@@ -242,7 +242,8 @@ class Stores:
     def changes(self, map_name: str, key: bytes, entry: Entry) -> list[Change]:
         """Return the changes of one write: the entry and, with write-behind, its queue entry."""
         change = (map_name, key, entry)
-        return [change, queued(map_name, key, entry)] if map_name in self.behind else [change]
+        is_queued = map_name in self.behind and not is_loaded(entry)
+        return [change, queued(map_name, key, entry)] if is_queued else [change]
 
     def keys(self, map_name: str, key: bytes) -> list[tuple[str, bytes]]:
         """Return (map, key) of each entry that one write changes."""
@@ -348,6 +349,7 @@ class Stores:
         absent from the store, and an increment would overwrite the row with 1.
         """
         stamper = self._replication.stamper(map_name)
+        stamper.has_store = map_name in self.writing
         if map_name in self.reading:
             stamper.now = self._checked_at
         return stamper

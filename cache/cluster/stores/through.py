@@ -20,7 +20,7 @@ from cache.cluster.maps.messages import Execute, Modify
 from cache.cluster.owner.answers import Answer, after, confirmed
 from cache.cluster.owner.committed import check_committed, once_committed
 from cache.cluster.replication.commits import Commits
-from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.entries import Entry, is_loaded
 from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Change, Ownership, PendingWrite
 from cache.cluster.replication.service import ReplicationService
@@ -128,6 +128,10 @@ class WriteThrough:
             return error
         if entry is None:
             return once_committed(self._replication, message, reply)
+        if is_loaded(entry):  # Only the expiry changes.
+            changes = [(message.map, message.key, entry)]
+            pending = self._commits.commit(ownership, changes, operations, merging=True)
+            return reply if pending is None else after(reply, pending)
         return Decided(ownership, message.key, entry, reply, operations)
 
     @asynccontextmanager
