@@ -52,6 +52,9 @@ DELETED: Final = b"\x00"
 WRITTEN: Final = b"\x01"
 """First byte of a queue entry. The value follows `WRITTEN`."""
 
+RESTORED_TTL: Final = 1.0
+"""Seconds to live of a value that is read from the queue. Only the store knows the row's time to live."""
+
 Row = tuple[bytes, float] | StoreError | None
 """The store's result for one key: (encoded value, time to live), an error, or None if it has no value."""
 
@@ -405,7 +408,7 @@ class Stores:
         value = waiting.value[1:]
         held = ownership.replica.entry(map_name, place[1])
         replaced = waiting if held is None or held.version < waiting.version else held
-        self._keep(ownership, map_name, place[1], (value, NEVER), replaced)
+        self._keep(ownership, map_name, place[1], (value, RESTORED_TTL), replaced)
         return value
 
     def _keep(
