@@ -29,11 +29,13 @@ from cache.cluster.stores.retries import Place
 from cache.cluster.stores.stores import Stores, storing
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
-from cache.errors import CacheError, IndeterminateError, WrongTypeError
+from cache.errors import CacheError, IndeterminateError, StoreError, WrongTypeError
 
 logger = logging.getLogger(__name__)
 
 MOVED: Final = "the partition moved during the write; its next owner finishes the write"
+
+BLOCKED: Final = "an earlier write with an unknown outcome blocks its key, and its retry failed"
 
 CHECK_INTERVAL: Final = 0.25
 """Seconds between checks for unfinished writes."""
@@ -145,8 +147,10 @@ class WriteThrough:
             if begun := self._begun(map_name, places):
                 try:
                     await self._store(map_name, begun)
-                except (CacheError, asyncio.CancelledError):
+                except (CacheError, asyncio.CancelledError) as error:
                     self._invalidate(map_name, begun)
+                    if isinstance(error, StoreError):
+                        raise StoreError(f"{BLOCKED}: {error}") from error.__cause__
                     raise
                 for one in begun:
                     self._commit(map_name, one)
