@@ -232,7 +232,22 @@ class Stores:
             waiting = ownership.replica.entry(queue_of(map_name), key)
             if waiting is None or waiting.value is None:  # Otherwise the key is queued already.
                 self._check_room(map_name, self.behind[map_name])
+                self._check_memory(map_name, ownership)
         return ownership
+
+    def _check_memory(self, map_name: str, ownership: Ownership) -> None:
+        """Limit a queue by partition, because it cannot be evicted and also fills the backups."""
+        budget, books = (
+            self._replication.budget,
+            ownership.replica.bookkeeping.get(queue_of(map_name)),
+        )
+        is_large = books is not None and books.pending and books.size_bytes > budget.share / 2
+        if is_large and budget.usage.bytes > (budget.usage.limit or math.inf) / 2:
+            self.full.add()
+            raise OverloadedError(
+                f"the writes of map {map_name!r} that wait for its store fill their share of"
+                " limits.memory_bytes_max: is it down?"
+            )
 
     def _check_room(self, map_name: str, store: Store) -> None:
         waiting = self._replication.budget.usage.of(queue_of(map_name)).pending
