@@ -76,6 +76,8 @@ class Loader:
                 if raw is not None and min_ttl <= 0:
                     self._counts.hits += 1
                     return self._access.decode(raw)
+            if self._access.name in self._access.router.config.stores:
+                until = self._patience_ends()  # The read may have waited for the store.
 
         async def load() -> object:
             return await self._load(key, factory, ttl, tags, min_ttl, until)

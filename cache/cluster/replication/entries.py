@@ -100,7 +100,7 @@ class Stamper:
         return Entry(value, hlc, origin, self.expires_at(ttl))
 
     def touched(self, held: Entry, expires_at: float) -> Entry:
-        """Return `held` with a new expiry. With a store, this counts as a load, because the row may be newer."""
+        """Return `held` with a new expiry. With a store, it counts as a load: the row may be newer."""
         version = self._stamp(), self._origin
         if self.has_store:
             version = loaded_above(held.version, *version)

@@ -1088,7 +1088,7 @@ async def test_get_or_set_with_min_ttl_reads_through(cluster: TestCluster) -> No
         users, keys = node.map("users"), ("lasting", "ending", "absent")
         return [await users.get_or_set(key, lambda: "made", min_ttl=5) for key in keys]
 
-    assert ["row", "made", "made"] == await cluster.member(0).run(read)
+    assert ["row", "row", "made"] == await cluster.member(0).run(read)
 
 
 class RowByRow(MapStore):
