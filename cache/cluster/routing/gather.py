@@ -43,6 +43,7 @@ from cache.errors import (
     NotOwnerError,
     RejectedError,
     RemoteProtocolError,
+    StoreError,
     UnavailableError,
 )
 
@@ -200,7 +201,7 @@ class Reads(_Gatherer[tuple[Address, str]]):
     ) -> None:
         (address, map_name), part = place, slice(rows.start, rows.stop)
         request: Get | GetMany
-        if large is not None or len(batch.keys) == 1:
+        if len(rows) == 1:
             request = Get(map_name, batch.partitions[rows.start], batch.keys[rows.start], False)
         else:
             request = GetMany(map_name, batch.partitions[part], batch.keys[part], False)
@@ -221,6 +222,10 @@ class Reads(_Gatherer[tuple[Address, str]]):
         large: _LargeReads | None,
         answer: asyncio.Future[Reply],
     ) -> None:
+        if len(rows) > 1 and not answer.cancelled() and isinstance(answer.exception(), StoreError):
+            for row in rows:  # One key's failed load must not fail the reads of other callers.
+                self._send(place, batch, range(row, row + 1), None)
+            return
         values = _settle_reads(batch.waiters[rows.start : rows.stop], answer)
         # The rest of the batch may wait for long, and must not keep these values in memory.
         batch.waiters[rows.start : rows.start + len(values)] = [self._settled] * len(values)
