@@ -1,0 +1,175 @@
+"""Each operation on a map with a store gives the answer, and leaves the row, that a simple model predicts."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from itertools import product
+from typing import Any
+
+import pytest
+
+from cache.cluster.config import LimitsConfig, StoreConfig
+from cache.cluster.resp import processors
+from cache.errors import BatchError, IndeterminateError, OverloadedError, StoreError
+from cache.testing import RecordingStore, TestCluster, run_cluster
+from tests.integration.inside import node_of, run_on
+
+# Any: maps, their values and their settings, in the whole file.
+SAME = object()
+"""The operation does not write the row."""
+
+STATES = {"cached": (7, 7), "stored": (None, 7), "changed": (7, 8), "absent": (None, None)}
+"""(value in memory, row)."""
+
+
+async def _piped(users: Any, name: str, *arguments: Any) -> Any:
+    async with users.pipeline() as pipeline:
+        pending = getattr(pipeline, name)(*arguments)
+    return pending.result()
+
+
+async def _count(found: Awaitable[Any]) -> int:
+    return len(await found)
+
+
+def _set_and_touch(entry: Any) -> None:
+    entry.set(2)
+    entry.touch(99)
+
+
+OPERATIONS: dict[str, tuple[Callable[[Any, str], Any], Callable[[Any], tuple[Any, Any]]]] = {
+    "get": (lambda m, k: m.get(k), lambda v: (v, SAME)),
+    "get_many": (lambda m, k: _count(m.get_many([k])), lambda v: (bool(v), SAME)),
+    "exists": (lambda m, k: m.exists(k), lambda v: (bool(v), SAME)),
+    "get_or_set": (lambda m, k: m.get_or_set(k, lambda: 2), lambda v: (v or 2, SAME)),
+    "refresh": (
+        lambda m, k: m.get_or_set(k, lambda: 2, min_ttl=math.inf),
+        lambda v: (v or 2, SAME),
+    ),
+    "touch": (lambda m, k: m.touch(k, 99), lambda v: (bool(v), SAME)),
+    "persist": (lambda m, k: m.persist(k), lambda v: (bool(v), SAME)),
+    "set": (lambda m, k: m.set(k, 2), lambda _: (True, 2)),
+    "set_many": (lambda m, k: m.set_many({k: 2}), lambda _: (None, 2)),
+    "add": (lambda m, k: m.add(k, 2), lambda v: (not v, SAME if v else 2)),
+    "replace": (lambda m, k: m.replace(k, 2), lambda v: (bool(v), 2 if v else SAME)),
+    "same value": (lambda m, k: m.replace(k, 7), lambda v: (bool(v), 7 if v else SAME)),
+    "compare": (lambda m, k: m.compare_and_set(k, 7, 2), lambda v: (bool(v), 2 if v else SAME)),
+    "get_and_set": (lambda m, k: m.get_and_set(k, 2), lambda v: (v, 2)),
+    "incr": (lambda m, k: m.incr(k), lambda v: ((v or 0) + 1,) * 2),
+    "decr": (lambda m, k: m.decr(k, 0.5), lambda v: ((v or 0) - 0.5,) * 2),
+    "delete": (lambda m, k: m.delete(k), lambda v: (bool(v), None)),
+    "delete_many": (lambda m, k: m.delete_many([k]), lambda v: (bool(v), None)),
+    "pop": (lambda m, k: m.pop(k), lambda v: (v, None)),
+    "piped touch": (lambda m, k: _piped(m, "touch", k, 99), lambda v: (bool(v), SAME)),
+    "piped incr": (lambda m, k: _piped(m, "incr", k), lambda v: ((v or 0) + 1,) * 2),
+    "execute": (lambda m, k: m.execute(k, "_set_and_touch"), lambda _: (None, 2)),
+    "EXPIRE": (lambda m, k: m.execute(k, "expire", 99, ""), lambda v: (bool(v), SAME)),
+    "PERSIST": (lambda m, k: m.execute(k, "persist"), lambda _: (0, SAME)),
+    "APPEND": (lambda m, k: m.execute(k, "append", b"x"), lambda v: (2, b"7x") if v else (1, b"x")),
+    "GETEX": (lambda m, k: m.execute(k, "get_and_expire", 99), lambda v: (v and b"7", SAME)),
+}
+"""The call, and its model: from the value that it sees to (answer, new row)."""
+
+
+def _run(scenario: Callable[..., Any], limit: int | None = None, **options: Any) -> None:
+    store = RecordingStore()
+
+    async def run(cluster: TestCluster) -> None:
+        functions: list[Any] = [_set_and_touch, processors.expire, processors.get_and_expire]
+        functions += [processors.persist, processors.append]
+        for index, function in product(range(2), functions):
+            node_of(cluster, index).register_processor(function.__name__, function)
+        await run_on(cluster, 0, lambda: scenario(node_of(cluster, 0), store))
+
+    stores = {"users": StoreConfig(store=store, timeout=4.0, **options)}
+    limits = LimitsConfig(memory_bytes_max=limit)
+    run_cluster(
+        run, size=2, seed=1, partition_count=8, stores=stores, limits=limits, operation_timeout=20.0
+    )
+
+
+def _model(name: str, state: str, *, write: str, read: bool, is_down: bool) -> tuple[Any, Any]:
+    cached, row = STATES[state]
+    cached = None if name == "refresh" else cached
+    loads = read and cached is None and name not in ("set", "set_many")
+    answer, written = OPERATIONS[name][1](row if loads else cached)
+    if is_down and (loads or (write == "through" and written is not SAME)):
+        return StoreError, row
+    return answer, row if written is SAME else written
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("health", ["healthy", "slow", "down"])
+@pytest.mark.parametrize("read", [True, False])
+@pytest.mark.parametrize("write", ["through", "behind"])
+def test_operations_match_the_model(write: str, read: bool, health: str) -> None:
+    """The row is cached, only in the store, changed by another program, or absent."""
+
+    async def scenario(node: Any, store: RecordingStore) -> None:
+        users, is_down = node.map("users"), health == "down"
+        cases = {f"{name}/{state}": (name, state) for name, state in product(OPERATIONS, STATES)}
+        await users.set_many({key: 7 for key, (_, state) in cases.items() if STATES[state][0]})
+        await asyncio.sleep(3)
+        store.rows = {key: STATES[state][1] for key, (_, state) in cases.items()}
+        store.before, store.is_down = 3.0 * (health == "slow"), is_down
+        calls = [OPERATIONS[name][0](users, key) for key, (name, _) in cases.items()]
+        answers = await asyncio.gather(*calls, return_exceptions=True)
+        store.before, store.is_down = 0.0, False
+        await asyncio.sleep(10)
+        for (key, case), answer in zip(cases.items(), answers, strict=True):
+            found = StoreError if isinstance(answer, StoreError | BatchError) else answer
+            assert _model(*case, write=write, read=read, is_down=is_down) == (
+                found,
+                store.rows.get(key),
+            ), key
+
+    _run(scenario, write=write, read=read)
+
+
+def test_a_value_from_the_queue_expires() -> None:
+    """A later change of the row becomes visible."""
+
+    async def scenario(node: Any, store: RecordingStore) -> None:
+        users = node.map("users")
+        await users.set("ada", 1, ttl=0.1)
+        await asyncio.sleep(0.2)
+        assert (1, []) == (await users.get("ada"), store.loads)
+        await asyncio.sleep(6)
+        store.rows["ada"] = 2
+        assert 2 == await users.get("ada")
+
+    _run(scenario, write="behind", delay=5.0)
+
+
+def test_a_blocked_write_names_the_earlier_one() -> None:
+    """The store's error is about the earlier value."""
+
+    async def scenario(node: Any, store: RecordingStore) -> None:
+        store.before = 9.0
+        with pytest.raises(IndeterminateError):
+            await node.map("users").set("ada", 1)
+        store.before, store.is_down = 0.0, True
+        await asyncio.sleep(30)
+        with pytest.raises(StoreError, match="an earlier write"):
+            await node.map("users").set("ada", 2)
+
+    _run(scenario)
+
+
+def test_a_full_queue_leaves_memory_for_other_maps() -> None:
+    """Only the map whose store is down rejects writes."""
+
+    async def scenario(node: Any, store: RecordingStore) -> None:
+        async def fill() -> None:
+            for key in range(200):
+                await node.map("users").set(key, bytes(50_000))
+
+        store.is_down = True
+        with pytest.raises(OverloadedError, match="wait for its store"):
+            await fill()
+        assert await node.map("other").set(1, 1)
+        store.is_down = False
+
+    _run(scenario, limit=4 << 20, write="behind")
