@@ -201,7 +201,7 @@ class Reads(_Gatherer[tuple[Address, str]]):
     ) -> None:
         (address, map_name), part = place, slice(rows.start, rows.stop)
         request: Get | GetMany
-        if len(rows) == 1:
+        if large is not None or len(batch.keys) == 1:
             request = Get(map_name, batch.partitions[rows.start], batch.keys[rows.start], False)
         else:
             request = GetMany(map_name, batch.partitions[part], batch.keys[part], False)
@@ -224,7 +224,10 @@ class Reads(_Gatherer[tuple[Address, str]]):
     ) -> None:
         if len(rows) > 1 and not answer.cancelled() and isinstance(answer.exception(), StoreError):
             for row in rows:  # One key's failed load must not fail the reads of other callers.
-                self._send(place, batch, range(row, row + 1), None)
+                alone = _Batch(batch.address, batch.opened_at)
+                alone.partitions, alone.keys = [batch.partitions[row]], [batch.keys[row]]
+                alone.waiters = [batch.waiters[row]]
+                self._send(place, alone, range(1), None)
             return
         values = _settle_reads(batch.waiters[rows.start : rows.stop], answer)
         # The rest of the batch may wait for long, and must not keep these values in memory.
