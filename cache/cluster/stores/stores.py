@@ -260,8 +260,9 @@ class Stores:
     def changes(self, map_name: str, key: bytes, entry: Entry) -> list[Change]:
         """Return the changes of one write: the entry and, with write-behind, its queue entry."""
         change = (map_name, key, entry)
-        is_queued = map_name in self.behind and not is_loaded(entry)
-        return [change, queued(map_name, key, entry)] if is_queued else [change]
+        if is_loaded(entry):
+            return [change]
+        return [change, queued(map_name, key, entry)] if map_name in self.behind else [change]
 
     def keys(self, map_name: str, key: bytes) -> list[tuple[str, bytes]]:
         """Return (map, key) of each entry that one write changes."""

@@ -67,7 +67,10 @@ OPERATIONS: dict[str, tuple[Callable[[Any, str], Any], Callable[[Any], tuple[Any
     "execute": (lambda m, k: m.execute(k, "_set_and_touch"), lambda _: (None, 2)),
     "EXPIRE": (lambda m, k: m.execute(k, "expire", 99, ""), lambda v: (bool(v), SAME)),
     "PERSIST": (lambda m, k: m.execute(k, "persist"), lambda _: (0, SAME)),
-    "APPEND": (lambda m, k: m.execute(k, "append", b"x"), lambda v: (2, b"7x") if v else (1, b"x")),
+    "APPEND": (
+        lambda m, k: m.execute(k, "append", b"x", 99),
+        lambda v: (2, b"7x") if v else (1, b"x"),
+    ),
     "GETEX": (lambda m, k: m.execute(k, "get_and_expire", 99), lambda v: (v and b"7", SAME)),
 }
 """The call, and its model: from the value that it sees to (answer, new row)."""
@@ -81,7 +84,7 @@ def _run(scenario: Callable[..., Any], limit: int | None = None, **options: Any)
         functions += [processors.persist, processors.append]
         for index, function in product(range(2), functions):
             node_of(cluster, index).register_processor(function.__name__, function)
-        await run_on(cluster, 0, lambda: scenario(node_of(cluster, 0), store))
+        await run_on(cluster, 0, lambda: scenario(cluster, node_of(cluster, 0), store))
 
     stores = {"users": StoreConfig(store=store, timeout=4.0, **options)}
     limits = LimitsConfig(memory_bytes_max=limit)
@@ -107,17 +110,17 @@ def _model(name: str, state: str, *, write: str, read: bool, is_down: bool) -> t
 def test_operations_match_the_model(write: str, read: bool, health: str) -> None:
     """The row is cached, only in the store, changed by another program, or absent."""
 
-    async def scenario(node: Any, store: RecordingStore) -> None:
+    async def scenario(cluster: TestCluster, node: Any, store: RecordingStore) -> None:
         users, is_down = node.map("users"), health == "down"
         cases = {f"{name}/{state}": (name, state) for name, state in product(OPERATIONS, STATES)}
         await users.set_many({key: 7 for key, (_, state) in cases.items() if STATES[state][0]})
-        await asyncio.sleep(3)
+        await cluster.sleep(3)
         store.rows = {key: STATES[state][1] for key, (_, state) in cases.items()}
         store.before, store.is_down = 3.0 * (health == "slow"), is_down
         calls = [OPERATIONS[name][0](users, key) for key, (name, _) in cases.items()]
         answers = await asyncio.gather(*calls, return_exceptions=True)
         store.before, store.is_down = 0.0, False
-        await asyncio.sleep(10)
+        await cluster.sleep(10)
         for (key, case), answer in zip(cases.items(), answers, strict=True):
             found = StoreError if isinstance(answer, StoreError | BatchError) else answer
             assert _model(*case, write=write, read=read, is_down=is_down) == (
@@ -131,12 +134,12 @@ def test_operations_match_the_model(write: str, read: bool, health: str) -> None
 def test_a_value_from_the_queue_expires() -> None:
     """A later change of the row becomes visible."""
 
-    async def scenario(node: Any, store: RecordingStore) -> None:
+    async def scenario(cluster: TestCluster, node: Any, store: RecordingStore) -> None:
         users = node.map("users")
         await users.set("ada", 1, ttl=0.1)
-        await asyncio.sleep(0.2)
+        await cluster.sleep(0.2)
         assert (1, []) == (await users.get("ada"), store.loads)
-        await asyncio.sleep(6)
+        await cluster.sleep(6)
         store.rows["ada"] = 2
         assert 2 == await users.get("ada")
 
@@ -146,12 +149,12 @@ def test_a_value_from_the_queue_expires() -> None:
 def test_a_blocked_write_names_the_earlier_one() -> None:
     """The store's error is about the earlier value."""
 
-    async def scenario(node: Any, store: RecordingStore) -> None:
+    async def scenario(cluster: TestCluster, node: Any, store: RecordingStore) -> None:
         store.before = 9.0
         with pytest.raises(IndeterminateError):
             await node.map("users").set("ada", 1)
         store.before, store.is_down = 0.0, True
-        await asyncio.sleep(30)
+        await cluster.sleep(30)
         with pytest.raises(StoreError, match="an earlier write"):
             await node.map("users").set("ada", 2)
 
@@ -161,7 +164,7 @@ def test_a_blocked_write_names_the_earlier_one() -> None:
 def test_a_full_queue_leaves_memory_for_other_maps() -> None:
     """Only the map whose store is down rejects writes."""
 
-    async def scenario(node: Any, store: RecordingStore) -> None:
+    async def scenario(cluster: TestCluster, node: Any, store: RecordingStore) -> None:
         async def fill() -> None:
             for key in range(200):
                 await node.map("users").set(key, bytes(50_000))
