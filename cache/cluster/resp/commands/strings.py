@@ -57,7 +57,9 @@ async def mget(client: Client, words: list[bytes]) -> Reply:
     """MGET key…; replies null for an absent key, and for a value that has no text form."""
     keys = [to_key(raw) for raw in words[1:]]
     found = await client.map.get_many(dict.fromkeys(keys))
-    return [as_text(found.get(key)) for key in keys]
+    # A repeated key must not copy its value, because the reply's size is checked later.
+    texts = {key: as_text(value) for key, value in found.items()}
+    return [texts.get(key) for key in keys]
 
 
 async def strlen(client: Client, words: list[bytes]) -> Reply:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -12,6 +13,7 @@ from cache.clock import FrozenClock
 from cache.cluster.config import ClusterConfig, LimitsConfig
 from cache.cluster.ids import MemberId
 from cache.cluster.resp.client import Shared
+from cache.cluster.resp.commands.strings import mget
 from cache.cluster.resp.connection import RespConnection
 from cache.cluster.scope import Scope
 from cache.cluster.topics.service import TopicCounts
@@ -268,3 +270,13 @@ async def test_a_stranger_may_send_few_bytes() -> None:
 
     assert [b"-ERR Protocol error: too many bytes before AUTH\r\n"] == setting.wire.writes
     assert setting.wire.is_aborted
+
+
+async def test_mget_converts_the_value_of_a_repeated_key_once() -> None:
+    client = Mock(map=Mock(get_many=AsyncMock(return_value={"k": "text"})))
+
+    reply = await mget(client, [b"MGET", b"k", b"k"])
+
+    assert isinstance(reply, list)
+    assert [b"text", b"text"] == reply
+    assert reply[0] is reply[1]
