@@ -54,7 +54,7 @@ class RemoteMember:
         """Make the member migrate its data and leave; return the drain result.
 
         Raises:
-            UnavailableError: the member that responds advertises another address.
+            UnavailableError: the member that responds advertises another address, or rejects this client.
         """
         # Any: the fields of `DrainReceipt`.
         receipt: dict[str, Any] = await self._ask(Drain(), Inspected, timeout)

@@ -31,6 +31,7 @@ from cache.errors import (
     CacheError,
     CodecError,
     ConnectionLostError,
+    JoinRefusedError,
     OperationTimeoutError,
     OverloadedError,
     RemoteProtocolError,
@@ -407,7 +408,12 @@ class Link(Connection):
         pending, self._pending = self._pending, {}
         for request_id, (future, _) in pending.items():
             if not future.done():
-                kind = ending.unsent if request_id in self._unsent else ending.sent
+                kind = ending.sent
+                if request_id in self._unsent:
+                    _, _, anybody = self._unsent[request_id]
+                    # A rejection is not authenticated. It shows only that the member is out of reach.
+                    is_absent = ending.unsent is JoinRefusedError and not anybody
+                    kind = UnavailableError if is_absent else ending.unsent
                 future.set_exception(self._error(kind, ending.text))
         self._drop_notices()
         self._unsent.clear()

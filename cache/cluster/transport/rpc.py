@@ -208,7 +208,8 @@ class RpcEndpoint:
         The future never returns a `Failure`. It raises the handler's error, or:
             UnavailableError: not sent, because no connection opened in time, the member is dead, or a
                 different member responds at its address.
-            JoinRefusedError: one side rejected the other during the handshake.
+            JoinRefusedError: one side rejected the other during the handshake. Without `anybody`, this
+                is an `UnavailableError`, because a stranger may have taken the address.
             OverloadedError: not sent, because too many calls or bytes are pending for this peer, or the peer
                 is at its connection limit.
             CodecError: not sent, because the request is over the frame limit.

@@ -293,8 +293,11 @@ async def test_refused_handshake_is_known_on_both_sides(
     for _ in range(3):
         caller.clock.pushed += 10.0
         server.clock.pushed += 10.0
+        to_member = caller.rpc.call(server.address, GET, timeout=5)
         with pytest.raises(JoinRefusedError, match=reason):
-            await caller.rpc.call(server.address, GET, timeout=5)
+            await caller.rpc.call(server.address, GET, timeout=5, anybody=True)
+        with pytest.raises(UnavailableError, match=reason):
+            await to_member
 
     await eventually(lambda: server.count("inbound_connections") == 0)
     assert caller.count("refused_handshakes") == server.count("refused_handshakes") == 3
