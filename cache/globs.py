@@ -20,6 +20,9 @@ from cache.errors import CodecError, ConfigError
 PATTERN_MAX: Final = 1024
 """Maximum characters in a pattern."""
 
+RANGE_CHARACTERS_MAX: Final = 65_536
+"""Maximum characters that the ranges of a pattern span. `re.compile` visits each one up to U+FFFF."""
+
 ANY_RUN: Final = "*"
 
 
@@ -27,11 +30,24 @@ def check_pattern(pattern: str) -> str:
     """Validate and return a pattern.
 
     Raises:
-        ConfigError: the pattern is not text, is empty, or is too long.
+        ConfigError: the pattern is not text, is empty, is too long, or its ranges are too wide.
     """
     if not isinstance(pattern, str) or not 1 <= len(pattern) <= PATTERN_MAX:
         raise ConfigError(f"match={pattern!r:.80}: must be text of 1 to {PATTERN_MAX} characters")
+    check_ranges(pattern, closed_classes=True)
     return pattern
+
+
+def check_ranges(pattern: str, *, closed_classes: bool = False) -> None:
+    """Raise `ConfigError` if the ranges of a pattern would take long to compile."""
+    regex = expression(pattern, closed_classes=closed_classes)
+    # In the expression, only the hyphen of a range has no backslash.
+    parts = re.findall(r"\\?(.)(?:-\\?(.))?", regex, re.DOTALL)
+    span = sum(len(range(ord(low), min(ord(high), 0xFFFF) + 1)) for low, high in parts if high)
+    if span > RANGE_CHARACTERS_MAX:
+        raise ConfigError(
+            f"the ranges of pattern {pattern!r:.80} span over {RANGE_CHARACTERS_MAX} characters; use ?"
+        )
 
 
 def key_matcher(pattern: str) -> Callable[[bytes], bool]:

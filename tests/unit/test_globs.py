@@ -72,3 +72,9 @@ def test_unusable_patterns_are_refused(pattern: str) -> None:
     """By name, with the limit."""
     with pytest.raises(ConfigError, match=f"1 to {PATTERN_MAX} characters"):
         check_pattern(pattern)
+
+
+def test_only_ranges_count_towards_the_span_of_a_pattern() -> None:
+    assert check_pattern("[\x01-\U0010ffff]" + "a-\uffff" * 9)
+    with pytest.raises(ConfigError, match="span over"):
+        check_pattern("[*-\uffff]" * 2)

@@ -36,6 +36,7 @@ from cache.errors import (
     RemoteProtocolError,
     UnavailableError,
 )
+from cache.globs import check_ranges
 from cache.metrics import Metrics
 
 logger = logging.getLogger(__name__)
@@ -201,6 +202,7 @@ class TopicService:
         """Start delivering to a subscription; return once all responding members know of it.
 
         Raises:
+            ConfigError: the ranges of the pattern are too wide.
             OverloadedError: this member has subscribers of too many topics and patterns.
         """
         if self._closed:
@@ -216,6 +218,7 @@ class TopicService:
         if group is None:
             group = {}
             if name[0]:
+                check_ranges(name[1])
                 self._patterns[name[1]] = (compile_pattern(name[1]), group)
             else:
                 self._topics[name[1]] = group

@@ -255,3 +255,12 @@ async def test_bad_input_is_refused_by_name(cluster: TestCluster) -> None:
             await anext(node.topic("news").subscribe())
 
     await run_on(cluster, 0, scenario)
+
+
+@cluster_test("simulated", size=1)
+async def test_a_pattern_with_wide_ranges_is_rejected(cluster: TestCluster) -> None:
+    """Every member would have to compile it."""
+    subscription = node_of(cluster, 0).topics("[a-\uffff]" * 2).subscribe()
+
+    with pytest.raises(ConfigError, match="span over"):
+        await run_on(cluster, 0, subscription.__aenter__)
