@@ -6,11 +6,12 @@ A channel has the name of its topic, so the name must be valid UTF-8.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from functools import lru_cache
 from typing import Final, Protocol
 
 from cache.cluster.ids import MemberId
 from cache.cluster.resp.patterns import matcher
-from cache.cluster.resp.replies import CommandError, Push, Reply
+from cache.cluster.resp.replies import CommandError, Push, encode
 from cache.cluster.resp.values import as_text
 from cache.cluster.topics.interest import NAMES_MAX
 from cache.cluster.topics.subscription import Subscription
@@ -26,7 +27,8 @@ class Subscriber(Protocol):
 
     channels: dict[bytes, Listening]
     patterns: dict[bytes, Listening]
-    push: Callable[[Reply], None]
+    protocol: int
+    push: Callable[[bytes], None]
 
 
 class SubscriberCounts(Protocol):
@@ -58,6 +60,10 @@ class Topics(Protocol):
         """Send a value to the topic's subscribers; return their number."""
         ...
 
+    def steps(self, subscriber_count: int, size_bytes: int) -> int:
+        """Estimate the work of one message, in steps of `Turns`."""
+        ...
+
     def counts(self) -> SubscriberCounts:
         """Return the cluster's subscriber counts."""
         ...
@@ -67,24 +73,28 @@ class Listening(Subscription):
     """One client's subscription to a channel or pattern. It pushes each message immediately."""
 
     def __init__(
-        self, topics: Topics, client: Subscriber, name: bytes, *, is_pattern: bool
+        self,
+        topics: Topics,
+        client: Subscriber,
+        name: bytes,
+        *,
+        is_pattern: bool,
+        encoder: Callable[[bytes | None, str, bytes, int], bytes],
     ) -> None:
         super().__init__((is_pattern, to_topic(name)), add=topics.add, remove=topics.remove)
         self._client = client
-        self._is_pattern = is_pattern
-        self._channel = name
+        self._pattern = name if is_pattern else None
+        self._encode = encoder
         self.is_confirmed = False
         """Whether the subscription was confirmed to the client. No message is pushed before that."""
 
     def deliver(self, topic: str, value: bytes, publisher: MemberId) -> None:
         """Push a message, unless Redis has no form for its value."""
-        payload = as_text(decode_value(value))
-        if not self.is_confirmed or payload is None:
-            return
-        if self._is_pattern:
-            self._client.push(Push((b"pmessage", self._channel, topic.encode(), payload)))
-        else:
-            self._client.push(Push((b"message", self._channel, payload)))
+        client = self._client
+        if self.is_confirmed and (
+            data := self._encode(self._pattern, topic, value, client.protocol)
+        ):
+            client.push(data)
 
 
 class Channels:
@@ -92,7 +102,10 @@ class Channels:
 
     def __init__(self, topics: Topics) -> None:
         self._topics = topics
+        self.steps = topics.steps
         self._subscription_count = 0
+        self._encode = lru_cache(maxsize=2)(_encode_message)
+        """Subscribers share the bytes of the latest message, in RESP2 and in RESP3."""
 
     def check_room(self, count: int) -> None:
         """Raise `CommandError` unless the member has room for `count` more subscriptions."""
@@ -115,7 +128,9 @@ class Channels:
         if name in held:
             return
         self.check_room(1)
-        listening = held[name] = Listening(self._topics, client, name, is_pattern=is_pattern)
+        listening = held[name] = Listening(
+            self._topics, client, name, is_pattern=is_pattern, encoder=self._encode
+        )
         self._subscription_count += 1
         try:
             await self._topics.add(listening)
@@ -178,3 +193,12 @@ def to_topic(name: bytes) -> str:
     if not 1 <= len(topic) <= TOPIC_NAME_MAX:
         raise CommandError(f"ERR names of channels must have 1 to {TOPIC_NAME_MAX} characters")
     return topic
+
+
+def _encode_message(pattern: bytes | None, topic: str, value: bytes, protocol: int) -> bytes:
+    """Return the bytes that a subscriber receives. They are empty if the value has no text form."""
+    payload = as_text(decode_value(value))
+    if payload is None:
+        return b""
+    head = (b"message",) if pattern is None else (b"pmessage", pattern)
+    return encode(Push((*head, topic.encode(), payload)), protocol)

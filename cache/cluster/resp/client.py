@@ -12,7 +12,7 @@ from cache.cluster.inspection import NodeStats
 from cache.cluster.maps.map import DistributedMap
 from cache.cluster.resp.channels import Channels, Listening, Topics
 from cache.cluster.resp.parser import RequestLimits
-from cache.cluster.resp.replies import RESP2, Reply
+from cache.cluster.resp.replies import RESP2
 from cache.cluster.transport.backlog import Backlog
 from cache.metrics import Metrics
 
@@ -101,13 +101,15 @@ class Client:
     """
 
     def __init__(
-        self, shared: Shared, number: int, address: str, push: Callable[[Reply], None]
+        self, shared: Shared, number: int, address: str, push: Callable[[bytes], None]
     ) -> None:
         self.shared = shared
         self.number = number
         """Id, unique on this member."""
         self.address = address
         self.push = push
+        self.charge: Callable[[int], None] = lambda steps: None
+        """Counts steps of `Turns` for work that the sizes of a command and its reply do not show."""
         self.channels: dict[bytes, Listening] = {}
         self.patterns: dict[bytes, Listening] = {}
         """The client's subscriptions; see `Channels`."""

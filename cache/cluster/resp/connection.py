@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Coroutine
+from functools import partial
 from types import CoroutineType
 from typing import Any, Final, cast
 
@@ -121,6 +122,7 @@ class RespConnection(asyncio.Protocol):
         host, port = self.stream.get_extra_info("peername")[:2]
         self.client = Client(self._shared, self._number, f"{host}:{port}", self.push)
         self.client.waiting_bytes = self.held_bytes
+        self.client.charge = partial(self._turns.charge, self)
         self._shared.clients[self._number] = self.client
 
     def _find_place(self) -> bool:
@@ -349,11 +351,10 @@ class RespConnection(asyncio.Protocol):
 
     # -- replies -----------------------------------------------------------------------------
 
-    def push(self, reply: Reply) -> None:
+    def push(self, data: bytes) -> None:
         """Send an out-of-band message. Disconnect the client if it has too many unread ones."""
         if self._ended:
             return
-        data = encode(reply, self.client.protocol)
         if self._unsent_bytes() + len(data) > self._limits.resp_output_bytes_max:
             self.drop("it left too many messages unread (limits.resp_output_bytes_max)")
             return

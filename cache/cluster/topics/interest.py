@@ -46,6 +46,11 @@ class Interest:
         """The current members."""
         return list(self._members)
 
+    @property
+    def pattern_count(self) -> int:
+        """Number of patterns that have subscribers."""
+        return len(self._patterns)
+
     def join(self, member: MemberId) -> None:
         """Add a member that has not announced its subscriptions yet."""
         self._members.setdefault(member, None)

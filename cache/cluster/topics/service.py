@@ -27,6 +27,7 @@ from cache.cluster.topics.messages import TOPIC_COLUMNS_MAX, Deliver, InterestTo
 from cache.cluster.topics.outbox import Inbox, Outbox
 from cache.cluster.topics.subscription import Subscription
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
+from cache.cluster.transport.turns import ROUND_STEPS
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
 from cache.errors import (
@@ -50,6 +51,15 @@ RETRY_INTERVAL: Final = 0.2
 DELIVER_TIMEOUT: Final = 2.0
 """Seconds after which unacknowledged messages count as lost, and their request slot becomes free."""
 
+BATCHES_MAX: Final = 16
+"""Batches of one member that may wait for delivery. They pile up only after `DELIVER_TIMEOUT`."""
+
+STEP_DELIVERIES: Final = 8
+"""Deliveries, or tested patterns, that count as one step."""
+
+DELIVERY_BYTES: Final = 1024
+"""Bytes of a message that count as a further delivery."""
+
 
 @dataclass(frozen=True, slots=True)
 class TopicCounts:
@@ -67,6 +77,7 @@ class _Other:
     def __init__(self, outbox: Outbox) -> None:
         self.outbox = outbox
         self.inbox = Inbox()
+        self.batch_count = 0
         self.is_first = True
         self.unannounced: dict[Name, None] = {}
         self.is_busy = False
@@ -88,6 +99,9 @@ class TopicService:
         self._topics: dict[str, dict[Subscription, None]] = {}
         self._patterns: dict[str, tuple[Matcher, dict[Subscription, None]]] = {}
         self._closed = False
+        self._delivering = asyncio.Lock()
+        """Keeps received batches in order while one of them yields to the event loop."""
+        self._spent_steps = 0
         self.interest = Interest()
         self.interest.join(self.member)
         self.interest.learn(self.member, (), is_first=True)
@@ -306,23 +320,41 @@ class TopicService:
 
     # -- delivering --------------------------------------------------------------------------------
 
-    def _on_deliver(self, message: Deliver, peer: Peer) -> Reply:
+    async def _on_deliver(self, message: Deliver, peer: Peer) -> Reply:
+        """Deliver a batch in slices. Until the reply, further messages wait in the publisher's outbox."""
         other = None if peer.member is None else self._others.get(peer.member)
         if peer.member is None or other is None:
             raise UnavailableError(f"{peer.member} is not known here")
+        if other.batch_count >= BATCHES_MAX:
+            raise OverloadedError(f"{BATCHES_MAX} batches of {peer.member} wait for delivery")
         old, lost = other.inbox.receive(message)
         self._late.add(old)
         self._lost.add(lost)
-        for topic, value in zip(message.topics[old:], message.values[old:], strict=True):
-            self._hand_out(topic, value, peer.member)
+        other.batch_count += 1
+        try:
+            async with self._delivering:
+                for topic, value in zip(message.topics[old:], message.values[old:], strict=True):
+                    if self._spent_steps >= ROUND_STEPS:
+                        self._spent_steps = 0
+                        await asyncio.sleep(0)
+                    reached = self._hand_out(topic, value, peer.member)
+                    self._spent_steps += self.steps(reached, len(value))
+        finally:
+            other.batch_count -= 1
         return Done()
 
-    def _hand_out(self, topic: str, value: bytes, publisher: MemberId) -> None:
-        for subscription in self._topics.get(topic, ()):
-            subscription.deliver(topic, value, publisher)
-            self._delivered.add()
+    def steps(self, subscriber_count: int, size_bytes: int) -> int:
+        """Estimate the work of matching and delivering one message, in steps of `Turns`."""
+        deliveries = subscriber_count * (1 + size_bytes // DELIVERY_BYTES)
+        return 1 + (deliveries + self.interest.pattern_count) // STEP_DELIVERIES
+
+    def _hand_out(self, topic: str, value: bytes, publisher: MemberId) -> int:
+        """Deliver a message to this member's subscribers; return their number."""
+        reached = list(self._topics.get(topic, ()))
         for fits, subscriptions in self._patterns.values():
             if fits(topic):
-                for subscription in subscriptions:
-                    subscription.deliver(topic, value, publisher)
-                    self._delivered.add()
+                reached += subscriptions
+        for subscription in reached:
+            subscription.deliver(topic, value, publisher)
+        self._delivered.add(len(reached))
+        return len(reached)

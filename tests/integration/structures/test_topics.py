@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from cache.cluster import Node
+from cache.cluster.topics.messages import Deliver
 from cache.cluster.topics.outbox import COUNT_MAX
-from cache.errors import ClosedError, CodecError, ConfigError
+from cache.cluster.topics.service import BATCHES_MAX, TopicService
+from cache.errors import ClosedError, CodecError, ConfigError, OverloadedError
+from cache.metrics import Metrics
 from cache.testing import TestCluster, cluster_test
 from tests.integration.inside import node_of, run_on
 from tests.integration.listening import listen
@@ -264,3 +269,31 @@ async def test_a_pattern_with_wide_ranges_is_rejected(cluster: TestCluster) -> N
 
     with pytest.raises(ConfigError, match="span over"):
         await run_on(cluster, 0, subscription.__aenter__)
+
+
+@pytest.mark.parametrize("is_pattern", [False, True])
+async def test_received_batches_are_sliced_ordered_and_bounded(is_pattern: bool) -> None:
+    """Gossip shares the event loop, so a long delivery would make the member appear dead."""
+    membership, rpc = Mock(members=list), Mock()
+    service = TopicService(membership=membership, rpc=rpc, scope=Mock(), metrics=Metrics())
+    seen: list[bytes] = []
+    for _ in range(64):
+        subscription = Mock(deliver=lambda topic, value, publisher: seen.append(value))
+        subscription.name = (is_pattern, "news")
+        await service.add(subscription)
+    membership.members = lambda: [Mock(id="other")]
+    service.close()  # Nothing is announced to the other member, and the mocks stay subscribed.
+    membership.subscribe.call_args.args[0]()
+    handle = dict(call.args for call in rpc.register.call_args_list)[Deliver]
+    batches = [
+        Deliver(1, n * 200, ["news"] * 200, [bytes([n])] * 200) for n in range(BATCHES_MAX + 1)
+    ]
+
+    replies = asyncio.gather(
+        *(handle(one, Mock(member="other")) for one in batches), return_exceptions=True
+    )
+    await asyncio.sleep(0)
+
+    assert 0 < len(seen) < 64 * 200
+    assert isinstance((await replies)[-1], OverloadedError)
+    assert [bytes([n]) for n in range(BATCHES_MAX) for _ in range(64 * 200)] == seen

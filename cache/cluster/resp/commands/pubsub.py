@@ -63,7 +63,10 @@ async def _each(
 
 def publish(client: Client, words: list[bytes]) -> Reply:
     """PUBLISH channel message; reaches subscribers in the whole cluster."""
-    return client.shared.channels.publish(words[1], words[2])
+    channels = client.shared.channels
+    reached = channels.publish(words[1], words[2])
+    client.charge(channels.steps(reached, len(words[2])))
+    return reached
 
 
 def pubsub_channels(client: Client, words: list[bytes]) -> Reply:

@@ -57,6 +57,9 @@ class Hub:
             one.deliver(topic, value, MemberId("me"))
         return len(found)
 
+    def steps(self, subscriber_count: int, size_bytes: int) -> int:
+        return subscriber_count
+
     def counts(self) -> TopicCounts:
         names = Counter(text for is_pattern, text in (s.name for s in self.subscriptions))
         return TopicCounts(names, {})
@@ -280,3 +283,18 @@ async def test_mget_converts_the_value_of_a_repeated_key_once() -> None:
     assert isinstance(reply, list)
     assert [b"text", b"text"] == reply
     assert reply[0] is reply[1]
+
+
+async def test_a_publisher_pays_for_its_subscribers_who_share_one_encoding() -> None:
+    setting = Setting()
+    pushed: list[bytes] = []
+    for _ in range(64):
+        subscriber = Mock(channels={}, protocol=2, push=pushed.append)
+        await setting.shared.channels.subscribe(subscriber, b"news")
+
+    setting.connection.data_received(b"PUBLISH news hi\r\n" * 100)
+
+    assert len(pushed) <= ROUND_STEPS
+    assert pushed[0] is pushed[63]
+    await turns(30)
+    assert 6400 == len(pushed)
