@@ -28,6 +28,7 @@ from cache.errors import (
     RemoteProtocolError,
     UnavailableError,
 )
+from cache.threads import resolve
 
 Word = bytes | str | int
 Command = tuple[Word, ...]
@@ -342,7 +343,23 @@ class Server:
         host, port, tls = self.place.host, self.place.port, self._access.tls
         if port is None:
             return (await self._loop.create_unix_connection(made, host))[1]
-        return (await self._loop.create_connection(made, host, port, ssl=tls))[1]
+        name = host if tls else None
+
+        async def connect(address: str) -> Connection:
+            opening = self._loop.create_connection(
+                made, address, port, ssl=tls, server_hostname=name
+            )
+            return (await opening)[1]
+
+        *others, last = await resolve(host)
+        for address in others:
+            try:
+                return await connect(address)
+            except ssl.SSLError:
+                raise  # The server was reached. The error of another address would hide this one.
+            except OSError:
+                continue
+        return await connect(last)
 
     async def _greet(self, connection: Connection, deadline: float) -> None:
         """Run the handshake. No caller's command has been sent yet, so a failure is safe to retry."""

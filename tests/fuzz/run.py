@@ -196,7 +196,8 @@ class Fuzzer:
 def isolate_loop(errors: list[BaseException]) -> None:
     """Disable name resolution, and collect exceptions from the running loop's callbacks in `errors`."""
     loop = asyncio.get_running_loop()
-    loop.set_default_executor(NoResolver())
+    run = loop.run_in_executor
+    vars(loop)["run_in_executor"] = lambda _, *call: run(NoResolver(), *call)
 
     def note(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:  # Any: asyncio
         error = context.get("exception")

@@ -48,7 +48,6 @@ from cache.cluster.consistent.shared_state import (
 from cache.cluster.discovery.private import make_private_folder
 from cache.cluster.raft.sessions import Applied, Effect
 from cache.cluster.scope import Scope
-from cache.cluster.threads import in_thread
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -57,6 +56,7 @@ from cache.errors import (
     RejectedError,
     UnavailableError,
 )
+from cache.threads import in_thread
 
 logger = logging.getLogger(__name__)
 

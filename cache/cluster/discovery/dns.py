@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from cache.cluster.config.checks import check_address, require
 from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.ids import Address, format_address, parse_address
-from cache.cluster.threads import in_thread
 from cache.errors import ConfigError
+from cache.threads import in_thread
 
 if TYPE_CHECKING:
     from dns.asyncresolver import Resolver
@@ -125,7 +125,7 @@ class System(Lookup):
         """Resolve in a thread. Callers share one query per name, because a thread cannot be cancelled."""
         asking = self._asking.get(name)
         if asking is None:
-            asking = self._asking[name] = in_thread(_addresses, name)
+            asking = self._asking[name] = in_thread(_addresses, name, pool="names")
             asking.add_done_callback(partial(self._asked, name))
         return await asyncio.shield(asking)
 

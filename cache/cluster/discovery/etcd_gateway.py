@@ -6,17 +6,20 @@ Source: https://etcd.io/docs/v3.4/dev-guide/api_grpc_gateway/
 from __future__ import annotations
 
 import json
+import socket
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from cache.errors import ConfigError
+from cache.threads import resolve
 
 if TYPE_CHECKING:
     from aiohttp import ClientSession
+    from aiohttp.abc import AbstractResolver
 
 REQUEST_TIMEOUT: Final = 1.0
 """Seconds for one request, before the next server is tried."""
@@ -84,7 +87,9 @@ class EtcdGateway:
         import aiohttp  # noqa: PLC0415  # heavy
 
         timeout = aiohttp.ClientTimeout(total=REQUEST_TIMEOUT)
-        connector = aiohttp.TCPConnector(ssl=self._ssl)
+        connector = aiohttp.TCPConnector(
+            ssl=self._ssl, resolver=cast("AbstractResolver", _Resolver())
+        )
         async with aiohttp.ClientSession(timeout=timeout, connector=connector) as session:
             yield partial(self._ask, session)
 
@@ -151,3 +156,18 @@ def _parse(url: str, body: bytearray) -> Json:
     if not isinstance(answer, dict):
         raise EtcdError(f"{url}: the response is not a JSON object; is this etcd?")
     return answer
+
+
+class _Resolver:
+    """Resolves names for aiohttp, whose own resolver uses the application's default executor."""
+
+    async def resolve(self, host: str, port: int, family: int) -> list[dict[str, object]]:
+        """Return the addresses of `host` in all families."""
+        common = {"hostname": host, "port": port, "proto": 0, "flags": socket.AI_NUMERICHOST}
+        return [
+            {**common, "host": one, "family": socket.AF_INET6 if ":" in one else socket.AF_INET}
+            for one in await resolve(host)
+        ]
+
+    async def close(self) -> None:
+        """Do nothing, because the resolver holds no resources."""

@@ -20,8 +20,8 @@ from typing import Final
 from cache.cluster.config import ClusterConfig, ConsistentConfig
 from cache.cluster.config.checks import is_loopback, port_choices
 from cache.cluster.ids import Address, format_address, parse_address
-from cache.cluster.threads import in_thread
 from cache.errors import ConfigError
+from cache.threads import in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -262,7 +262,7 @@ async def _resolve(host: str) -> list[str]:
     if _is_numeric(host):
         return [str(ipaddress.ip_address(host))]
     try:
-        found = await in_thread(socket.getaddrinfo, host, None, 0, socket.SOCK_DGRAM)
+        found = await in_thread(socket.getaddrinfo, host, None, 0, socket.SOCK_DGRAM, pool="names")
     except OSError as error:
         logger.warning("siblings.unknown_peer host=%s error=%s", host, error)
         return []

@@ -16,6 +16,7 @@ from cache.cluster.resp.connection import RespConnection
 from cache.cluster.scope import Scope
 from cache.cluster.transport.inherited import HasDescriptor, let_go
 from cache.forks import watch
+from cache.threads import resolve
 
 logger = logging.getLogger(__name__)
 
@@ -42,7 +43,8 @@ class RespServer:
         host, port = parse_address(bind)
         loop = asyncio.get_running_loop()
         try:
-            self._server = await loop.create_server(self._accept, host, port, backlog=BACKLOG)
+            hosts = await resolve(host)
+            self._server = await loop.create_server(self._accept, hosts, port, backlog=BACKLOG)
         except OSError as error:
             raise OSError(
                 error.errno, f"resp_bind={bind} (TCP): {error.strerror or error}"

@@ -10,9 +10,7 @@ The loop resolves host names. Packets to an unresolved name wait in a short queu
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
-import ipaddress
 import logging
 import os
 import socket
@@ -25,13 +23,13 @@ from typing import Any, Final, cast
 from cache.cluster.config import TlsConfig
 from cache.cluster.ids import Address, format_address, parse_address
 from cache.cluster.scope import Scope
-from cache.cluster.threads import in_thread
 from cache.cluster.transport.backlog import within_descriptors
 from cache.cluster.transport.base import PacketHandler, ProtocolFactory, StreamPaths
 from cache.cluster.transport.inherited import HasDescriptor, let_go
 from cache.cluster.transport.tls import TlsContexts
 from cache.forks import watch
 from cache.metrics import Metrics
+from cache.threads import in_thread, resolve
 
 logger = logging.getLogger(__name__)
 
@@ -125,13 +123,13 @@ class SocketTransport:
         self.load_tls()
         host, port = parse_address(self._bind)
         try:
-            where = (await _resolve(host, port, socket.SOCK_STREAM, passive=True))[0]
+            where = (await resolve(host))[0]
         except socket.gaierror as error:
             raise socket.gaierror(error.errno, f"bind={self._bind}: {error.strerror}") from error
         choices = [port] if port else self._ports or [0] * BIND_ATTEMPTS
         for choice in choices:
             try:
-                return await self._bind_both(where[0], choice, on_packet, on_stream)
+                return await self._bind_both(where, choice, on_packet, on_stream)
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
                     raise
@@ -254,9 +252,9 @@ class SocketTransport:
         if near is not None:
             return near
         other_error: OSError | None = None
-        for where in await _resolve(host, port, socket.SOCK_STREAM):
+        for where in await resolve(host):
             try:
-                transport, _ = await loop.create_connection(factory, where[0], where[1], **secured)
+                transport, _ = await loop.create_connection(factory, where, port, **secured)
             except ConnectionRefusedError as error:
                 refused = error
             except OSError as error:
@@ -429,19 +427,6 @@ def _bound_socket(host: str, port: int) -> socket.socket:
     return packets
 
 
-async def _resolve(
-    host: str, port: int, kind: socket.SocketKind, *, passive: bool = False
-) -> list[SocketAddress]:
-    """Return the host's socket addresses, IPv4 first, as users expect of "localhost"."""
-    with contextlib.suppress(ValueError):
-        return [(str(ipaddress.ip_address(host)), port)]
-    found = await in_thread(
-        socket.getaddrinfo, host, port, 0, kind, 0, socket.AI_PASSIVE if passive else 0
-    )
-    found.sort(key=lambda entry: entry[0] != socket.AF_INET)
-    return [entry[4] for entry in found]
-
-
 class _Packets(asyncio.DatagramProtocol):
     """Sends and receives UDP packets, and resolves their destinations."""
 
@@ -495,7 +480,7 @@ class _Packets(asyncio.DatagramProtocol):
                 return
             self._waiting[to] = [payload]
             ask = partial(socket.getaddrinfo, host, port, self._family, socket.SOCK_DGRAM)
-            in_thread(ask).add_done_callback(partial(self._looked_up, to))
+            in_thread(ask, pool="names").add_done_callback(partial(self._looked_up, to))
             return
         self._remember(to, found[0][4])
         self._send_resolved(found[0][4], payload)

@@ -51,10 +51,10 @@ shop = open_shop()
 
 RESOLVING: Final = """
 import atexit
-from cache.cluster.transport.sockets import _resolve
+from cache.threads import resolve
 loop = asyncio.new_event_loop()
-loop.run_until_complete(_resolve("localhost", 1, 1))
-atexit.register(lambda: print(bool(loop.run_until_complete(_resolve("localhost", 1, 1)))))
+loop.run_until_complete(resolve("localhost"))
+atexit.register(lambda: print(bool(loop.run_until_complete(resolve("localhost")))))
 """
 
 UVICORN: Final = """

@@ -18,9 +18,9 @@ from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.consistent.shared_group import SharedGroup
 from cache.cluster.consistent.shared_log import SharedLog
 from cache.cluster.scope import Scope
-from cache.cluster.threads import in_thread
 from cache.errors import ConfigError, IndeterminateError, RejectedError, UnavailableError
 from cache.testing.sim import World, run_simulation
+from cache.threads import in_thread
 from tests.unit.cluster.consistent.groups import pause
 
 

@@ -1,0 +1,66 @@
+"""Runs blocking calls beside the event loop, also after a fork and while the interpreter exits.
+
+The library does not use the loop's default executor, because the application may fill it. Disk work and name
+resolution have separate pools, so that a silent name server cannot delay a flush.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import ipaddress
+import os
+import socket
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Final, Literal, TypeVar
+from weakref import WeakValueDictionary
+
+R = TypeVar("R")
+
+THREADS_MAX: Final = 32
+"""Number of threads in one pool. They start on demand."""
+
+
+def in_thread(
+    function: Callable[..., R], *arguments: object, pool: Literal["disk", "names"] = "disk"
+) -> asyncio.Future[R]:
+    """Run `function` in a thread of `pool`; return the future of its result.
+
+    During interpreter shutdown it runs in this thread, because no thread can start then. Blocking caches are
+    closed that late.
+    """
+    loop, pools = asyncio.get_running_loop(), _pools(os.getpid())
+    executor = pools.setdefault(pool, ThreadPoolExecutor(THREADS_MAX, f"cache.{pool}"))
+    try:
+        # Only its calls refer to the executor, so its threads end after the last call.
+        return loop.run_in_executor(executor, lambda _: function(*arguments), executor)
+    except RuntimeError:
+        future: asyncio.Future[R] = loop.create_future()
+    try:
+        future.set_result(function(*arguments))
+    except Exception as error:  # noqa: BLE001  # The future raises it.
+        future.set_exception(error)
+    return future
+
+
+@functools.lru_cache(maxsize=1)
+def _pools(_process: int) -> WeakValueDictionary[str, ThreadPoolExecutor]:
+    """Return the busy pools of a process. A forked child needs its own, because it inherits no threads."""
+    return WeakValueDictionary()
+
+
+async def resolve(host: str) -> list[str]:
+    """Return the IP addresses of `host`, IPv4 first, as users expect of "localhost".
+
+    Pass these to asyncio, which would resolve a name in the default executor.
+
+    Raises:
+        OSError: the name is unknown.
+    """
+    with suppress(ValueError):
+        return [str(ipaddress.ip_address(host))]
+    found = await in_thread(socket.getaddrinfo, host, None, 0, socket.SOCK_STREAM, pool="names")
+    found.sort(key=lambda entry: entry[0] != socket.AF_INET)
+    return [str(entry[4][0]) for entry in found]

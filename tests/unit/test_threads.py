@@ -1,0 +1,61 @@
+"""The library's blocking calls wait neither for the application's threads nor for another pool."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from cache.cluster import ClusterConfig, Node
+from cache.threads import THREADS_MAX, in_thread
+
+FORK_AND_EXIT = """
+import asyncio, atexit, os, threading
+from cache.threads import THREADS_MAX, in_thread
+async def say(word): await asyncio.wait_for(in_thread(os.write, 1, word), 10)
+async def fill(): return [in_thread(done.wait) for _ in range(THREADS_MAX)]
+done = threading.Event()
+asyncio.run(fill())
+if not os.fork():
+    asyncio.run(say(b"child "))
+    os._exit(0)
+os.wait()
+done.set()
+atexit.register(lambda: asyncio.run(say(b"exit")))
+"""
+
+
+@pytest.mark.sockets
+async def test_a_full_default_executor_delays_nothing() -> None:
+    loop, done = asyncio.get_running_loop(), threading.Event()
+    loop.set_default_executor(ThreadPoolExecutor(1))
+    busy = loop.run_in_executor(None, done.wait)
+    config = ClusterConfig.local().with_changes(bind="localhost:0", resp_bind="localhost:0")
+    try:
+        async with asyncio.timeout(10), Node(config):
+            assert await in_thread(abs, -1) == 1
+    finally:
+        done.set()
+        await busy
+
+
+async def test_hanging_lookups_do_not_delay_disk_work() -> None:
+    done = threading.Event()
+    lookups = [in_thread(done.wait, 10, pool="names") for _ in range(THREADS_MAX)]
+    await in_thread(done.set)
+    assert all(await asyncio.gather(*lookups))
+
+
+async def test_an_idle_pool_keeps_no_thread() -> None:
+    thread = await in_thread(threading.current_thread)
+    thread.join(10)
+    assert not thread.is_alive()
+
+
+@pytest.mark.slow
+def test_calls_run_after_a_fork_and_at_exit() -> None:
+    assert subprocess.check_output([sys.executable, "-c", FORK_AND_EXIT]) == b"child exit"
