@@ -11,7 +11,7 @@ import errno
 import importlib
 import logging
 import math
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import asdict
 from enum import StrEnum, auto
 from types import TracebackType
@@ -128,7 +128,9 @@ class Node:
         self._built: Services | None = None
         """The services. They are built during `start`, once the address is known."""
         self._closed = asyncio.Event()
-        self._draining: asyncio.Future[DrainReceipt] | None = None
+        self._draining = asyncio.Lock()
+        """Guards the hand-over, so that concurrent drains share one receipt."""
+        self._receipt: DrainReceipt | None = None
         self._storage = store_of(own, environment, self._name)
         self._address: Address = self.config.bind
         self._resp: RespServer | None = None
@@ -285,7 +287,7 @@ class Node:
         peers = (self._address,) if joined else await self._finder.find()
         node = Node(config.with_changes(peers=peers), environment=self._given_environment)
         await node.start()
-        if self._is_beside_port and self._draining is not None:
+        if self._is_beside_port and (self._draining.locked() or self._receipt):
             node._services.membership.announce_leaving()
         return node
 
@@ -383,19 +385,25 @@ class Node:
         """Migrate all replicas to other members, leave the cluster and close.
 
         Takes at most slightly longer than `config.leave_timeout`. Operations continue during the migration.
-        A second call returns the same result.
+        A second call returns the same result. Cancelling the call that migrates stops the node like `abort`.
 
         Raises:
             ClosedError: the node is not running.
         """
-        receipt = await self._hand_over()
-        await self.abort()
-        return receipt
+        if self._receipt is None:
+            self._require_serving()
+            self._guard.check()
+        try:
+            return await self._hand_over()
+        finally:
+            if not self._draining.locked():  # Otherwise another call is still migrating.
+                await self.abort()
 
     async def close(self) -> None:
-        """Drain, then stop; idempotent."""
+        """Drain, then stop; idempotent. See `drain` for cancellation."""
         if self._state is _State.SERVING:
-            await self.drain()
+            with suppress(ClosedError):  # A concurrent call stopped the node.
+                await self.drain()
         else:
             await self.abort()
 
@@ -406,32 +414,40 @@ class Node:
         if self._state is not _State.NEW:
             self._guard.check()
         self._state = _State.CLOSED
-        if self._resp is not None:
-            await self._resp.close()
-        if self._built is not None:
-            self._services.membership.close()
-            self._services.consensus.stop()
-            self._services.maps.stop()
-            self._services.topics.close()
-            self._services.events.close()
-            self._services.replication.retire()
-            self._services.replication.set_quorum(reached=False)
-            await self._services.maps.close()
-        await self._finder.withdraw()
-        await self._scope.close()
+        # The steps run from the last to the first. Each runs even if another fails or is cancelled.
+        async with AsyncExitStack() as steps:
+            steps.callback(logger.info, "node.closed name=%s", self._name)
+            steps.push_async_callback(self._farewell.close)
+            steps.callback(self._closed.set)
+            if self._storage is not None:
+                steps.push_async_callback(self._storage.close)
+            if self._transport is not None:
+                steps.push_async_callback(self._transport.close)
+                steps.push_async_callback(self._rpc.close)
+            if self._built is not None:
+                steps.callback(self._services.dumps.close)
+            steps.push_async_callback(self._abort_host_member)
+            steps.push_async_callback(self._scope.close)
+            steps.push_async_callback(self._finder.withdraw)
+            if self._built is not None:
+                steps.push_async_callback(self._stop_services)
+            if self._resp is not None:
+                steps.push_async_callback(self._resp.close)
+
+    async def _stop_services(self) -> None:
+        self._services.membership.close()
+        self._services.consensus.stop()
+        self._services.maps.stop()
+        self._services.topics.close()
+        self._services.events.close()
+        self._services.replication.retire()
+        self._services.replication.set_quorum(reached=False)
+        await self._services.maps.close()
+
+    async def _abort_host_member(self) -> None:
         if self._host_member is not None and self._host_member.held is not None:
             # It sends no leave message, because another process is about to run the host's member.
             await self._host_member.held.abort()
-        if self._built is not None:
-            self._services.dumps.close()
-        if self._transport is not None:
-            await self._rpc.close()
-            await self._transport.close()
-        if self._storage is not None:
-            await self._storage.close()
-        self._closed.set()
-        await self._farewell.close()
-        logger.info("node.closed name=%s", self._name)
 
     def _forked(self) -> None:
         """Reject all further use in a forked child, because the member stays with the parent.
@@ -454,21 +470,15 @@ class Node:
         await self._closed.wait()
 
     async def _hand_over(self) -> DrainReceipt:
-        if self._draining is not None:
-            return await asyncio.shield(self._draining)
-        self._require_serving()
-        self._guard.check()
-        draining = self._draining = asyncio.get_running_loop().create_future()
-        if self._is_beside_port and self._host_member and self._host_member.held:
-            self._host_member.held._services.membership.announce_leaving()  # It ends with this node.
-        try:
-            receipt = await self._services.leaving.hand_over()
-            draining.set_result(receipt)
-        finally:
-            if not draining.done():
-                draining.cancel()
-        logger.info("node.drained name=%s receipt=%s", self._name, receipt)
-        return receipt
+        async with self._draining:
+            if self._receipt is None:
+                self._require_serving()
+                if self._is_beside_port and self._host_member and self._host_member.held:
+                    # The host's member ends with this node.
+                    self._host_member.held._services.membership.announce_leaving()
+                self._receipt = await self._services.leaving.hand_over()
+                logger.info("node.drained name=%s receipt=%s", self._name, self._receipt)
+            return self._receipt
 
     async def _drain_remotely(self) -> dict[str, Any]:  # Any: MessagePack values
         receipt = await self._hand_over()

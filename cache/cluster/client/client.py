@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from types import TracebackType
@@ -191,13 +191,15 @@ class ClusterClient:
         if self._state != "new":
             self._guard.check()
         was_open, self._state = self._state == "open", "closed"
-        if was_open:
-            await self._maps.close()
-        await self._finder.withdraw()
-        await self._scope.close()
-        await self._rpc.close()
-        await self._transport.close()
-        self._closed.set()
+        # The steps run from the last to the first. Each runs even if another fails or is cancelled.
+        async with AsyncExitStack() as steps:
+            steps.callback(self._closed.set)
+            steps.push_async_callback(self._transport.close)
+            steps.push_async_callback(self._rpc.close)
+            steps.push_async_callback(self._scope.close)
+            steps.push_async_callback(self._finder.withdraw)
+            if was_open:
+                steps.push_async_callback(self._maps.close)
 
     async def abort(self) -> None:
         """Close the client. This equals `close`, because a client has no data to migrate."""

@@ -300,9 +300,9 @@ class SocketTransport:
         finally:
             for server in servers:
                 server.close()
-        for stream in list(self._streams):
-            stream.abort()
-        self._streams.clear()
+            for stream in list(self._streams):
+                stream.abort()
+            self._streams.clear()
         for _ in range(CLOSING_TURNS):
             await asyncio.sleep(0)
         await self._scope.close()
