@@ -104,7 +104,7 @@ class GroupContext:
     def forget(self, dependent: Losable) -> None:
         """Stop notifying `dependent` of lost sessions."""
         self._dependents.pop(dependent, None)
-        self._rest_if_idle()
+        self._release_if_idle()
 
     @contextmanager
     def needing_session(self) -> Iterator[None]:
@@ -117,11 +117,11 @@ class GroupContext:
 
     def _end_call(self) -> None:
         self._call_count -= 1
-        self._rest_if_idle()
+        self._release_if_idle()
 
-    def _rest_if_idle(self) -> None:
+    def _release_if_idle(self) -> None:
         if not self._call_count and not self._dependents:
-            self.group.rest_session()
+            self.group.release_session(self)
 
     def settle(self, command: Command) -> None:
         """Retry `command` in the background until the group applies it or a session is lost.

@@ -148,10 +148,10 @@ class GroupCaller(SessionKeeper):
             if self._clock.monotonic() >= ends_at:
                 return None
 
-    async def session(self) -> int:
+    async def session(self, user: object = None) -> int:
         """See `Group`."""
         call = self._begin(None)
-        return self._keep(self._living() or await self._open(call))
+        return self._keep(self._living() or await self._open(call), user)
 
     async def close(self, timeout: float) -> None:
         """Try to close the session within `timeout` seconds, then stop."""

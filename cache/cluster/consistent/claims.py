@@ -147,7 +147,7 @@ class Claims:
             value,
         )
         with self._context.needing_session():
-            await self._context.group.session()
+            await self._context.group.session(self._context)
             try:
                 return await self._claim(command, attempt, seconds)
             except BaseException:
@@ -203,7 +203,7 @@ class Claims:
 
     async def _require_session(self, session: int) -> None:
         """Keep the request's session alive. It may have replaced one that was lost during the call."""
-        if await self._context.group.session() != session:
+        if await self._context.group.session(self._context) != session:
             raise SessionLostError(
                 f"{self._access.label}: session {session} ended during the acquire"
             )

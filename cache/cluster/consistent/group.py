@@ -55,12 +55,12 @@ class Group(Protocol):
         """
         ...
 
-    async def session(self) -> int:
-        """Return this node's session number. Open the session if needed; keep it until `rest_session`."""
+    async def session(self, user: object = None) -> int:
+        """Return this node's session number. Open the session if needed; keep it until `user` releases it."""
         ...
 
-    def rest_session(self) -> None:
-        """Stop keeping the session alive, because nothing is held or awaited in it any more."""
+    def release_session(self, user: object = None) -> None:
+        """Stop keeping the session alive for `user`. It lives on while another user needs it."""
         ...
 
     def on_session_lost(self, hook: Callable[[int], None]) -> Callable[[], None]:

@@ -59,8 +59,8 @@ class Session:
     """The uuid of the group that opened the session. A later group of that name may reuse the number."""
     is_kept: bool = False
     """Whether the keep-alive task was started."""
-    is_needed: bool = False
-    """Whether a holder or waiter depends on the session now."""
+    users: set[object] = field(default_factory=set)
+    """The users that asked for the session and have not released it."""
 
     def is_over(self, now: float, ttl: float) -> bool:
         """Return whether the node must stop using the session.
@@ -68,7 +68,7 @@ class Session:
         The node abandons an idle session when its keep-alive is due, so that no call begins in a session that
         is about to expire.
         """
-        is_idle = not self.is_needed and not self.pending
+        is_idle = not self.users and not self.pending
         return now >= self.confirmed_at + (ttl / KEEP_ALIVES if is_idle else ttl)
 
     def begin(self) -> int:
@@ -116,10 +116,10 @@ class SessionKeeper(ABC):
         """Guards the opening of a session, so that concurrent calls share one."""
         self._lost_hooks: dict[Callable[[int], None], None] = {}
 
-    def rest_session(self) -> None:
+    def release_session(self, user: object = None) -> None:
         """See `Group`."""
         if self._session is not None:
-            self._session.is_needed = False
+            self._session.users.discard(user)
 
     def on_session_lost(self, hook: Callable[[int], None]) -> Callable[[], None]:
         """See `Group`."""
@@ -154,7 +154,7 @@ class SessionKeeper(ABC):
                 raise IndeterminateError(
                     f"group {self.name}: the session ended before the command was answered"
                 )
-            if session.is_needed:
+            if session.users:
                 raise self._session_lost(session)
             # The command was not applied and nothing depended on the session: retry in a new one.
 
@@ -179,9 +179,9 @@ class SessionKeeper(ABC):
             if answer.data.isdigit() and self._clock.monotonic() < sent_at + self._ttl:
                 return Session(int(answer.data), sent_at, group=call.group)
 
-    def _keep(self, session: Session) -> int:
-        """Keep `session` alive while it is needed; return its number."""
-        session.is_needed = True
+    def _keep(self, session: Session, user: object) -> int:
+        """Keep `session` alive for `user`; return its number."""
+        session.users.add(user)
         if not session.is_kept:
             session.is_kept = True
             self._scope.spawn(self._keep_alive(session), name=f"session.{self.name}")
@@ -201,7 +201,7 @@ class SessionKeeper(ABC):
         if self._session is not session:
             return
         self._session = None
-        if session.is_needed:
+        if session.users:
             logger.info("session.lost group=%s session=%d", self.name, session.number)
         for hook in list(self._lost_hooks):
             hook(session.number)

@@ -124,14 +124,14 @@ class SharedGroup(SessionKeeper):
             await self._changed(machine.topic(data), left)
             self._check()
 
-    async def session(self) -> int:
+    async def session(self, user: object = None) -> int:
         """See `Group`."""
         self._check()
         session = self._living() or await self._open(GroupCall(math.inf))
         if not session.is_kept:
             with suppress(OSError):  # Without its file the session still expires.
                 self._lives.begin(session.number)
-        return self._keep(session)
+        return self._keep(session, user)
 
     async def close(self, timeout: float) -> None:
         """Try to close the session and to verify and flush the log within `timeout` seconds, then stop."""

@@ -296,14 +296,14 @@ class RaftClient:
                     raise NoQuorumError("nobody answered the query") from error
                 await pause(0.05)
 
-    async def session(self) -> int:
+    async def session(self, user: object = None) -> int:
         session = await self._open_session()
         if not self._tasks:
             spawn = self.replicas.scope.spawn
             self._tasks = [spawn(self._keep(), name="keep"), spawn(self._end(), name="end")]
         return session
 
-    def rest_session(self) -> None:
+    def release_session(self, user: object = None) -> None:
         """This client keeps its session all the same."""
 
     def on_session_lost(self, hook: Callable[[int], None]) -> Callable[[], None]:

@@ -515,3 +515,18 @@ def test_a_lone_process_restores_its_folder(tmp_path: Path, is_renamed: bool) ->
         assert 10 == await machine.process().counter("c").get()
 
     play(tmp_path, scene)
+
+
+def test_a_released_lock_leaves_the_session_to_its_other_users(tmp_path: Path) -> None:
+    async def scene(machine: Machine) -> None:
+        consistent, group = machine.process(), machine.groups[0]
+        session = await group.session("other")
+        async with consistent.lock("l"):
+            pass
+        await pause(5.0)
+        assert await group.session("other") == session
+        group.release_session("other")
+        await pause(5.0)
+        assert await group.session("other") != session
+
+    play(tmp_path, scene)
