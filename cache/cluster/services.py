@@ -342,7 +342,14 @@ def _consensus(
             )
         ttl, boot = config.consistent.session_ttl, host_label()
         return SharedGroup(
-            name, folder, ttl=ttl, boot=boot, clock=clock, scope=scope, guard=rpc.guard
+            name,
+            folder,
+            ConsistentMachine(),
+            ttl=ttl,
+            boot=boot,
+            clock=clock,
+            scope=scope,
+            guard=rpc.guard,
         )
 
     return ConsensusService(

@@ -19,6 +19,7 @@ from typing import Any, Final
 from cache.clock import SystemClock
 from cache.cluster.consistent import shared_log, shared_replica
 from cache.cluster.consistent.consistent import Consistent
+from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.consistent.shared_group import SharedGroup
 from cache.cluster.scope import Scope
 from cache.errors import CacheError, RejectedError
@@ -100,7 +101,13 @@ async def live(folder: Path, number: int) -> None:
     """Use the log until the process is killed."""
     scope, clock, rng = Scope("test"), SystemClock(), Random(number)
     group = SharedGroup(
-        "main", folder / "app" / "log", ttl=SESSION_TTL, boot="boot", clock=clock, scope=scope
+        "main",
+        folder / "app" / "log",
+        ConsistentMachine(),
+        ttl=SESSION_TTL,
+        boot="boot",
+        clock=clock,
+        scope=scope,
     )
     grid = Consistent(lambda _: group, clock, scope, info=dict)
     with (folder / f"history.{number}").open("w") as file:

@@ -24,7 +24,7 @@ from cache.cluster.consistent.folder_changes import FolderChanges
 from cache.cluster.consistent.lives import SUFFIX, Lives
 from cache.cluster.consistent.session import GroupCall, Session, SessionKeeper
 from cache.cluster.consistent.shared_replica import CARE_INTERVAL, SharedReplica
-from cache.cluster.consistent.shared_state import Operation
+from cache.cluster.consistent.shared_state import Operation, SizedMachine
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.raft.calls import OUTCOMES
 from cache.cluster.raft.messages import GroupAnswer, Kind
@@ -56,6 +56,7 @@ class SharedGroup(SessionKeeper):
     Args:
         name: names the group and its files.
         folder: holds the files; the same for all processes of the application on this host.
+        machine: an empty state machine, to which the log is applied.
         ttl: seconds for which a session lives without a command or keep-alive.
         boot: identifies the current boot of the machine.
         clock: its monotonic time must be the same in all processes of the host.
@@ -69,6 +70,7 @@ class SharedGroup(SessionKeeper):
         self,
         name: str,
         folder: Path,
+        machine: SizedMachine,
         *,
         ttl: float,
         boot: str,
@@ -84,7 +86,7 @@ class SharedGroup(SessionKeeper):
         self._rejection: str | None = None
         """The reason why calls are currently rejected, or None."""
         self._replica = SharedReplica(
-            name, folder, boot=boot, clock=clock, scope=scope, on_changed=self._wake
+            name, folder, machine, boot=boot, clock=clock, scope=scope, on_changed=self._wake
         )
         self._held: dict[bytes, dict[asyncio.Future[None], None]] = {}
         self._is_following = self._is_cared_for = False

@@ -28,7 +28,6 @@ from typing import Final, NoReturn
 import msgspec
 
 from cache.clock import Clock
-from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.consistent.shared_log import (
     MOUNTS,
     NOT_LOCAL,
@@ -44,6 +43,7 @@ from cache.cluster.consistent.shared_state import (
     Head,
     Operation,
     SharedState,
+    SizedMachine,
 )
 from cache.cluster.discovery.private import make_private_folder
 from cache.cluster.raft.sessions import Applied, Effect
@@ -129,23 +129,25 @@ class SharedReplica:
     Args:
         name: names the group and its files.
         folder: holds the files; the same for all processes of the application on this host.
+        machine: an empty state machine, to which the log is applied.
         boot: identifies the current boot of the machine.
         clock: its monotonic time must be the same in all processes of the host.
         scope: owns the tasks.
-        on_changed: receives the topics of changed objects; see `ConsistentMachine.topic`.
+        on_changed: receives the topics of changed objects; see `QueryMachine.topic`.
     """
 
     def __init__(
         self,
         name: str,
         folder: Path,
+        machine: SizedMachine,
         *,
         boot: str,
         clock: Clock,
         scope: Scope,
         on_changed: Callable[[list[bytes]], None],
     ) -> None:
-        self.state = SharedState(ConsistentMachine())
+        self.state = SharedState(machine)
         self.damage = ""
         """Description of the file's damage; empty if there is none."""
         self.mark = b""

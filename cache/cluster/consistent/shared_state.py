@@ -11,11 +11,11 @@ gap is still damage if a batch states that the missing entries were flushed.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 
-from cache.cluster.consistent.machine import ConsistentMachine
+from cache.cluster.raft.calls import QueryMachine
 from cache.cluster.raft.messages import Kind, LogEntry
 from cache.cluster.raft.sessions import Applied, AppliedState
 
@@ -70,10 +70,19 @@ class DamagedError(Exception):
     """Entries are missing that were certainly written."""
 
 
+class SizedMachine(QueryMachine, Protocol):
+    """A `QueryMachine` that knows its size."""
+
+    @property
+    def used_bytes(self) -> int:
+        """The approximate size of a snapshot."""
+        ...
+
+
 class SharedState:
     """The state machine and its sessions, up to the last entry read."""
 
-    def __init__(self, machine: ConsistentMachine) -> None:
+    def __init__(self, machine: SizedMachine) -> None:
         self.machine = machine
         self._applied = AppliedState(machine)
         self.index = 0

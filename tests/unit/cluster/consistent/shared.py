@@ -17,6 +17,7 @@ from typing import Final
 from cache.clock import Clock
 from cache.cluster.consistent import shared_replica
 from cache.cluster.consistent.frames import frame
+from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.consistent.shared_group import SharedGroup
 from cache.cluster.consistent.shared_log import SharedLog
 from cache.cluster.scope import Scope
@@ -58,7 +59,15 @@ class SharedClient(SharedGroup):
     """Implements `Client`, see there."""
 
     def __init__(self, host: SharedHost, *, ttl: float, timeout: float) -> None:
-        super().__init__("g", host.folder, ttl=ttl, boot="boot", clock=host.clock, scope=host.scope)
+        super().__init__(
+            "g",
+            host.folder,
+            ConsistentMachine(),
+            ttl=ttl,
+            boot="boot",
+            clock=host.clock,
+            scope=host.scope,
+        )
         self._faulty = self._replica._log = FaultyLog(host.folder, "g", host)
         self.timeout = timeout
         self.command_count = 0

@@ -15,6 +15,7 @@ import pytest
 from cache.clock import Clock
 from cache.cluster.consistent import shared_replica
 from cache.cluster.consistent.consistent import Consistent
+from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.consistent.shared_group import SharedGroup
 from cache.cluster.consistent.shared_log import SharedLog
 from cache.cluster.scope import Scope
@@ -43,7 +44,15 @@ class Machine:
     def process(self) -> Consistent:
         """Start another process."""
         scope = Scope("p")
-        group = SharedGroup("main", self.folder, ttl=2.0, boot=self.boot, clock=self, scope=scope)
+        group = SharedGroup(
+            "main",
+            self.folder,
+            ConsistentMachine(),
+            ttl=2.0,
+            boot=self.boot,
+            clock=self,
+            scope=scope,
+        )
         self.groups.append(group)
         self.scopes.append(scope)
         return Consistent(
