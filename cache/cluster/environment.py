@@ -1,6 +1,7 @@
 """A node's access to the outside world: clock, randomness, network and storage.
 
-A node uses these only through its `Environment`, so the simulator can run it unchanged.
+A node uses these only through its `Environment`, so the simulator can run it unchanged. Sibling discovery,
+the shared log and dumps are exceptions: they use the host's files directly.
 `system_environment()` in `system.py` provides the real ones.
 """
 

@@ -137,7 +137,7 @@ class Node:
         self._resp_port: Takeover[Address] | None = None
         self._host_settings = host_member
         self._is_beside_port = host_member is not None
-        """Such a node never forms a cluster, because every worker would form its own."""
+        """Whether the configured port is the host member's. This node then only joins a cluster."""
         self._host_member: Takeover[Node] | None = None
         self._host_seen_at = math.inf
 

@@ -21,7 +21,7 @@ from cache.serializers import Serializer
 
 
 class Consistent:
-    """Returns handles of linearizable structures, which Raft replicates. Handles are cheap.
+    """Returns handles of linearizable structures, which Raft or a shared log stores. Handles are cheap.
 
     Objects of different kinds are independent even if they share a name. Every write costs a round trip to
     the leader and one to a majority, so use them for coordination, not for caching.
