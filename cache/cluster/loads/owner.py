@@ -103,7 +103,7 @@ class LoadService:
             self._outdated.add()
             # Either the key was written here, or another owner granted the lease and the caller must reload.
             is_overtaken = message.epoch == ownership.epoch
-            return Done() if is_overtaken else LoadTurn(LOAD_BUSY, b"")
+            return self._confirm(message) if is_overtaken else LoadTurn(LOAD_BUSY, b"")
         match message.outcome:
             case LoadOutcome.NOTHING:
                 self.leases.finish(key)
@@ -114,6 +114,16 @@ class LoadService:
             case _:
                 return self._store(message, key, lease)
         return Done()
+
+    def _confirm(self, message: EndLoad) -> Answer:
+        """Respond once the backups have the key's entry, because an earlier attempt may have written it."""
+        if message.outcome != LoadOutcome.STORE:
+            return Done()
+        ownership = self._replication.admit(message.partition)
+        if (held := ownership.replica.entry(message.map, message.key)) is None:
+            return Done()
+        pending = self._commits.commit(ownership, [(message.map, message.key, held)], merging=True)
+        return Done() if pending is None else after(Done(), pending)
 
     def _store(self, message: EndLoad, key: LeaseKey, lease: Lease) -> Answer:
         self._replication.check_size(message.key, message.value)
@@ -133,8 +143,16 @@ class LoadService:
         pending = self._commits.commit(
             ownership, [(message.map, message.key, entry)], merging=has_store
         )
-        self.leases.finish(key, LOAD_PRESENT, message.value)
-        return Done() if pending is None else after(Done(), pending)
+        if pending is None:
+            self.leases.finish(key, LOAD_PRESENT, message.value)
+            return Done()
+        del self.leases.granted[key]  # The waiters get the value once the backups have it.
+        pending.watch(
+            lambda error: (
+                lease.end(LOAD_BUSY, b"") if error else lease.end(LOAD_PRESENT, message.value)
+            )
+        )
+        return after(Done(), pending)
 
 
 def _wait(lease: Lease) -> Awaitable[Reply]:

@@ -159,8 +159,10 @@ class LockService:
         if held is None or held.value != message.attempt:
             if self._queues.leave(message.attempt):
                 return FREE
-            is_repeated = ownership.replica.operations.get(_number(message.attempt)) is not None
-            return FREE if is_repeated else LOST
+            if (done := self._replication.find(ownership, _number(message.attempt))) is None:
+                return LOST
+            pending = self._commits.repeat(ownership, done, lock[1:])
+            return FREE if pending is None else _decided(pending.future, lambda: FREE)
         done = OperationRecord(_number(message.attempt), lock[1], lock[2], b"")
         tombstone = self._replication.stamper(lock[1]).tombstone()
         answer = self._commit(ownership, (lock[1], lock[2], tombstone), [done], lambda: FREE)
