@@ -503,7 +503,7 @@ class Node:
 
         Args:
             name: the name of the map, the same on every member.
-            ttl: the default time to live of writes.
+            ttl: the default time to live of writes. Rows that `get` loads from a store use `MapPolicy.ttl`.
             serializer: converts values to bytes; MessagePack by default, see `SignedPickle`.
             near_cache: caches entries that other members own, see `NearCache`. The handles of one map on
                 this node share the near cache.

@@ -31,7 +31,7 @@ from cache.cluster.owner.remote_errors import pack_error, unpack_error
 from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.router import ATTEMPT_MIN, READ_PATIENCE, Router
 from cache.cluster.routing.state import MapState
-from cache.cluster.wire.messages import Done
+from cache.cluster.wire.messages import NEVER, Done
 from cache.errors import (
     CacheError,
     IndeterminateError,
@@ -70,9 +70,11 @@ class Loader:
     ) -> object:
         """Return the value of a key. If it is absent, one caller in the cluster loads it."""
         until = self._patience_ends()
-        if min_ttl < math.inf:  # The read also loads the key from a read-through store.
+        if min_ttl < math.inf:
+            # A row from a store gets `ttl` and `tags` only if it is loaded under this call's lease.
+            read = self._access.peek if tags or ttl != NEVER else self._access.read
             with suppress(*NO_RESPONSE):
-                raw = await self._access.read(key, until)
+                raw = await read(key, until)
                 if raw is not None and min_ttl <= 0:
                     self._counts.hits += 1
                     return self._access.decode(raw)
@@ -107,7 +109,7 @@ class Loader:
         for _ in range(LOADS_MAX):
             load = self._attempt(key, tags)
             try:
-                turn = await load.turn(max(0.0, min_ttl), until)
+                turn = await load.turn(max(0.0, min_ttl), seconds, until)
             except asyncio.CancelledError:
                 load.give_up()  # The owner may hold the lease for this attempt while it queries a store.
                 raise
@@ -185,7 +187,7 @@ class Load:
         self._epoch = 0
         """Epoch in which the owner granted the lease."""
 
-    async def turn(self, min_ttl: float, until: float) -> LoadTurn:
+    async def turn(self, min_ttl: float, ttl: float, until: float) -> LoadTurn:
         """Poll the owner until it responds with a value, an error, or the lease.
 
         Raises:
@@ -193,7 +195,7 @@ class Load:
             LoaderError: another member's factory failed. Its own exception is raised if that can be rebuilt.
         """
         request = BeginLoad(
-            self._map, self._partition, self._key, self._token, min_ttl, list(self._tags)
+            self._map, self._partition, self._key, self._token, min_ttl, list(self._tags), ttl
         )
         # A local owner responds at once, even if the caller has spent its patience on another flight.
         until = max(until, self._router.clock.monotonic() + ATTEMPT_MIN)

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from cache.cluster.loads.messages import LOAD_BUSY
+from cache.cluster.wire.messages import NEVER
 
 LEASE_SECONDS: Final = 10.0
 """Seconds without a renewal after which a lease expires. A loader that blocks its loop cannot renew."""
@@ -38,6 +39,8 @@ class Lease:
     version: Version
     tags: frozenset[str]
     renewed_at: float
+    ttl: float = NEVER
+    """See `BeginLoad.ttl`."""
     invalidated: dict[str, None] = field(default_factory=dict)
     waiters: dict[Callable[[int, bytes], None], None] = field(default_factory=dict)
     """Called with a `LOAD_…` turn and its value when the lease ends."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Final
 
-from cache.cluster.wire.messages import SecondsRemaining, WireMessage
+from cache.cluster.wire.messages import NEVER, SecondsRemaining, WireMessage
 
 
 class BeginLoad(WireMessage, frozen=True, tag=85):
@@ -22,6 +22,8 @@ class BeginLoad(WireMessage, frozen=True, tag=85):
     """A value with fewer seconds left counts as absent."""
     tags: list[str]
     """Tags of the value to be loaded, as far as they are known in advance."""
+    ttl: SecondsRemaining = NEVER
+    """Time to live of a row from the map's store, unless the store specifies one."""
 
 
 class LoadTurn(WireMessage, frozen=True, tag=86):

@@ -77,6 +77,7 @@ class LoadService:
                     version=None if entry is None else entry.version,
                     tags=frozenset(message.tags),
                     renewed_at=now,
+                    ttl=message.ttl,
                 ),
             )
             self._given.add()

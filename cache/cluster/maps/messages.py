@@ -24,6 +24,8 @@ class Get(WireMessage, frozen=True, tag=60):
     partition: int
     key: bytes
     backup: bool
+    loads: bool = True
+    """Whether the owner loads an absent key from the map's store."""
 
 
 class Value(WireMessage, frozen=True, tag=61):

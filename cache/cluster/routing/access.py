@@ -180,6 +180,14 @@ class MapAccess:
             return await self.fetch(found, None, deadline)
         return None if found is None else found.value
 
+    async def peek(self, key: Key, deadline: float) -> bytes | None:
+        """Read a key like `read`, but do not load it from a store that this member knows of."""
+        if not self._is_loaded:
+            return await self.read(key, deadline)
+        encoded, partition = self.locate(key)
+        raw = self._read_loaded(encoded, partition)
+        return raw or await self.router.peek(self.name, partition, encoded, deadline)
+
     def look_up(self, key: Key) -> Entry | tuple[int, bytes] | None:
         """Return the live entry of a key from local memory, or None if the key is absent.
 

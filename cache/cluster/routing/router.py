@@ -263,6 +263,13 @@ class Router:
         request = Get(map_name, partition, key, False)
         return await self._read_patiently(request, deadline, attempt=attempt)
 
+    async def peek(
+        self, map_name: str, partition: int, key: bytes, deadline: float
+    ) -> bytes | None:
+        """Read a key like `read`, but do not load it from the map's store."""
+        request = Get(map_name, partition, key, False, loads=False)
+        return await self._read_patiently(request, deadline, attempt=0)
+
     def _find_routes(self) -> Sequence[Route | None]:
         routes = routes_of(self._tables.table, self.site.member, self.site.address_of)
         self._routes, self._has_peers = routes, len(self.addresses) > 1

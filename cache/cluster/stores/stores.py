@@ -32,7 +32,7 @@ from cache.cluster.replication.ownership import Change, Ownership
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.retries import Place
 from cache.cluster.wire.messages import NEVER
-from cache.codec import decode_key, tags_of, with_tags
+from cache.codec import decode_key, tags_of, untagged, with_tags
 from cache.errors import (
     CacheError,
     IndeterminateError,
@@ -485,7 +485,10 @@ class Stores:
             and not (isinstance(row, tuple) and lease.invalidated.keys() & tags_of(row[0]))
         )
         if is_valid and isinstance(row, tuple):
-            self._keep(ownership, map_name, key, row, held)
+            raw, ttl = row
+            if lease.tags:
+                raw = with_tags(untagged(raw), sorted(lease.tags.union(tags_of(raw))))
+            self._keep(ownership, map_name, key, (raw, lease.ttl if ttl == NEVER else ttl), held)
             self._leases.finish(at, LOAD_PRESENT, row[0])
         elif not is_valid or not lease.token:
             self._leases.finish(at)

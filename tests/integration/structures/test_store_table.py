@@ -13,12 +13,16 @@ import pytest
 from cache.cluster.config import LimitsConfig, StoreConfig
 from cache.cluster.resp import processors
 from cache.errors import BatchError, IndeterminateError, OverloadedError, StoreError
+from cache.flights import Loaded
 from cache.testing import RecordingStore, TestCluster, run_cluster
 from tests.integration.inside import node_of, run_on
 
 # Any: maps, their values and their settings, in the whole file.
 SAME = object()
 """The operation does not write the row."""
+
+MODES = [*product(["through", "behind"], [True, False]), (None, True)]
+"""(write, read)."""
 
 STATES = {"cached": (7, 7), "stored": (None, 7), "changed": (7, 8), "absent": (None, None)}
 """(value in memory, row)."""
@@ -34,6 +38,23 @@ async def _count(found: Awaitable[Any]) -> int:
     return len(await found)
 
 
+async def _cached(users: Any, key: str) -> Any:
+    async def two() -> int:
+        return 2
+
+    return await users.cached(key=lambda: key, timeout=None)(two)()
+
+
+async def _entry_value(users: Any, key: str) -> Any:
+    entry = await users.get_entry(key)
+    return entry and entry.value
+
+
+async def _set_if_version(users: Any, key: str) -> Any:
+    entry = await users.get_entry(key)
+    return entry is not None and await users.set(key, 2, if_version=entry.version)
+
+
 def _set_and_touch(entry: Any) -> None:
     entry.set(2)
     entry.touch(99)
@@ -44,6 +65,15 @@ OPERATIONS: dict[str, tuple[Callable[[Any, str], Any], Callable[[Any], tuple[Any
     "get_many": (lambda m, k: _count(m.get_many([k])), lambda v: (bool(v), SAME)),
     "exists": (lambda m, k: m.exists(k), lambda v: (bool(v), SAME)),
     "get_or_set": (lambda m, k: m.get_or_set(k, lambda: 2), lambda v: (v or 2, SAME)),
+    "with ttl": (lambda m, k: m.get_or_set(k, lambda: 2, ttl=99), lambda v: (v or 2, SAME)),
+    "cached": (_cached, lambda v: (v or 2, SAME)),
+    "get_entry": (_entry_value, lambda v: (v, SAME)),
+    "if_absent": (lambda m, k: m.set(k, 2, if_absent=True), lambda v: (not v, SAME if v else 2)),
+    "if_present": (
+        lambda m, k: m.set(k, 2, if_present=True),
+        lambda v: (bool(v), 2 if v else SAME),
+    ),
+    "if_version": (_set_if_version, lambda v: (bool(v), 2 if v else SAME)),
     "refresh": (
         lambda m, k: m.get_or_set(k, lambda: 2, min_ttl=math.inf),
         lambda v: (v or 2, SAME),
@@ -93,21 +123,22 @@ def _run(scenario: Callable[..., Any], limit: int | None = None, **options: Any)
     )
 
 
-def _model(name: str, state: str, *, write: str, read: bool, is_down: bool) -> tuple[Any, Any]:
+def _model(
+    name: str, state: str, *, write: str | None, read: bool, is_down: bool
+) -> tuple[Any, Any]:
     cached, row = STATES[state]
     cached = None if name == "refresh" else cached
     loads = read and cached is None and name not in ("set", "set_many")
     answer, written = OPERATIONS[name][1](row if loads else cached)
     if is_down and (loads or (write == "through" and written is not SAME)):
-        return StoreError, row
-    return answer, row if written is SAME else written
+        return 2 if name == "cached" else StoreError, row  # The decorator then calls its function.
+    return answer, row if written is SAME or write is None else written
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("health", ["healthy", "slow", "down"])
-@pytest.mark.parametrize("read", [True, False])
-@pytest.mark.parametrize("write", ["through", "behind"])
-def test_operations_match_the_model(write: str, read: bool, health: str) -> None:
+@pytest.mark.parametrize(("write", "read"), MODES)
+def test_operations_match_the_model(write: str | None, read: bool, health: str) -> None:
     """The row is cached, only in the store, changed by another program, or absent."""
 
     async def scenario(cluster: TestCluster, node: Any, store: RecordingStore) -> None:
@@ -129,6 +160,38 @@ def test_operations_match_the_model(write: str, read: bool, health: str) -> None
             ), key
 
     _run(scenario, write=write, read=read)
+
+
+@pytest.mark.parametrize(("write", "read"), MODES)
+def test_clear_deletes_only_the_rows_in_memory(write: str | None, read: bool) -> None:
+    """A read-only store keeps all rows."""
+
+    async def scenario(cluster: TestCluster, node: Any, store: RecordingStore) -> None:
+        users, rows = node.map("users"), {"cached": 7, "stored": 7, "changed": 8}
+        await users.set_many({"cached": 7, "changed": 7})
+        await cluster.sleep(3)
+        store.rows.update(rows.items())
+        await users.clear()
+        await cluster.sleep(3)
+        assert (0, {"stored": 7} if write else rows) == (await users.size(), store.rows)
+
+    _run(scenario, write=write, read=read)
+
+
+@pytest.mark.parametrize("min_ttl", [0, 1, math.inf])
+@pytest.mark.parametrize("write", ["through", "behind", None])
+def test_a_row_gets_the_ttl_and_tags_of_get_or_set(write: str | None, min_ttl: float) -> None:
+    """The store's own time to live wins, and its tags stay."""
+
+    async def scenario(cluster: TestCluster, node: Any, store: RecordingStore) -> None:
+        users = node.map("users")
+        for key in range(8):
+            store.rows[key] = 7 if key else Loaded(7, ttl=50, tags=("own",))
+            assert 7 == await users.get_or_set(key, lambda: 2, ttl=10, tags=["t"], min_ttl=min_ttl)
+            assert pytest.approx(10 if key else 50, abs=1) == await users.ttl(key)
+        assert (1, 7) == (await users.invalidate_tags("own"), await users.invalidate_tags("t"))
+
+    _run(scenario, write=write)
 
 
 def test_a_value_from_the_queue_expires() -> None:
