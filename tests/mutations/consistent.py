@@ -90,6 +90,12 @@ CONSISTENT_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "test_shared_group.py::test_who_leaves_in_order_mends_damage_that_nobody_has_read",
     ),
     _of(
+        "shared log: take flushed entries for lost in a power cut",
+        "SharedReplica._read",
+        skip("check_tail"),
+        "test_shared_damage.py::test_damage_gives_the_right_value_or_is_named[log-older_copy-rebooted]",
+    ),
+    _of(
         "shared log: apply records without a witness",
         "LogWitness.confirm",
         skip("pwrite"),

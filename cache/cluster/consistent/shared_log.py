@@ -5,6 +5,7 @@ A process that is paused or killed at any moment blocks no other.
 
     <name>.<number>                  mark, then frames (`frames.py`): head, initial state, records
     <name>.<number>.<boot>.witness   checksums of the mark and of the applied records (`log_witness.py`)
+    <name>.<number>.flushed          receipts: a frame for each flush, with the index that reached the disk
 
 **Rotation.** The reader recognises the first end record of a file and ignores everything after it. Each such
 reader has the initial state of the next file, and creates that file. The first process to link the name wins,
@@ -15,7 +16,8 @@ process creates much later.
 A process that finds damage seals the witness, and the others notice that at their next `read`.
 
 **Flushing.** `flushing` returns work for a thread. Older files are removed only after the current one is on
-disk.
+disk. A receipt follows the flush, so no power cut can lose what it names. Receipts are appended, so a late
+one undoes nothing.
 """
 
 from __future__ import annotations
@@ -45,6 +47,8 @@ NOT_LOCAL: Final = frozenset(
 
 DRAFT: Final = ".new"
 WITNESS: Final = ".witness"
+RECEIPTS: Final = ".flushed"
+RECEIPT_MARK: Final = b"flushed\n"
 DIGEST_BYTES: Final = 8
 
 MOUNTS: Final = Path("/proc/self/mountinfo")
@@ -68,7 +72,8 @@ class SharedLog:
         self._folder = folder
         self._name = name
         self._boot = boot
-        self._names = re.compile(rf"{re.escape(name)}\.(\d+)(\.{re.escape(boot + WITNESS)})?")
+        suffixes = "|".join(map(re.escape, (f".{boot}{WITNESS}", RECEIPTS)))
+        self._names = re.compile(rf"{re.escape(name)}\.(\d+)({suffixes})?")
         self._file: int | None = None
         self._witness: LogWitness | None = None
         self._has_gap = False
@@ -83,6 +88,8 @@ class SharedLog:
         """Number of the open file."""
         self.position = 0
         """Bytes read from the open file."""
+        self.unreadable_bytes = 0
+        """Bytes read after the initial state that belong to no complete record."""
         self._records_read = xxh3_64()
         """Digest of the bytes read after the initial state."""
 
@@ -93,7 +100,7 @@ class SharedLog:
         return max(self.numbers(), default=0)
 
     def numbers(self) -> list[int]:
-        """Return the numbers of all files in order, including those of which only the witness is left."""
+        """Return the sorted numbers of all files, including removed ones that left a witness or receipts."""
         try:
             names = os.listdir(self._folder)  # noqa: PTH208  only the names are needed
         except FileNotFoundError:
@@ -146,6 +153,7 @@ class SharedLog:
         self.close()
         self._file, self._mark, self.number = file, mark, number
         self._frames, self._records_read = Frames(mark), xxh3_64()
+        self.unreadable_bytes = 0
         self.position = MARK_BYTES + HEAD_BYTES + len(head)
         return Beginning(number, mark, head[8:], int.from_bytes(head[:8], "big"))
 
@@ -210,6 +218,10 @@ class SharedLog:
         self.position += len(data)
         self._records_read.update(data)
         records, is_all = self._frames.cut(data), len(data) < READ_BYTES
+        if data:
+            self.unreadable_bytes += len(data) - sum(
+                HEAD_BYTES + len(one) for one in records if one
+            )
         if self._has_gap:
             return records, is_all
         # Only a slot that was filled before this read proves that its record is missing.
@@ -237,6 +249,17 @@ class SharedLog:
     def is_witnessed(self, number: int) -> bool:
         """Return whether the file `number` was used since the last reboot."""
         return self._witness_path(number).exists()
+
+    def flushed(self, number: int) -> int:
+        """Return the highest index that has a readable receipt for the file `number`; 0 if there is none."""
+        try:
+            receipts = Frames(RECEIPT_MARK).cut(self._receipts_path(number).read_bytes())
+        except FileNotFoundError:
+            return 0
+        return max((int.from_bytes(one, "big") for one in receipts if one), default=0)
+
+    def _receipts_path(self, number: int) -> Path:
+        return self._folder / f"{self._name}.{number}{RECEIPTS}"
 
     def has_shrunk(self) -> bool:
         """Return whether the file was truncated, so that appends would land before the read position."""
@@ -301,28 +324,50 @@ class SharedLog:
         free = os.statvfs(self._folder)
         return free.f_bavail * free.f_frsize
 
-    def flushing(self) -> Callable[[], None]:
-        """Return a function that flushes all appended records to disk. It blocks, so run it in a thread."""
+    def flushing(self, index: int = 0) -> Callable[[], None]:
+        """Return a function that flushes all appended records to disk. It blocks, so run it in a thread.
+
+        Args:
+            index: the last index read from the open file, for the receipt; 0 writes none.
+        """
         assert self._file is not None
         file, number = os.dup(self._file), self.number
 
         def flush() -> None:
             try:
                 _sync_data(file)
+                if self._synced < number:
+                    _sync_folder(self._folder)
+                    _sync_folder(self._folder.parent)
+                    self._synced = number
+                    self._remove_before(number)
+                with suppress(OSError):  # The log is flushed, even if the receipt does not fit.
+                    if index and os.path.samestat(os.fstat(file), self.path(number).stat()):
+                        self._write_receipt(number, index)
             finally:
                 os.close(file)
-            if self._synced < number:
-                _sync_folder(self._folder)
-                _sync_folder(self._folder.parent)
-                self._synced = number
-                self._remove_before(number)
 
         return flush
+
+    def _write_receipt(self, number: int, index: int) -> None:
+        file = os.open(self._receipts_path(number), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+        try:
+            is_new = not os.fstat(file).st_size
+            os.write(file, frame(RECEIPT_MARK, index.to_bytes(8, "big")))
+            _sync_data(file)
+        finally:
+            os.close(file)
+        if is_new:
+            _sync_folder(self._folder)
 
     def _remove_before(self, number: int) -> None:
         for path in self._folder.glob(f"{self._name}.*"):
             found = self._names.match(path.name)  # A prefix, so witnesses of all boots match too.
-            if found and int(found[1]) < number and path.suffix in (f".{found[1]}", WITNESS):
+            if (
+                found
+                and int(found[1]) < number
+                and path.suffix in (f".{found[1]}", WITNESS, RECEIPTS)
+            ):
                 path.unlink(missing_ok=True)
         for draft in self._folder.glob(f"{self._name}.*{DRAFT}"):
             draft.unlink(missing_ok=True)

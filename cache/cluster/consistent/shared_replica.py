@@ -354,6 +354,8 @@ class SharedReplica:
                 batch.may_be_applied = True
         try:
             has_ended = self._apply(records)
+            if self._is_old and (has_ended or is_all):
+                self._check_tail()
         except DamagedError as error:
             self._report_damage(str(error))
         finally:
@@ -389,6 +391,14 @@ class SharedReplica:
             if batch.writer == self._writer and batch.number in self._written:
                 self._written.pop(batch.number).answer(done)
         return False
+
+    def _check_tail(self) -> None:
+        """Log what a power cut left unusable; raise `DamagedError` if any missing entry was flushed."""
+        log, index = self._log, self.state.index
+        if index < log.flushed(log.number):
+            raise DamagedError(f"entries after {index} were flushed and are missing")
+        if self.state.gap is not None or log.unreadable_bytes or log.number < self._top:
+            logger.warning("shared_log.tail_discarded %s: kept to %d", self.path, index)
 
     def _report_damage(self, reason: str) -> NoReturn:
         self.damage = (
@@ -427,7 +437,8 @@ class SharedReplica:
         if self._log.latest() != latest or latest < self._top:
             return  # There is a later file, and this one may be gone; or all were removed.
         self._top = latest
-        if latest in self._unreadable and self._log.is_witnessed(latest):
+        skipped = [number for number in numbers if number > max(readable, default=0)]
+        if skipped and (self._log.is_witnessed(latest) or any(map(self._log.flushed, skipped))):
             self._report_beginning()
         if beginning is not None:
             self._begin(beginning)
@@ -522,6 +533,7 @@ class SharedReplica:
         if self._is_old or not self.mark:
             ahead = state.time - self._clock.monotonic()
         if self._is_old or self._leaps:
+            index = max(index, self._log.flushed(self._top))
             index = max(index + LEAP, int(self._clock.wall() * 1e6))
         before = b"" if self._leaps else self.mark
         return _ENCODER.encode(Head(VERSION, self._boot, state.time, ahead, index, before))
@@ -627,7 +639,10 @@ class SharedReplica:
 
     async def flush(self) -> None:
         """Flush the log to disk."""
-        await in_thread(self._log.flushing())
+        is_current = self._phase is _Phase.OPEN and self._moving is None
+        index = self.state.index if is_current else 0
+        await in_thread(self._log.flushing(index))
+        self.state.note_flushed(index)
 
     def flush_soon(self) -> None:
         """Schedule a background flush, which covers all writes until it starts."""
@@ -644,9 +659,8 @@ class SharedReplica:
                     return
                 if self._phase is not _Phase.OPEN or self._moving is not None:
                     continue
-                self._has_unflushed, index = False, self.state.index
+                self._has_unflushed = False
                 await self.flush()
-                self.state.note_flushed(index)
         except OSError as error:
             logger.error(
                 "shared_log.not_flushed %s: %s; a power cut loses what was written since",

@@ -6,7 +6,7 @@ its file.
 **Gaps.** Each batch carries the index that its writer had applied. A reader that is below that index has
 skipped unreadable entries. Without a reboot that is damage, because the system keeps the writes of a dead
 process. After a reboot the end of the file may be missing, and readers ignore everything after the gap. The
-gap is still damage if a batch states that the missing entries were flushed.
+gap is still damage if a batch or a receipt (`shared_log.py`) states that the missing entries were flushed.
 """
 
 from __future__ import annotations

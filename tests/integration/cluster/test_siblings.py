@@ -187,7 +187,7 @@ async def test_consistent_structures_outlive_any_number_of_killed_workers(folder
 
     assert counts == [1, 2, 3, 4, 5]
     assert tokens == sorted(set(tokens))
-    assert files(folder) == [".1", ".witness"]  # The log.
+    assert files(folder) == [".1", ".flushed", ".witness"]  # The log.
 
 
 @pytest.mark.processes

@@ -93,11 +93,13 @@ async def suffer(
     writer, other = machine.process(), machine.process()
     path, oracle = machine.folder / f"main.2{suffix}", Oracle(1110)
     await other.counter("n").add(10)
+    await machine.groups[1]._replica.flush()
     copies = {"start": b"", "previous": (machine.folder / f"main.1{suffix}").read_bytes()}
     token = await token_of(writer)
     machine.groups[0]._replica._end_file()
     for name, amount in ("records", 100), ("newest", 1000):
         await other.counter("n").get()
+        await machine.groups[1]._replica.flush()
         copies[name] = path.read_bytes()
         await writer.counter("n").add(amount)
     await machine.groups[0]._replica.flush()
@@ -107,11 +109,13 @@ async def suffer(
         await (machine.stop_all() if moment == "stopped" else machine.kill_all())
     copies["end"] = path.read_bytes()
     # The intact witness of another file contradicts the log, and nothing shows which of them is right.
-    is_harmless = bool(suffix) and kind != "previous_file"
+    is_harmless = bool(suffix) and (kind != "previous_file" or suffix == ".flushed")
     may_last = not machine.groups or bool(suffix)
 
     damage(path, kind, position, copies)
 
+    if moment == "rebooted":
+        await machine.reboot("two", wall=1.0)
     if action == ("all", "stop"):
         await machine.stop_all()
     grids = {"writer": writer, "other": other} if machine.groups else {}
@@ -133,7 +137,7 @@ def cases(kind: str, moment: str) -> Iterator[tuple[tuple[str, int], tuple[str, 
     return product(POSITIONS if kind in IN_PLACE else POSITIONS[:1], actions)
 
 
-@pytest.mark.parametrize("moment", ["stopped", "killed", "read", "unread"])
+@pytest.mark.parametrize("moment", ["stopped", "killed", "rebooted", "read", "unread"])
 @pytest.mark.parametrize(
     "kind", [*WHOLE, *(pytest.param(one, marks=pytest.mark.slow) for one in IN_PLACE)]
 )
@@ -144,6 +148,40 @@ def test_damage_gives_the_right_value_or_is_named(
     for position, action in cases(kind, moment):
         folder = tmp_path / "_".join(map(str, (*position, *action)))
         play(folder, partial(suffer, suffix, kind, moment, position, action))
+
+
+@pytest.mark.parametrize("kind", [*WHOLE, *IN_PLACE])
+def test_damage_to_the_receipts_is_harmless(tmp_path: Path, kind: str) -> None:
+    play(tmp_path, partial(suffer, ".flushed", kind, "rebooted", ("end", -7), ("newcomer", "add")))
+
+
+@pytest.mark.parametrize("kind", IN_PLACE)
+@pytest.mark.parametrize("at", [1, 9, 14, 30])
+def test_a_power_cut_during_a_flush_is_logged_and_is_no_damage(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    kind: str,
+    at: int,
+) -> None:
+    def cut(_: int) -> None:
+        raise OSError("power cut")
+
+    async def scene(machine: Machine) -> None:
+        counter = machine.process().counter("n")
+        await counter.add(5)
+        await pause(1.0)
+        copies = {"newest": machine.file.read_bytes(), "previous": b""}
+        monkeypatch.setattr(shared_log, "_sync_data", cut)
+        await counter.add()
+        await pause(0.3)
+        await machine.reboot("two", wall=1.0)
+        damage(machine.file, kind, ("newest", at), copies)
+
+        assert 5 == await machine.process().counter("n").get()
+        assert "shared_log.tail_discarded" in caplog.text
+
+    play(tmp_path, scene)
 
 
 def test_a_graceful_stop_restores_a_removed_folder(tmp_path: Path) -> None:

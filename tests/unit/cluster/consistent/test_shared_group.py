@@ -172,6 +172,7 @@ def test_a_damaged_beginning_is_mended_by_who_has_everything_in_memory(
         await pause(0.5)  # Flushed.
         assert {path.name for path in machine.folder.glob("main.*")} == {
             "main.3",
+            "main.3.flushed",
             "main.3.one.witness",
         }
 
