@@ -123,7 +123,8 @@ class ConsistentIds:
 
     Guarantees:
         Consistency: ids are unique until `destroy`. `take` is linearizable: a later block is higher. `next`
-            uses this handle's block, so the ids of different handles are not ordered.
+            uses this handle's block, so the ids of different handles are not ordered. Ids can repeat if the
+            group loses entries: after `give_up`, or on one host after a power cut or the loss of the folder.
         An ack means: a Raft majority has the block, fsynced with `data_dir`, else in memory.
         Under partition, under pause, clocks: see `ConsistentRegister`; a handle keeps using its block.
         Loss is reported by: nothing. A discarded handle or a failed call leaves a gap.
