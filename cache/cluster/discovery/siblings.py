@@ -13,8 +13,8 @@ import os
 import re
 import socket
 import sys
-from collections.abc import Collection, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
@@ -163,7 +163,7 @@ class SiblingsPresence(Presence, StreamPaths):
 
         Raises:
             ConfigError: another user could have created the folder or a file in it; `peers` does not identify
-                this host; or `peers` is set without a secret.
+                this host; or `peers` is set without a secret; or the folder cannot be written.
         """
         if config.peers and config.secret is None:
             raise ConfigError(
@@ -172,7 +172,7 @@ class SiblingsPresence(Presence, StreamPaths):
             )
         place = await place_of(config)
         register = Register(self._siblings.folder())
-        try:
+        with _starting(register):
             if await self._may_start(register, config):
                 register.sweep()
                 if config.dump_lifetime is not None:
@@ -181,9 +181,6 @@ class SiblingsPresence(Presence, StreamPaths):
                 # A stalled process holds the lock. If two clusters form now, they will find each other.
                 logger.warning("siblings.lock_busy folder=%s: starting without it", register.folder)
             provided = {"secret": register.secret(), "host": host_label()}
-        except BaseException:
-            register.unlock()
-            raise
         self._register = register
         self._log_folder = self._siblings.log_folder(config.data_dir)
         watch(self, SiblingsPresence._forked)
@@ -234,7 +231,8 @@ class SiblingsPresence(Presence, StreamPaths):
     async def listening(self, address: Address) -> None:
         """Publish this node's address for streams. Siblings do not join through it yet."""
         assert self._register is not None, "enter comes first"
-        self._register.enrol(address)
+        with _starting(self._register):
+            self._register.enrol(address)
 
     async def find(self) -> Sequence[Address]:
         """Return the siblings that are in the cluster, and the host's own member."""
@@ -256,7 +254,8 @@ class SiblingsPresence(Presence, StreamPaths):
     async def announce(self) -> None:
         """Let siblings join through this node, and let the next one start."""
         assert self._register is not None, "enter comes first"
-        self._register.promote()
+        with _starting(self._register):
+            self._register.promote()
         self._register.unlock()
 
     def hold_starts(self, known: Collection[Address]) -> bool:
@@ -329,6 +328,20 @@ class SiblingsPresence(Presence, StreamPaths):
         entries = register.entries()
         self._paths = {entry.address: register.socket_path_of(entry) for entry in entries}
         return entries
+
+
+@contextmanager
+def _starting(register: Register) -> Iterator[None]:
+    """Release the lock if a step of the start fails, and report a file error as `ConfigError`."""
+    try:
+        yield
+    except BaseException as error:
+        register.unlock()
+        if isinstance(error, OSError):
+            raise ConfigError(
+                f"siblings folder {str(register.folder)!r} cannot be written: {error}"
+            ) from error
+        raise
 
 
 def host_label() -> str:

@@ -18,7 +18,7 @@ import pytest
 
 from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
 from cache.cluster.discovery.register import Register
-from cache.errors import NoQuorumError, UnavailableError
+from cache.errors import ConfigError, NoQuorumError, UnavailableError
 from tests.integration import sibling_process
 from tests.integration.waiting import eventually
 
@@ -355,6 +355,19 @@ async def test_files_that_a_cleaner_removed_are_put_back(folder: Path) -> None:
         await eventually(are_back, within=10, what="the files")
         async with Node(config(folder)) as second:
             assert first.id in [member.id for member in second.members()]
+
+
+@pytest.mark.parametrize("step", ["secret", "enrol", "promote"])
+async def test_a_start_on_a_full_disk_names_the_folder(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError("No space left on device")
+
+    monkeypatch.setattr(f"cache.cluster.discovery.register.Register.{step}", refuse)
+
+    with pytest.raises(ConfigError, match=r"siblings folder .* No space left"):
+        await Node(config(folder)).start()
 
 
 async def test_a_node_that_cannot_start_leaves_no_files(folder: Path) -> None:
