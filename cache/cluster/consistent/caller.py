@@ -148,8 +148,8 @@ class GroupCaller(SessionKeeper):
             if self._clock.monotonic() >= ends_at:
                 return None
 
-    async def session(self, user: object = None) -> int:
-        """See `Group`."""
+    async def session(self, user: object = None, *, close_dead: bool = False) -> int:
+        """See `Group`. `close_dead` is ignored, because the leader ends sessions."""
         call = self._begin(None)
         return self._keep(self._living() or await self._open(call), user)
 

@@ -147,7 +147,8 @@ class Claims:
             value,
         )
         with self._context.needing_session():
-            await self._context.group.session(self._context)
+            # A claim that waits notices a dead holder meanwhile.
+            await self._context.group.session(self._context, close_dead=seconds <= 0)
             try:
                 return await self._claim(command, attempt, seconds)
             except BaseException:

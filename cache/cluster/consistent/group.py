@@ -55,8 +55,13 @@ class Group(Protocol):
         """
         ...
 
-    async def session(self, user: object = None) -> int:
-        """Return this node's session number. Open the session if needed; keep it until `user` releases it."""
+    async def session(self, user: object = None, *, close_dead: bool = False) -> int:
+        """Return this node's session number. Open the session if needed; keep it until `user` releases it.
+
+        Args:
+            user: identifies the caller to `release_session`.
+            close_dead: first close the sessions of processes that are known to be dead.
+        """
         ...
 
     def release_session(self, user: object = None) -> None:

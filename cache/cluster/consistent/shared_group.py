@@ -126,9 +126,12 @@ class SharedGroup(SessionKeeper):
             await self._changed(machine.topic(data), left)
             self._check()
 
-    async def session(self, user: object = None) -> int:
+    async def session(self, user: object = None, *, close_dead: bool = False) -> int:
         """See `Group`."""
         self._check()
+        if close_dead:
+            with suppress(OSError):  # Those sessions still expire.
+                await self._close_dead_sessions()
         session = self._living() or await self._open(GroupCall(math.inf))
         if not session.is_kept:
             with suppress(OSError):  # Without its file the session still expires.

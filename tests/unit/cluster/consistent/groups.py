@@ -296,7 +296,7 @@ class RaftClient:
                     raise NoQuorumError("nobody answered the query") from error
                 await pause(0.05)
 
-    async def session(self, user: object = None) -> int:
+    async def session(self, user: object = None, *, close_dead: bool = False) -> int:
         session = await self._open_session()
         if not self._tasks:
             spawn = self.replicas.scope.spawn

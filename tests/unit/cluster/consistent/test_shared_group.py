@@ -127,6 +127,20 @@ def test_one_process_is_enough_and_all_may_be_killed(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
+@pytest.mark.parametrize("is_fresh", [True, False])
+def test_a_killed_holders_lock_is_free_without_a_wait(tmp_path: Path, *, is_fresh: bool) -> None:
+    async def scene(machine: Machine) -> None:
+        holder, other = machine.process(), machine.process()
+        if not is_fresh:
+            await token_of(other)
+        token = await holder.lock("x").acquire()
+        machine.groups[0]._forked()
+
+        assert await other.lock("x").acquire(wait=0) > token
+
+    play(tmp_path, scene)
+
+
 def test_damage_is_mended_by_who_has_it_in_memory(tmp_path: Path) -> None:
     async def scene(machine: Machine) -> None:
         grid = machine.process()
