@@ -19,7 +19,10 @@ from cache.cluster.maps.pipeline import Pipeline
 from cache.cluster.near.settings import MapStats
 from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.batches import Batches
+from cache.cluster.routing.columns import Columns
 from cache.cluster.routing.fan_out import FanOut
+from cache.cluster.routing.outcomes import ALONE_MAX, BATCH_SHARE
+from cache.cluster.routing.router import READ_PATIENCE
 from cache.cluster.routing.state import CLOSED, MapState
 from cache.cluster.routing.updates import Updates
 from cache.durations import DEFAULT
@@ -104,16 +107,34 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
     async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
         """Return the values of those `keys` that are present: one request per member, in parallel."""
         columns = self._access.columns(check_keys(keys))
-        deadline = self._access.router.deadline()
-        read = self._batches.get if self._access.near is None else self._access.near.get_many
-        found = await read(columns)
-        if len(found) < len(columns.keys):
-            left = [key for key in columns.keys if key not in found]
-            found |= await self._access.read_each(left, deadline)
+        found = await self._read_many(columns)
         values = self._access.decode_items(found)
         self._counts.hits += len(values)
         self._counts.misses += len(found) - len(values)
         return cast("dict[K, V]", values)
+
+    async def _read_many(self, columns: Columns[K]) -> dict[K, bytes | None]:
+        """Read the keys in batches. After a failure, single reads and batches alternate.
+
+        The router retries the single reads, also on backups. They take a fraction of the keys, so that
+        batches that keep failing cost linear time.
+        """
+        router = self._access.router
+        deadline, now = router.deadline(), router.clock.monotonic
+        read = self._batches.get if self._access.near is None else self._access.near.get_many
+        found = await read(columns, BATCH_SHARE)
+        left = columns
+        while len(found) < len(columns.keys):
+            left = left.at([place for place, key in enumerate(left.keys) if key not in found])
+            count = max(ALONE_MAX, len(left.keys) // ALONE_MAX)
+            owners, began_at = router.owners, now()
+            found |= await self._access.read_each(left.keys[:count], deadline)
+            left = left.between(count, len(left.keys))
+            is_owner_silent = now() - began_at >= READ_PATIENCE and owners == router.owners
+            share = BATCH_SHARE * (deadline - now()) / router.config.operation_timeout
+            if share > 0 and not is_owner_silent:
+                found |= await read(left, share)
+        return found
 
     async def set_many(
         self, items: Mapping[K, V], *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()

@@ -13,29 +13,25 @@ from typing import Any, Generic, Self, TypeVar, overload
 
 import msgspec
 
-from cache.cluster.ids import MemberId
 from cache.cluster.maps.keyed import KeyOperations
 from cache.cluster.maps.messages import (
     Execute,
     Get,
     Modification,
     Modify,
-    Pipelined,
-    PipelineReplies,
     Set,
     TimeToLive,
     Value,
 )
 from cache.cluster.routing.access import MapAccess
-from cache.cluster.routing.outcomes import BATCH_SHARE, each, raise_failed, uncertain
-from cache.cluster.routing.router import RETRIED, Router
+from cache.cluster.routing.delivery import Delivery, KeyCall
+from cache.cluster.routing.outcomes import BATCH_SHARE, raise_failed
+from cache.cluster.routing.router import Router
 from cache.cluster.routing.state import MapState
-from cache.cluster.transport.failures import failure_to_exception
-from cache.cluster.wire.encoding import decode_reply, encode_message
-from cache.cluster.wire.messages import NEVER, Failure
+from cache.cluster.wire.messages import NEVER
 from cache.cluster.wire.registry import Reply
 from cache.durations import DEFAULT
-from cache.errors import CacheError, ClosedError, IndeterminateError, UnavailableError
+from cache.errors import CacheError, ClosedError, IndeterminateError
 from cache.keys import Key, Ttl
 
 V = TypeVar("V")
@@ -74,10 +70,9 @@ class Pending(Generic[T]):
 class _Request:
     """The request of one operation. Awaiting it suspends the operation until the reply is there."""
 
-    __slots__ = ("message", "partition")
+    __slots__ = ("message",)
 
-    def __init__(self, partition: int, message: Any) -> None:  # Any: a map request
-        self.partition = partition
+    def __init__(self, message: Any) -> None:  # Any: a map request
         self.message = message
 
     def __await__(self) -> Generator[_Request, Reply, Reply]:
@@ -93,7 +88,7 @@ class Recorder:
 
     async def call_owner(self, partition: int, request: Any) -> Reply:  # Any: a map request
         """Record a request and wait for its reply."""
-        return await _Request(partition, request)
+        return await _Request(request)
 
     async def set(
         self, map_name: str, partition: int, key: bytes, value: bytes, ttl: float
@@ -103,9 +98,7 @@ class Recorder:
         operation = operations.begin()
         try:
             finished_below = operations.lowest()
-            await _Request(
-                partition, Set(map_name, partition, key, value, ttl, operation, finished_below)
-            )
+            await _Request(Set(map_name, partition, key, value, ttl, operation, finished_below))
         finally:
             operations.end(operation)
 
@@ -113,59 +106,41 @@ class Recorder:
         self, map_name: str, partition: int, key: bytes, deadline: float | None
     ) -> bytes | None:
         """Record a read and wait for the encoded value."""
-        reply = await _Request(partition, Get(map_name, partition, key, False))
+        reply = await _Request(Get(map_name, partition, key, False))
         assert isinstance(reply, Value)
         return reply.value
 
 
-class _Operation:
+class _Operation(KeyCall):
     """One operation that waits for its reply."""
 
-    __slots__ = ("coroutine", "error", "is_write", "key", "may_be_applied", "pending", "request")
+    __slots__ = ("coroutine", "error", "is_write", "pending")
 
     def __init__(self, key: Key, coroutine: Coroutine[Any, Any, Any]) -> None:
         # Any: what the operation returns.
-        self.key = key
+        KeyCall.__init__(self, key, coroutine.send(None).message)
         self.coroutine = coroutine
-        self.request: _Request = coroutine.send(None)
         self.pending: Pending[Any] = Pending()
-        self.is_write = isinstance(self.request.message, Set | Modify | Execute)
-        self.may_be_applied = False
-        """Whether the operation was sent and its outcome is unknown."""
+        self.is_write = isinstance(self.message, Set | Modify | Execute)
         self.error: Exception | None = None
         """The error of the operation, if it failed."""
 
-    @property
-    def place(self) -> bytes:
-        """The encoded key."""
-        key: bytes = self.request.message.key
-        return key
-
-    @property
-    def is_settled(self) -> bool:
-        """Whether the operation has its result or error."""
-        return self.pending._is_settled
-
-    def reply(self, reply: Reply) -> None:
-        """Resume the operation with its reply."""
+    def end(self) -> None:
+        """Resume the operation with its reply, or close it if it has none."""
+        outcome, self.outcome = self.outcome, None
+        if outcome is None or isinstance(outcome, CacheError):
+            self.coroutine.close()
+            if outcome is not None:
+                self._settle(outcome)
+            return
         try:
-            self.coroutine.send(reply)
+            self.coroutine.send(outcome)
         except StopIteration as done:
             self.pending._settle(done.value, None)
         except Exception as error:  # noqa: BLE001  It is this operation's outcome.
             self._settle(error)
         else:
             raise AssertionError("an operation on one key asks once")
-
-    def fail(self, error: CacheError) -> None:
-        """End the operation with `error`."""
-        self.end()
-        self._settle(uncertain(self.key, error) if self.may_be_applied else error)
-
-    def end(self) -> None:
-        """Close the coroutine if it still waits. A compiled coroutine must not be closed once finished."""
-        if not self.is_settled:
-            self.coroutine.close()
 
     def _settle(self, error: Exception) -> None:
         self.error = error
@@ -285,16 +260,14 @@ class Pipeline(Generic[V]):
         deadline = self._router.deadline()
         first = self._router.operations.begin(len(operations) + 1)
         _number_reads(operations, first, self._router.operations.lowest())
-        self._report_writes(operations)
+        delivery = Delivery(self._router)
+        delivery.report_writes(operations)
         try:
-            of_owner: dict[MemberId | None, list[_Operation]] = {}
-            owners = self._router.owners
-            for operation in operations:
-                of_owner.setdefault(owners[operation.request.partition], []).append(operation)
-            await each(of_owner, lambda owner: self._together(owner, of_owner[owner], deadline))
-            await self._again([one for one in operations if not one.is_settled], deadline)
+            reserve = (1 - BATCH_SHARE) * self._router.config.operation_timeout
+            await delivery.attempt(operations, deadline - reserve)
+            await delivery.retry(operations, deadline)
         finally:
-            self._report_writes(operations)
+            delivery.report_writes(operations)
             for operation in operations:
                 operation.end()
             self._router.operations.end(first)
@@ -302,95 +275,21 @@ class Pipeline(Generic[V]):
         if failures:
             raise_failed(_errors(operations), failures, len(operations), "operations")
 
-    def _report_writes(self, operations: Sequence[_Operation]) -> None:
-        if self._router.on_write is not None:
-            for operation in operations:
-                self._router.on_write(operation.request.message)
-
-    async def _together(
-        self, owner: MemberId | None, operations: Sequence[_Operation], deadline: float
-    ) -> None:
-        """Send operations to their owner, one message at a time.
-
-        Once an operation needs a retry, later ones on its key are left to `_again`, too. Otherwise:
-
-        1. Two messages each carry an operation on the same key.
-        2. The overloaded owner rejects the first message and accepts the second.
-        3. The first operation is retried, and takes effect last.
-        """
-        config = self._router.config
-        waiting: dict[bytes, None] = {}
-        limit = config.limits.batch_keys_max
-        for start in range(0, len(operations), limit):
-            part = operations[start : start + limit]
-            batch = [one for one in part if one.place not in waiting]
-            left = deadline - self._router.clock.monotonic()
-            share = left / config.operation_timeout - (1 - BATCH_SHARE)
-            if share <= 0:
-                return
-            if batch:
-                message = Pipelined([encode_message(one.request.message) for one in batch])
-                (reply,) = await self._router.to_members([(owner, message)], share=share)
-                _settle(batch, reply)
-                waiting.update((one.place, None) for one in batch if not one.is_settled)
-
-    async def _again(self, operations: Sequence[_Operation], deadline: float) -> None:
-        """Retry operations individually, keeping their order for each key."""
-        of_key: dict[bytes, list[_Operation]] = {}
-        for operation in operations:
-            of_key.setdefault(operation.place, []).append(operation)
-
-        async def one_by_one(key: bytes) -> None:
-            before: CacheError | None = None
-            for operation in of_key[key]:
-                if before is not None:  # The earlier operation may still arrive, after this one.
-                    operation.fail(UnavailableError(f"not tried after an earlier one: {before}"))
-                    continue
-                partition, request = operation.request.partition, operation.request.message
-                try:
-                    reply = await self._router.call_owner(partition, request, deadline)
-                except CacheError as error:
-                    operation.fail(error)
-                    before = error if isinstance(operation.error, RETRIED) else None
-                else:
-                    operation.reply(reply)
-
-        await each(of_key, one_by_one)
-
 
 def _number_reads(operations: Sequence[_Operation], first: int, finished_below: int) -> None:
     """Give an id to each read that precedes a write of its key, so that a retry returns the same result."""
     written: dict[bytes, None] = {}
     for number, operation in reversed(list(enumerate(operations, first))):
-        message = operation.request.message
+        message = operation.message
         if operation.is_write:
             written[message.key] = None
         elif isinstance(message, Get) and message.key in written:
             place = (message.map, message.partition, message.key)
-            operation.request.message = Modify(
+            operation.message = Modify(
                 *place, number, Modification.NOTHING, b"", NEVER, 0, finished_below
             )
         elif isinstance(message, TimeToLive) and message.key in written:
-            operation.request.message = msgspec.structs.replace(message, operation=number)
-
-
-def _settle(batch: Sequence[_Operation], reply: Reply | CacheError) -> None:
-    """Settle the operations of one message, except those that need a retry."""
-    if isinstance(reply, CacheError):
-        for operation in batch:
-            operation.may_be_applied = isinstance(reply, IndeterminateError)
-        return
-    assert isinstance(reply, PipelineReplies)
-    for operation, body in zip(batch, reply.replies, strict=True):
-        answer = decode_reply(body)
-        if not isinstance(answer, Failure):
-            operation.reply(answer)
-            continue
-        error = failure_to_exception(answer)
-        if isinstance(error, RETRIED):
-            operation.may_be_applied = isinstance(error, IndeterminateError)
-        else:
-            operation.fail(error)
+            operation.message = msgspec.structs.replace(message, operation=number)
 
 
 def _errors(operations: Sequence[_Operation]) -> dict[Key, Exception]:

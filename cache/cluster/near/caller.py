@@ -146,7 +146,7 @@ class NearMap(NearReads):
         self.peek = self._copies.peek
         self.fetch = fetch
 
-    async def get_many(self, columns: Columns[K]) -> dict[K, bytes | None]:
+    async def get_many(self, columns: Columns[K], share: float) -> dict[K, bytes | None]:
         """Return cached values that are fresh enough, and read the other keys from their owners.
 
         Fetched values are not cached. Their old entries are removed, so that no later read goes back in time.
@@ -157,7 +157,7 @@ class NearMap(NearReads):
             if serving[partition] is None and (copy := self._copies.get(encoded, now)) is not None:
                 found[key] = copy
         asked = columns.at([place for place, key in enumerate(columns.keys) if key not in found])
-        found.update(await self._batches.get(asked))
+        found.update(await self._batches.get(asked, share))
         for encoded in asked.encoded:
             self._copies.drop(encoded)
         return found

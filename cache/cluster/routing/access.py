@@ -45,7 +45,7 @@ class NearReads(Protocol):
     fetch: Callable[[int, bytes, float | None], Awaitable[bytes | None]]
     """Takes (partition, key, deadline), reads the key from its owner and caches the value."""
 
-    async def get_many(self, columns: Columns[K]) -> dict[K, bytes | None]:
+    async def get_many(self, columns: Columns[K], share: float) -> dict[K, bytes | None]:
         """Return cached values that are fresh enough, and read the other keys from their owners."""
         ...
 

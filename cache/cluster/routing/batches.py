@@ -1,4 +1,4 @@
-"""Operations on many keys: concurrent requests to their owners, then retries of single keys."""
+"""Operations on many keys: concurrent requests to their owners, then retries of the keys that failed."""
 
 from __future__ import annotations
 
@@ -17,10 +17,11 @@ from cache.cluster.maps.messages import (
     Value,
 )
 from cache.cluster.routing.columns import Columns
-from cache.cluster.routing.outcomes import BATCH_SHARE, each, raise_failed, uncertain
+from cache.cluster.routing.delivery import Delivery, KeyCall
+from cache.cluster.routing.outcomes import BATCH_SHARE, raise_failed
 from cache.cluster.routing.router import Router
 from cache.cluster.wire.messages import CODE_INDETERMINATE, CODE_UNAVAILABLE, NEVER
-from cache.errors import CacheError, IndeterminateError, RejectedError, RemoteProtocolError
+from cache.errors import CacheError, IndeterminateError, RemoteProtocolError
 from cache.keys import K
 
 
@@ -31,15 +32,18 @@ class Batches:
         self._name = name
         self._router = router
 
-    async def get(self, columns: Columns[K]) -> dict[K, bytes | None]:
-        """Return the encoded values, None for absent keys. Keys without a response are left out."""
+    async def get(self, columns: Columns[K], share: float) -> dict[K, bytes | None]:
+        """Return the encoded values, None for absent keys. Keys without a response are left out.
+
+        The owners get `share` of the operation timeout.
+        """
         batches = self._by_owner(columns)
         replies = await self._router.to_members(
             [
                 (member, GetMany(self._name, batch.partitions, batch.encoded, False))
                 for member, batch in batches
             ],
-            share=BATCH_SHARE,
+            share=share,
         )
         found: dict[K, bytes | None] = {}
         for (_, batch), reply in zip(batches, replies, strict=True):
@@ -145,22 +149,19 @@ class Batches:
         deadline: float,
     ) -> int:
         """Retry each failed key until `deadline`; return how many of them changed."""
-        places = columns.places()
-
-        async def alone(key: K) -> int:
-            code, operation = left[key]
-            encoded, partition = places[key]
-            asked = request(key, encoded, partition, operation)
-            try:
-                reply = await self._router.call_owner(partition, asked, deadline)
-            except RejectedError as error:
-                raise (uncertain(key, error) if code == -CODE_INDETERMINATE else error) from error
-            return not isinstance(reply, Value) or reply.value is not None
-
-        settled = await each(left, alone)
-        failed = {key: what for key, what in settled.items() if isinstance(what, CacheError)}
+        places, delivery, calls = columns.places(), Delivery(self._router), []
+        for key, (code, operation) in left.items():
+            call = KeyCall(key, request(key, *places[key], operation))
+            call.may_be_applied = code == -CODE_INDETERMINATE
+            calls.append(call)
+        delivery.report_writes(calls)
+        try:
+            await delivery.retry(calls, deadline)
+        finally:
+            delivery.report_writes(calls)
+        failed = {call.key: call.outcome for call in calls if isinstance(call.outcome, CacheError)}
         raise_failed(failed, len(failed), len(places), "keys")
-        return sum(what for what in settled.values() if isinstance(what, int))
+        return sum(call.outcome != Value(None) for call in calls)
 
     def _by_owner(self, columns: Columns[K]) -> list[tuple[MemberId | None, Columns[K]]]:
         limit = self._router.config.limits.batch_keys_max

@@ -23,7 +23,7 @@ ALONE_MAX: Final = 64
 """Maximum number of keys that `each` handles concurrently."""
 
 BATCH_SHARE: Final = 0.5
-"""Share of the operation timeout for a batch. The rest is for retrying single keys."""
+"""Share of the operation timeout for a batch. The rest is for retries."""
 
 NAMED_MAX: Final = 3
 """Maximum number of keys in an error message."""

@@ -153,7 +153,7 @@ async def test_a_block_that_raises_sends_nothing(cluster: TestCluster) -> None:
 @pytest.mark.slow
 @cluster_test("simulated", size=4, replica_count=2)
 async def test_a_pipeline_goes_on_when_an_owner_dies(cluster: TestCluster) -> None:
-    """Operations that the batch left undone are retried individually, once each and in order."""
+    """Operations that the batch left undone are retried, once each and in order."""
     await cluster.member(0).map("users").set_many(dict.fromkeys(KEYS, 0))
     await cluster.kill(3)
 
@@ -163,6 +163,43 @@ async def test_a_pipeline_goes_on_when_an_owner_dies(cluster: TestCluster) -> No
     pending = await piped(cluster, 0, use)
 
     assert [(1, 11, 11)] * 60 == [tuple(one.result() for one in three) for three in pending]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("call", ["pipeline", "get_many", "set_many", "delete_many"])
+def test_a_large_batch_survives_a_failover(call: str) -> None:
+    """The timeout is too short for a round trip per operation, even with 64 keys at a time."""
+    items = dict.fromkeys(range(8000), 1)
+
+    async def use(client: Any) -> None:  # Any: a client
+        users = client.map("users")
+        if call == "pipeline":
+            async with users.pipeline() as batch:
+                pending = [batch.incr("k") for _ in range(1000)]
+            assert list(range(1, 1001)) == [one.result() for one in pending]
+        elif call == "set_many":
+            await users.set_many(dict.fromkeys(items, 2))
+            assert dict.fromkeys(items, 2) == await users.get_many(items)
+        elif call == "get_many":
+            assert items == await users.get_many(items)
+        else:
+            assert len(items) == await users.delete_many([*items, "absent"])
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.wait_for_convergence()
+        client, owner = await cluster.client(), await cluster.owner_of(0)
+        await client.map("users").set_many(items)
+        for member in range(3):
+            cluster.link(member, client.index, latency=0.1)
+
+        started_at = cluster.now()
+        running = asyncio.ensure_future(client.run(use))
+        await cluster.kill(owner)
+        await running
+
+        assert cluster.now() - started_at < 5.0
+
+    run_cluster(scenario, size=3, partition_count=1, replica_count=2)
 
 
 def key_of(cluster: TestCluster, owner: int) -> str:
@@ -224,7 +261,7 @@ async def test_nothing_follows_an_operation_that_may_yet_arrive(cluster: TestClu
 
 @cluster_test("simulated", size=2, limits=SMALL_FRAMES)
 async def test_a_pipeline_may_have_more_bytes_than_a_message(cluster: TestCluster) -> None:
-    """Operations that do not fit into the batch are sent individually."""
+    """Operations that do not fit into the batch are sent in smaller ones."""
     values = [bytes([number]) * 8000 for number in range(20)]
     key = key_of(cluster, 1)
 

@@ -1,4 +1,4 @@
-"""Keys that a batch left undone are retried one by one. A possibly applied write never counts as rejected."""
+"""Keys that a batch left undone are retried. A possibly applied write never counts as rejected."""
 
 from __future__ import annotations
 
@@ -33,6 +33,7 @@ class Owner:
 
     def __init__(self, reply: Reply | CacheError, *alone: Reply | CacheError) -> None:
         self.config = SimpleNamespace(limits=SimpleNamespace(batch_keys_max=100))
+        self.on_write = None
         self.owners = ("ann#1",)
         self.operations = OperationIds(Random(1))
         self.asked: list[Any] = []  # Any: map requests
