@@ -157,10 +157,17 @@ class TestCluster:
         with _skipping():
             await self._world.kill(index, power_loss=power_loss)
 
-    async def restart(self, index: int, *, keep_disk: bool | None = None) -> MemberHandle:
+    async def restart(
+        self,
+        index: int,
+        *,
+        keep_disk: bool | None = None,
+        **overrides: Any,  # Any: fields of ClusterConfig
+    ) -> MemberHandle:
         """Restart a stopped member at its old address, with empty memory.
 
         The member keeps its `data_dir`, if it has one. With `keep_disk=False` it gets an empty disk.
+        `overrides` change its `ClusterConfig`.
         """
         assert index not in self._members, f"member {index} is running"
         has_disk = self._configs[index].data_dir is not None
@@ -170,7 +177,7 @@ class TestCluster:
                 self.mend_disk(index)
             self._world.drop_disk(index)
         peers = tuple(member.address for member in self.members)
-        config = self._configs[index]
+        config = self._configs[index].with_changes(**overrides)
         return await self._start(index, config.with_changes(peers=peers or config.peers))
 
     # -- faults ------------------------------------------------------------------------------

@@ -129,7 +129,7 @@ class RaftHost:
         )
         self.groups = {name: GroupReplica(name, context) for name in group_names(config.groups)}
         self._keepers = {
-            name: Keeper(group, config, self.directory, clock)
+            name: Keeper(group, config, self.directory, clock, has_disk=self.has_disk)
             for name, group in self.groups.items()
         }
         self._wakes = {name: asyncio.Event() for name in self.groups}
@@ -576,7 +576,7 @@ class RaftHost:
     def voting(self, *, with_state: bool = False) -> list[str]:
         """Return the groups in which this node votes; `with_state`: only those with state in memory.
 
-        Groups that lost their quorum are left out, because they cannot move the vote to another member.
+        Groups that cannot move the vote are left out: they are lost, or have disks and no spare member.
         """
         return [
             group.name
@@ -584,6 +584,7 @@ class RaftHost:
             if (status := group.status()) is not None
             and is_voter(status.members, group.me)
             and not group.is_lost
+            and self._keepers[group.name].can_hand_over(status.members)
             and (not with_state or (self._logs is None and group.has_state))
         ]
 

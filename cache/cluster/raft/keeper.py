@@ -13,7 +13,7 @@ from typing import Final
 from cache.clock import Clock
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.ids import MemberId
-from cache.cluster.raft.directory import MemberDirectory, replica_member
+from cache.cluster.raft.directory import MemberDirectory, replica_member, replica_store
 from cache.cluster.raft.group_replica import GroupReplica
 from cache.cluster.raft.messages import (
     Enlisted,
@@ -23,7 +23,7 @@ from cache.cluster.raft.messages import (
     Members,
     ReplicaId,
 )
-from cache.cluster.raft.voters import Fate, Voter, VoterCandidate, VoterPlan, choose
+from cache.cluster.raft.voters import Fate, Voter, VoterCandidate, VoterPlan, choose, keeps_seats
 from cache.errors import CacheError, RejectedError
 
 logger = logging.getLogger(__name__)
@@ -41,7 +41,10 @@ class Keeper:
         config: ConsistentConfig,
         directory: MemberDirectory,
         clock: Clock,
+        *,
+        has_disk: bool,
     ) -> None:
+        self._has_disk = has_disk
         self._group = group
         self._config = config
         self._directory = directory
@@ -68,9 +71,14 @@ class Keeper:
             return False
         self._forget_strangers(members)
         voters = [self._judge(ReplicaId(voter)) for voter in members.voters]
-        plan = choose(voters, self._candidates(members), self._config.voters)
+        plan = choose(
+            voters, self._candidates(members), self._config.voters, has_disk=self._has_disk
+        )
         wanted = await self._next(members, plan)
         if wanted is None:
+            if self._fate(group.me) is Fate.LEAVING and (staying := self._staying(members)):
+                replica.transfer(min(staying, key=lambda one: status.lag.get(one, 0)))
+                return False
             all_know = await self._tell_all()
             is_missing = any(voter.fate is Fate.MISSING for voter in voters)
             return all_know and not is_missing and not plan.add
@@ -82,6 +90,19 @@ class Keeper:
             return False
         logger.info("raft.members group=%s voters=%s learners=%s", group.name, *wanted)
         return False
+
+    def can_hand_over(self, members: Members) -> bool:
+        """Return whether the local voter has a vote or the lead to give up before it leaves."""
+        if members.outgoing or not keeps_seats(
+            len(members.voters), self._config.voters, has_disk=self._has_disk
+        ):
+            return True
+        seated = {(replica_member(one), replica_store(one)) for one in members.voters}
+        has_spare = any((one.name, one.store) not in seated for one in self._directory.stayers())
+        return has_spare or (self._group.leads and bool(self._staying(members)))
+
+    def _staying(self, members: Members) -> list[ReplicaId]:
+        return [one for one in map(ReplicaId, members.voters) if self._fate(one) is Fate.LIVE]
 
     def _forget_strangers(self, members: Members) -> None:
         known = dict.fromkeys((*members.voters, *members.learners))

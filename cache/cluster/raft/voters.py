@@ -6,8 +6,9 @@ members can therefore cost a replica, but never cause two leaders. The rules, in
 1. A live voter that is not leaving keeps its vote.
 2. Free seats go to members in zones without a voter first, then on hosts without one. Learners come before
    other members, because they have the log already.
-3. A leaving voter is removed at once, provided that another member stays. A gone or long-dead voter is
-   removed when another member takes its seat, or when there are too many voters.
+3. A leaving voter is removed at once, provided that another member stays. With disks, another member
+   must take its seat (`keeps_seats`). A gone or long-dead voter is removed when it is replaced,
+   or when there are too many voters.
 4. Live voters are a majority of the result. Dead voters are removed as far as that requires.
 """
 
@@ -81,10 +82,21 @@ def target_size(member_count: int, wanted: Literal["auto"] | int) -> int:
     return wanted if member_count >= wanted else min(auto, wanted)
 
 
+def keeps_seats(voter_count: int, wanted: Literal["auto"] | int, *, has_disk: bool) -> bool:
+    """Return whether a leaving voter keeps its seat unless another member takes it.
+
+    A log on disk can return, and the others may be about to stop, too. A smaller group would then survive
+    fewer lost disks than after a crash. Only a lower `wanted` shows that the operator intends that.
+    """
+    return has_disk and (wanted == "auto" or voter_count <= wanted)
+
+
 def choose(
     voters: Sequence[Voter],
     candidates: Sequence[VoterCandidate],
     wanted: Literal["auto"] | int = "auto",
+    *,
+    has_disk: bool = False,
 ) -> VoterPlan:
     """Return the voters that the group should have.
 
@@ -92,6 +104,7 @@ def choose(
         voters: the current voters; empty for a new group.
         candidates: all members that may vote, including current voters, in any order.
         wanted: `ConsistentConfig.voters`.
+        has_disk: whether the logs outlive their processes.
     """
     living = [voter for voter in voters if voter.fate in (Fate.LIVE, Fate.LEAVING)]
     if voters and len(living) * 2 <= len(voters):
@@ -99,6 +112,11 @@ def choose(
     live = [voter for voter in voters if voter.fate is Fate.LIVE]
     missing = [voter for voter in voters if voter.fate is Fate.MISSING]
     lost = [voter for voter in voters if voter.fate in (Fate.DEAD, Fate.GONE)]
+    leaving = [voter for voter in voters if voter.fate is Fate.LEAVING]
+    if leaving and keeps_seats(len(voters), wanted, has_disk=has_disk):
+        add = _seat(candidates, live, len(lost) + len(leaving))
+        replaced = [*lost, *leaving][: len(add)]
+        return VoterPlan(tuple(v.replica for v in voters if v not in replaced), add)
     target = target_size(len(candidates), wanted)
     spared, add = _fill(candidates, live, missing, target)
     if not live and not add:

@@ -481,10 +481,15 @@ async def test_members_that_lost_their_logs_create_no_second_group(cluster: Test
 
 
 async def shrink(cluster: TestCluster) -> None:
-    """Write ten entries, and drain all members but the first."""
+    """Write ten entries, scale down to the first member, and restore its settings."""
     await add_many([Counter(cluster, 0)], 10)
+    for index in range(3):
+        await cluster.remove_member(index)
+        await cluster.restart(index, consistent=ConsistentConfig.local(voters=1))
     for index in (1, 2):
         await cluster.remove_member(index)
+    await cluster.remove_member(0)
+    await cluster.restart(0, consistent=AT_START)
     await voters_of(cluster, 1)
 
 
