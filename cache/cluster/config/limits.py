@@ -51,9 +51,9 @@ class LimitsConfig:
     """Members known, and connected at once. Updates and connections of further members are dropped."""
 
     memory_bytes_max: int | None = None
-    """Memory for entries on this member, including backups and 300 bytes of overhead per entry. Each
-    partition has an equal share. Above its share, the least recently written entries are evicted from every
-    replica. Operation results that are kept for retries may take another quarter. By default nothing is
+    """Memory for entries on this member, including backups and 300 bytes of overhead per entry. Above
+    it, approximately the oldest entries are evicted from every replica, but never the latest write of an
+    owner. Operation results that are kept for retries may take another quarter. By default nothing is
     evicted.
     """
 

@@ -56,12 +56,12 @@ class MapPolicy:
 
     max_bytes: Inherited = DEFAULT
     """Memory for this map on each member, including backups, tombstones and 300 bytes of overhead per entry.
-    Each partition has an equal share.
+    The latest write of each owner always stays.
     """
 
     max_entries: Inherited = DEFAULT
-    """Live entries of this map on each member, including backups. Each partition has an equal share of at
-    least one entry. Below approximately twenty entries per held partition, part of the limit stays unused.
+    """Live entries of this map on each member, including backups. The latest write of each owner always
+    stays.
     """
 
     eviction: str | Default = DEFAULT

@@ -55,6 +55,7 @@ from cache.cluster.ids import GENERATION_SEPARATOR, MemberId
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.table import Table, epoch_of
+from cache.cluster.replication.budget import Placed
 from cache.cluster.replication.chunks import Cutter
 from cache.cluster.replication.entries import entries_of, for_each
 from cache.cluster.replication.messages import EntryRecord, OperationRecord
@@ -348,8 +349,12 @@ class Dumps:
             replica.fill(name, block.keys[start:end], entries[start:end])
             start = end
         replication.remember(replica, _operations(block))
-        replication.budget.fit(replica)
+        replication.budget.evict(block.partition, replica, self._placed, names=block.maps)
         return len(entries)
+
+    def _placed(self) -> Placed:
+        replication, partitions = self._replication, range(self._config.partition_count)
+        return [(one, replication.copy_of(one), (replication.member,)) for one in partitions]
 
     def _left(self, block: Block, written_at: float) -> Sequence[float]:
         """Return the seconds that entries have left.

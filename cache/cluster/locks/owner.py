@@ -138,7 +138,7 @@ class LockService:
         return poll.future
 
     def _on_renew(self, message: RenewLock, peer: Peer | None) -> Answer:
-        ownership = self._replication.admit(message.partition)
+        ownership = self._replication.admit(message.partition, frees=True)
         lock, now = _lock_of(message), self._clock.monotonic()
         held = self._held(ownership, lock)
         if held is None or held.value != message.attempt:
@@ -153,7 +153,7 @@ class LockService:
         return self._commit(ownership, (lock[1], lock[2], entry), [], verdict)
 
     def _on_release(self, message: ReleaseLock, peer: Peer | None) -> Answer:
-        ownership = self._replication.admit(message.partition)
+        ownership = self._replication.admit(message.partition, frees=True)
         lock = _lock_of(message)
         held = self._held(ownership, lock)
         if held is None or held.value != message.attempt:

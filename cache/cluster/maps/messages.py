@@ -231,3 +231,8 @@ class PipelineReplies(WireMessage, frozen=True, tag=97):
     """The encoded reply or `Failure` of each request."""
 
     replies: list[bytes]
+
+
+def is_removal(request: object) -> bool:
+    """Return whether a request deletes its key."""
+    return type(request) is Modify and request.name in (Modification.DELETE, Modification.POP)

@@ -35,6 +35,7 @@ from cache.cluster.maps.messages import (
     SetMany,
     TimeToLive,
     Value,
+    is_removal,
 )
 from cache.cluster.near.owner import NearOwner
 from cache.cluster.owner.answers import (
@@ -80,7 +81,6 @@ W = TypeVar("W", bound=Set | Modify | Execute)
 PIPELINED: Final = (Get, Set, Modify, Execute, TimeToLive, GetEntry)
 """The request types that a pipeline may contain."""
 
-REMOVALS: Final = (Modification.DELETE, Modification.POP)
 DONE: Final = Done()
 ABSENT: Final = Entry(None, 0, 0, -math.inf)
 
@@ -276,7 +276,9 @@ class MapOwner:
         """
         if message.map in self._stores.through:
             return self.through.write(message, decide, self._repeated)
-        ownership = self._stores.admit(message.map, message.partition, message.key)
+        ownership = self._stores.admit(
+            message.map, message.partition, message.key, frees=is_removal(message)
+        )
         if (answer := self._repeated(message, ownership)) is not None:
             return answer
         entry, reply, records = decide(message, ownership)
@@ -290,7 +292,7 @@ class MapOwner:
 
     def _on_modify(self, message: Modify, peer: Peer | None) -> Answer:
         self._replication.check_size(message.key, message.value)
-        removes = message.name in REMOVALS
+        removes = is_removal(message)
         return self._write(message, partial(self._decide, modify, outdates=removes))
 
     def _on_execute(self, message: Execute, peer: Peer | None) -> Answer:

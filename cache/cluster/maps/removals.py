@@ -116,7 +116,7 @@ class Removals:
         is_any = False
         for partition in partitions:
             try:
-                ownership = self._replication.admit(partition)
+                ownership = self._replication.admit(partition, frees=True)
             except RejectedError as error:
                 if not is_any and not isinstance(error, NotOwnerError):
                     raise
@@ -206,7 +206,7 @@ class Removals:
         name, partition, stamp = message.map, ownership.partition, self._replication.stamp()
         keys = self._through.keys(ownership, name)
         async with self._through.turn(name, [(partition, key) for key in keys]):
-            if self._replication.admit(partition) is not ownership:
+            if self._replication.admit(partition, frees=True) is not ownership:
                 raise NotOwnerError(f"partition {partition} moved away and back during the clear")
             replica, now = ownership.replica, self._clock.monotonic()
             present = [

@@ -1,30 +1,42 @@
-"""The memory budget of a member: decides how much a partition may use, and evicts entries. Pure.
+"""The memory budget of a member: chooses and evicts entries to keep the limits. Pure.
 
-Every partition gets the same share of the member's limit. Each partition therefore evicts for its own writes,
-and backups never displace the entries that a member owns. The limits of a map are shared in the same way.
+Only an owner evicts, so that replicas stay equal. It must therefore keep the limits of its backups, too.
+Every partition has the same *share* of a limit. The partitions that one owner keeps on one member form a
+*pool* and use their shares together. The pools on a member add up to at most its limit.
+
+An owner never evicts its latest write, so a pool that is smaller than one value exceeds its shares.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Callable, Iterable
-from functools import partial
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass, field
+from heapq import heappop, heappush, heapreplace
 from typing import Final
 
 from cache.cluster.config.maps import Policies
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Table
-from cache.cluster.replication.bookkeeping import MapBookkeeping
 from cache.cluster.replication.messages import KeyVersion
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.usage import Usage
 
-EVICTED_MAX: Final = 16
-"""Maximum number of entries that one write evicts, plus one for each entry written."""
+EVICTED_MAX: Final = 256
+"""Maximum number of entries that a partition loses before the next one has its turn."""
+
+TURN_SHARE: Final = 0.125
+"""Fraction of its share that a partition loses in one turn. Smaller turns would need more messages."""
 
 FULL_FACTOR: Final = 1.5
 """Multiple of the limit above which writes are rejected, because eviction does not keep up."""
+
+Placed = Iterable[tuple[int, PartitionReplica, Iterable[MemberId]]]
+"""Partitions, each with its replica here and all members that hold it."""
+
+Evicted = dict[int, list[KeyVersion]]
+"""Evicted entries by partition."""
 
 
 class MemoryBudget:
@@ -33,9 +45,15 @@ class MemoryBudget:
     Args:
         limit: `limits.memory_bytes_max`; None means no limit.
         policies: the limits of each map.
+        value_bytes_max: the size of the largest value.
     """
 
-    def __init__(self, limit: int | None, policies: Policies | None = None) -> None:
+    def __init__(
+        self, limit: int | None, policies: Policies | None = None, *, value_bytes_max: int = 0
+    ) -> None:
+        self._value_bytes_max = value_bytes_max
+        self.accounts: dict[tuple[str | None, bool], _Account] = {}
+        """The limits of which a partition has exceeded its share. No other limit needs counting."""
         self.usage = Usage(limit, policies)
         self.full_bytes = math.inf if limit is None else FULL_FACTOR * limit
         """Memory use above which writes are rejected."""
@@ -43,7 +61,7 @@ class MemoryBudget:
         self.copies = 1
         """The largest number of replicas that any member holds."""
         self.share = math.inf
-        """Bytes that one partition may use: the limit divided by `copies`."""
+        """Bytes that one partition adds to its pools: the limit divided by `copies`."""
 
     def follow(self, old: Table, new: Table) -> None:
         """Recompute the share of a partition for a new table."""
@@ -51,62 +69,177 @@ class MemoryBudget:
         self._held.update(holder for p in changed for holder in new.rows[p].holders)
         self._held.subtract(holder for p in changed for holder in old.rows[p].holders)
         self._held = +self._held  # Removes members without replicas.
-        self.copies = max(self._held.values(), default=1)
-        if self.usage.limit is not None:
-            self.share = self.usage.limit / self.copies
+        self.expect(max(self._held.values(), default=1))
 
     def expect(self, copies: int) -> None:
         """Assume that this member holds `copies` replicas, until the next table arrives."""
         self.copies = copies
+        self.accounts.clear()
         if self.usage.limit is not None:
             self.share = self.usage.limit / copies
+            latest_writes = len(self._held) * self._value_bytes_max
+            self.full_bytes = FULL_FACTOR * self.usage.limit + latest_writes
 
     def evict(
-        self, replica: PartitionReplica, written: Iterable[tuple[str, bytes]]
-    ) -> list[KeyVersion]:
-        """Evict a bounded number of entries if the replica is over a limit; return them.
-
-        The keys in `written` are never evicted.
-        """
-        protected = dict.fromkeys(written)
-        dropped: list[KeyVersion] = []
-        for name in dict.fromkeys(name for name, _ in protected):
-            books = replica.bookkeeping.get(name)
-            if books is not None and books.rules.bounded:
-                self._drop(replica, protected, dropped, partial(self._crowded, name, books))
-        self._drop(
-            replica,
-            protected,
-            dropped,
-            lambda: replica.largest_map() if replica.memory_bytes > self.share else None,
-        )
-        return dropped
-
-    def fit(self, replica: PartitionReplica) -> None:
-        """Evict as many entries as it takes to bring a replica within its limits."""
-        bounded = [
-            (name, b"") for name, books in replica.bookkeeping.items() if books.rules.bounded
-        ]
-        while self.evict(replica, bounded):
-            pass
-
-    def _crowded(self, name: str, books: MapBookkeeping) -> str | None:
-        """Return `name` if that map exceeds its share, else None."""
-        over = books.live > max(1.0, books.rules.max_entries / self.copies)
-        return name if over or books.size_bytes > books.rules.max_bytes / self.copies else None
-
-    def _drop(
         self,
+        partition: int,
         replica: PartitionReplica,
-        protected: dict[tuple[str, bytes], None],
-        dropped: list[KeyVersion],
-        crowded: Callable[[], str | None],
+        placed: Callable[[], Placed],
+        *,
+        names: Iterable[str],
+        written: Collection[tuple[str, bytes]] = (),
+    ) -> Evicted:
+        """Count a changed replica, and evict from any partition if a pool is over a limit.
+
+        The work is proportional to the growth of the replica, so a lowered share takes several calls.
+
+        Args:
+            partition: the changed partition.
+            replica: its replica.
+            placed: lists the partitions that may lose entries. Clear `accounts` when they change.
+            names: the changed maps.
+            written: the keys that were just written. They stay until the next write.
+        """
+        limits: list[tuple[str | None, bool, float]] = []
+        for name in names:
+            if (rules := self.usage.policies.of(name)).bounded:
+                limits += (name, True, rules.max_entries), (name, False, rules.max_bytes)
+        if self.usage.limit is not None:
+            limits.append((None, False, self.usage.limit))
+        evicted: Evicted = {}
+        for scope, is_count, limit in limits:
+            account = self.accounts.get((scope, is_count))
+            if account is None:
+                if _load(replica, scope, is_count=is_count) * self.copies <= limit:
+                    continue
+                account = _Account(
+                    scope, limit / self.copies, placed(), partition, is_count=is_count
+                )
+                self.accounts[scope, is_count] = account
+            for other in evicted:
+                account.count(other)
+            account.evict(partition, written, evicted)
+            if not account.total:
+                del self.accounts[scope, is_count]
+        for victims in evicted.values():
+            for victim in victims:
+                self.usage.of(victim.map).evicted += 1
+        return evicted
+
+
+@dataclass(slots=True)
+class _Pool:
+    """The partitions that this owner keeps on one member."""
+
+    partition_count: int = 0
+    load: int = 0
+    turns: list[tuple[int, int]] = field(default_factory=list)
+    """A heap of (timestamp of the oldest entry, partition). A timestamp is corrected at the top."""
+    queued: set[int] = field(default_factory=set)
+    """The partitions in `turns`."""
+
+
+class _Account:
+    """Counts the use of one limit in each pool: that of the map `name`, or the member's for None."""
+
+    def __init__(
+        self, name: str | None, share: float, placed: Placed, changed: int, *, is_count: bool
     ) -> None:
-        most = len(dropped) + EVICTED_MAX + len(protected)
-        while len(dropped) < most and (name := crowded()) is not None:
-            victim = replica.victim(name, protected)
-            if victim is None:
+        self._name, self._share, self._is_count = name, share, is_count
+        self._places: dict[int, tuple[PartitionReplica, list[_Pool]]] = {}
+        self._loads: dict[int, int] = {}
+        self._protected: Collection[tuple[str, bytes]] = ()
+        self._latest = 0
+        self.total = 0
+        pools: defaultdict[MemberId, _Pool] = defaultdict(_Pool)
+        for partition, replica, holders in placed:
+            # The owner's pool comes last, because evictions for its backups also relieve it.
+            shared = [pools[holder] for holder in holders][::-1]
+            self._places[partition] = replica, shared
+            for pool in shared:
+                pool.partition_count += 1
+            if partition != changed:
+                self.count(partition)
+
+    def count(self, partition: int) -> int:
+        """Bring the load of a partition up to date; return its growth."""
+        replica, pools = self._places[partition]
+        load = _load(replica, self._name, is_count=self._is_count)
+        growth = load - self._loads.get(partition, 0)
+        self._loads[partition] = load
+        self.total += growth
+        for pool in pools:
+            pool.load += growth
+            if load and partition not in pool.queued:
+                pool.queued.add(partition)
+                heappush(pool.turns, (0, partition))
+        return growth
+
+    def evict(
+        self, partition: int, written: Collection[tuple[str, bytes]], evicted: Evicted
+    ) -> None:
+        """Make room in the pools of a changed partition, and add the victims to `evicted`."""
+        self._protected = written or self._protected
+        growth = self.count(partition)
+        replica, pools = self._places[partition]
+        for pool in pools:
+            room = pool.partition_count * self._share
+            if pool.load <= room:
+                continue
+            most = 2 * max(growth, 0) + TURN_SHARE * self._share
+            goal = max(room, pool.load - most)
+            # A well-filled partition has old entries of its own, and their eviction needs no message.
+            is_filled = self._loads[partition] > self._share / 2
+            if written and is_filled and growth < self._loads[partition] * 2 * TURN_SHARE:
+                self._take_turn(partition, pool, goal, evicted)
+            for name, key in written:
+                if (entry := replica.entry(name, key)) is not None:
+                    self._latest = max(self._latest, entry.hlc)
+            self._evict_oldest(pool, goal, evicted)
+
+    def _evict_oldest(self, pool: _Pool, goal: float, evicted: Evicted) -> None:
+        spared: dict[int, int] = {}
+        while pool.load > goal and pool.turns:
+            stamp, partition = pool.turns[0]
+            oldest = self._places[partition][0].oldest(self._name, self._protected)
+            self.count(partition)
+            if oldest is not None and self._loads[partition]:
+                if oldest[0] > stamp:
+                    self._latest = max(self._latest, oldest[0])
+                    heapreplace(pool.turns, (oldest[0], partition))
+                    continue
+                if self._take_turn(partition, pool, goal, evicted):
+                    continue
+            elif not self._loads[partition] or not self._is_protected(partition):
+                pool.queued.remove(heappop(pool.turns)[1])
+                continue
+            # Its entries were just written or read. Reads spare an entry once, so a third round is futile.
+            spared[partition] = spared.get(partition, 0) + 1
+            if spared[partition] > 2:
+                return
+            self._latest = max(self._latest, stamp) + 1
+            heapreplace(pool.turns, (self._latest, partition))
+
+    def _is_protected(self, partition: int) -> bool:
+        return self._places[partition][0].oldest(self._name, ()) is not None
+
+    def _take_turn(self, partition: int, pool: _Pool, goal: float, evicted: Evicted) -> bool:
+        """Evict the oldest entries of one partition; return whether there were any."""
+        replica = self._places[partition][0]
+        goal, before = max(goal, pool.load - TURN_SHARE * self._share), replica.entry_count
+        while pool.load > goal and before - replica.entry_count < EVICTED_MAX:
+            oldest = replica.oldest(self._name, self._protected)
+            if oldest is None or (victim := replica.victim(oldest[1], self._protected)) is None:
                 break
             replica.drop(victim)
-            self.usage.of(name).evicted += 1
-            dropped.append(victim)
+            evicted.setdefault(partition, []).append(victim)
+            self.count(partition)
+        return replica.entry_count < before
+
+
+def _load(replica: PartitionReplica, name: str | None, *, is_count: bool) -> int:
+    """Return the live entries or the bytes of a map in a replica, or all its bytes for None."""
+    if name is None:
+        return replica.memory_bytes
+    books = replica.bookkeeping.get(name)
+    return 0 if books is None else books.live if is_count else books.size_bytes

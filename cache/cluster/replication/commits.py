@@ -7,10 +7,11 @@ The owner then gives its value a still later timestamp, because the write that i
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 from cache.cluster.ids import MemberId
+from cache.cluster.replication.budget import Placed
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import KeyVersion, OperationRecord
 from cache.cluster.replication.ownership import (
@@ -21,7 +22,6 @@ from cache.cluster.replication.ownership import (
     PendingWrite,
     Unconfirmed,
 )
-from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.sending import Sender
 from cache.cluster.replication.service import ReplicationService
 from cache.errors import (
@@ -106,7 +106,7 @@ class Commits:
         if replica.operations.unsent:
             operations = (*operations, *replica.operations.take_unsent())
         may_evict = dropping or self._has_limit or replica.bookkeeping
-        evicted = self._evict(replica, changes, dropping) if may_evict else ()
+        evicted = self._evict(ownership, changes, dropping) if may_evict else ()
         if not ownership.holders:
             return None
         pending = PendingWrite(
@@ -128,15 +128,48 @@ class Commits:
         return pending
 
     def _evict(
-        self, replica: PartitionReplica, changes: Sequence[Change], dropping: Sequence[KeyVersion]
-    ) -> list[KeyVersion]:
+        self, ownership: Ownership, changes: Sequence[Change], dropping: Sequence[KeyVersion]
+    ) -> Sequence[KeyVersion]:
         """Evict `dropping` and any excess over the limits; return the entries that holders must evict too."""
-        evicted = [victim for victim in dropping if replica.drop(victim)]
-        if replica.memory_bytes > self._budget.share or replica.bookkeeping:
-            made = self._budget.evict(replica, [(map_name, key) for map_name, key, _ in changes])
-            self._evicted.add(len(made))
-            evicted += made
-        return evicted
+        replica, budget = ownership.replica, self._budget
+        for victim in dropping:
+            replica.drop(victim)
+        if changes and (
+            budget.accounts or replica.bookkeeping or replica.memory_bytes > budget.share
+        ):
+            written = {(name, key): None for name, key, _ in changes}
+            names = {name: None for name, _ in written} if replica.bookkeeping else ()
+            return [*dropping, *self._make_room(ownership, names, written)]
+        return dropping
+
+    def trim(self, ownership: Ownership, names: Iterable[str]) -> int:
+        """Count a partition and its maps `names` again, and evict some excess; return how many entries."""
+        before = self._evicted.value
+        if victims := self._make_room(ownership, names, ()):
+            self.commit(ownership, (), dropping=victims)
+        return int(self._evicted.value - before)
+
+    def _make_room(
+        self, ownership: Ownership, names: Iterable[str], written: Collection[tuple[str, bytes]]
+    ) -> Sequence[KeyVersion]:
+        """Evict and return excess entries of this partition, and commit the evictions of others."""
+        partition = ownership.partition
+        if not ownership.serving:
+            return ()
+        evicted = self._budget.evict(
+            partition, ownership.replica, self._placed, names=names, written=written
+        )
+        for other, victims in evicted.items():
+            self._evicted.add(len(victims))
+            if (
+                other != partition
+            ):  # No caller waits for this write. The sender resends it as usual.
+                self.commit(self._replication.owned[other], (), dropping=victims)
+        return evicted.get(partition, ())
+
+    def _placed(self) -> Placed:
+        owned = self._replication.owned.values()
+        return [(one.partition, one.replica, one.row.holders) for one in owned if one.serving]
 
     def put_each(
         self,

@@ -355,10 +355,18 @@ class PartitionReplica:
 
     # -- eviction ----------------------------------------------------------------------------
 
-    def largest_map(self) -> str | None:
-        """Return the name of the evictable map with the most entries in this replica."""
-        sizes = {name: len(held) for name, held in self._maps.items() if name[:1] != HIDDEN}
-        return max(sizes, key=sizes.__getitem__, default=None)
+    def oldest(
+        self, name: str | None, protected: Collection[tuple[str, bytes]]
+    ) -> tuple[int, str] | None:
+        """Return the timestamp and map of the oldest evictable entry of a map, or of all maps for None."""
+        heads = []
+        for one in self._maps if name is None else (name,):
+            if one[:1] != HIDDEN:
+                for key, entry in self.entries(one).items():
+                    if (one, key) not in protected:
+                        heads.append((entry.hlc, one))
+                        break
+        return min(heads, default=None)
 
     def victim(self, name: str, protected: Collection[tuple[str, bytes]]) -> KeyVersion | None:
         """Choose the entry of a map to evict, which is never one of `protected`.

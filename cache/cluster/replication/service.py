@@ -81,7 +81,11 @@ class ReplicationService:
         self.origin = origin_hash(member)
         self._origins = {self.origin: self.origin}
         self.policies = Policies(config.maps)
-        self.budget = MemoryBudget(config.limits.memory_bytes_max, self.policies)
+        self.budget = MemoryBudget(
+            config.limits.memory_bytes_max,
+            self.policies,
+            value_bytes_max=config.limits.value_bytes_max,
+        )
         self.callers = Callers()
         self.copies: dict[int, PartitionReplica] = {}
         self.unsorted = Unsorted(self.callers, self.copies)
@@ -227,8 +231,10 @@ class ReplicationService:
             )
         return ownership
 
-    def admit(self, partition: int) -> Ownership:
+    def admit(self, partition: int, *, frees: bool = False) -> Ownership:
         """Return the ownership of a partition that may be written to now.
+
+        A write that `frees` memory, or needs no more of it, is admitted however much is held.
 
         Raises:
             NotOwnerError: this member does not serve the partition.
@@ -238,7 +244,7 @@ class ReplicationService:
         ownership = self.serve(partition)
         if self.config.write_quorum is not None:
             self.check_write_quorum(ownership)
-        self.check_capacity()
+        self.check_capacity(frees=frees)
         return ownership
 
     def check_size(self, key: bytes, value: bytes) -> None:
@@ -249,9 +255,9 @@ class ReplicationService:
                 f"key of {len(key)} bytes or value of {len(value)} bytes is over the limits"
             )
 
-    def check_capacity(self) -> None:
+    def check_capacity(self, *, frees: bool = False) -> None:
         """Raise `OverloadedError` when too much memory is held or too many writes are unconfirmed."""
-        if self.budget.usage.bytes > self.budget.full_bytes:
+        if self.budget.usage.bytes > self.budget.full_bytes and not frees:
             raise OverloadedError(
                 f"{self.member} holds {self.budget.usage.bytes} bytes, far over "
                 f"limits.memory_bytes_max={self.budget.usage.limit}"
@@ -351,6 +357,7 @@ class ReplicationService:
             before.recent.clear()
             before.recent = None
         self.serving[partition] = now
+        self.budget.accounts.clear()
         if self.on_serving is not None and now is not before:
             self.on_serving(partition, before, now)
 

@@ -79,6 +79,7 @@ class Upkeep:
                 replica.drop_views(now)
                 if replica.bookkeeping:
                     worked += self._end_idle(partition, replica, now)
+                names = tuple(replica.bookkeeping)  # The sweep forgets empty maps.
                 while True:
                     expired, _, looked = replica.sweep(now, SWEEP_LIMIT)
                     self._expired.add(expired)
@@ -88,6 +89,13 @@ class Upkeep:
                         await asyncio.sleep(0)  # Let other tasks run.
                     if looked < SWEEP_LIMIT:
                         break
+                is_limited = names or replication.budget.usage.limit is not None
+                if (
+                    is_limited
+                    and replication.serving[partition] is replica
+                    and not replication.stalled
+                ):
+                    worked += self._commits.trim(replication.owned[partition], names)
 
     def _end_idle(self, partition: int, replica: PartitionReplica, now: float) -> int:
         """Expire the idle entries of a served partition on all replicas; return the work done."""

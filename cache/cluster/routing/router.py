@@ -518,7 +518,9 @@ class Router:
 
         async def ask(remaining: float) -> T:
             if (result := await advance(remaining / self.config.operation_timeout)) is None:
-                raise NotOwnerError(f"{what}: {self._no_owner()}")  # The retry fetches the table.
+                is_owned = all(row.replicas for row in self._tables.table.rows)
+                reason = "an owner refused or did not respond" if is_owned else self._no_owner()
+                raise NotOwnerError(f"{what}: {reason}")  # The retry fetches the table.
             return result
 
         try:

@@ -221,13 +221,13 @@ class Stores:
 
     # -- writes ------------------------------------------------------------------------------
 
-    def admit(self, map_name: str, partition: int, key: bytes) -> Ownership:
+    def admit(self, map_name: str, partition: int, key: bytes, *, frees: bool) -> Ownership:
         """Check that `key` may be written now; return the ownership of its partition.
 
         Raises:
             OverloadedError: the map's write-behind queue is full. See also `ReplicationService.admit`.
         """
-        ownership = self._replication.admit(partition)
+        ownership = self._replication.admit(partition, frees=frees)
         if map_name in self.behind:
             waiting = ownership.replica.entry(queue_of(map_name), key)
             if waiting is None or waiting.value is None:  # Otherwise the key is queued already.

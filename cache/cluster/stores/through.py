@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from cache.cluster.hlc import loaded_above
 from cache.cluster.loads.leases import Leases
-from cache.cluster.maps.messages import Execute, Modify
+from cache.cluster.maps.messages import Execute, Modify, is_removal
 from cache.cluster.owner.answers import Answer, after, confirmed
 from cache.cluster.owner.committed import check_committed, once_committed
 from cache.cluster.replication.commits import Commits
@@ -118,7 +118,7 @@ class WriteThrough:
     ) -> Decided | Answer | CacheError:
         # Any: a request about one key.
         try:
-            ownership = self._replication.admit(message.partition)
+            ownership = self._replication.admit(message.partition, frees=is_removal(message))
             try:
                 if (answer := repeated(message, ownership)) is not None:
                     return answer

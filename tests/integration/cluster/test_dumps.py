@@ -615,6 +615,16 @@ async def test_a_dump_that_is_larger_than_the_memory_limit_is_loaded_in_part(fol
         assert await after.map("shop").set("new", 1)
 
 
+async def test_values_above_the_share_of_a_partition_survive_a_restart(folder: Path) -> None:
+    """The limit is the member's, so the latest values that fit stay."""
+    async with worker(folder) as first:
+        for number in range(6):
+            await first.map("shop").set(number, bytes(100_000))
+
+    async with worker(folder, limits=LimitsConfig(memory_bytes_max=350_000)) as after:
+        assert {3, 4, 5} == set(await after.map("shop").get_many(range(6)))
+
+
 async def test_bounds_of_a_map_hold_for_what_is_loaded(folder: Path) -> None:
     """They may have been set with the deploy."""
     settings = {"partition_count": 4}

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from cache.cluster.config import LimitsConfig
+from cache.cluster.config.maps import MapPolicy
 from cache.cluster.maps.messages import Outcomes, SetMany
 from cache.cluster.node import Node
 from cache.cluster.replication.entries import ENTRY_BYTES, Entry
@@ -173,3 +174,71 @@ async def test_large_results_under_way_leave_room_for_writes(cluster: TestCluste
     for index in range(3):
         usage = _node(cluster, index)._services.replication.budget.usage
         assert usage.result_bytes <= 2 * usage.result_bytes_max
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("size", "replicas"), [(1, 1), (3, 1), (3, 2), (4, 3)])
+@pytest.mark.parametrize("fitting", [1, 5, 40])
+@pytest.mark.parametrize("kind", ["member", "max_bytes", "max_entries"])
+def test_limits_hold_with_fewer_entries_than_partitions(
+    kind: str, fitting: int, size: int, replicas: int
+) -> None:
+    """Only the latest write of each owner may exceed a limit."""
+    policy = MapPolicy(max_bytes=LIMIT) if kind == "max_bytes" else MapPolicy(max_entries=fitting)
+    config: Any = {"limits": ROOM} if kind == "member" else {"maps": {"m": policy}}  # Any: fields
+    value = bytes(LIMIT // fitting - ENTRY_BYTES - 30)
+
+    async def scenario(cluster: TestCluster) -> None:
+        copies = [_node(cluster, index)._services.replication.copies for index in range(size)]
+        pages = cluster.member(0).map("m")
+        for number in range(4 * fitting + 30):
+            await pages.set(number, value)
+            assert await pages.exists(number)
+        await equal_copies(cluster, within=10.0)
+
+        held = max(sum(one.value_count for one in each.values()) for each in copies)
+        assert fitting // 2 <= held <= max(fitting, size if replicas > 1 else 1)
+
+    cluster_test(size=size, replica_count=replicas, partition_count=128, **config)(scenario)(
+        "simulated"
+    )
+
+
+@cluster_test("simulated", size=1, partition_count=64, limits=ROOM)
+async def test_a_large_value_displaces_small_ones_of_other_partitions(cluster: TestCluster) -> None:
+    """It also survives later writes to its own partition."""
+    pages = cluster.member(0).map("m")
+    await pages.set_many(dict.fromkeys(range(300), VALUE))
+    await pages.set("large", bytes(LIMIT // 2))
+    await pages.set_many(dict.fromkeys(range(300, 330), VALUE))
+
+    assert await pages.exists("large")
+    assert _node(cluster, 0)._services.replication.budget.usage.bytes <= LIMIT
+
+
+@cluster_test("simulated", size=1, partition_count=8, limits=ROOM)
+async def test_a_full_member_accepts_removals(cluster: TestCluster) -> None:
+    """They free memory."""
+    pages = cluster.member(0).map("m")
+    await pages.set_many({"a": 1, "b": 2})
+    _node(cluster, 0)._services.replication.budget.full_bytes = 0
+
+    assert await pages.delete("a")
+    await pages.clear()
+    assert 0 == await pages.size()
+
+
+@pytest.mark.slow
+@cluster_test("simulated", size=3, replica_count=2, partition_count=64, limits=ROOM)
+async def test_survivors_return_to_the_limit_without_a_write(cluster: TestCluster) -> None:
+    """They inherit replicas, and evictions that waited for the lost member still reach them."""
+    pages = cluster.member(0).map("m")
+    await asyncio.gather(*(pages.set(number, VALUE * 10) for number in range(100)))
+    await equal_copies(cluster, within=10.0)
+    await cluster.kill(2)
+    await asyncio.gather(*(pages.set(number, VALUE * 10) for number in range(10)))
+    await cluster.wait_for_convergence(2)
+    await cluster.sleep(10.0)
+
+    held = [_node(cluster, index).stats().readings["replication.bytes"] for index in range(2)]
+    assert LIMIT / 2 < held[0] == held[1] <= LIMIT

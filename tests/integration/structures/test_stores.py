@@ -672,7 +672,7 @@ async def test_what_made_room_before_it_was_stored_is_not_lost(cluster: TestClus
     rows = _fresh(cluster)
     users = cluster.member(0).map("users")
     await users.set_many({f"key{n}": n for n in range(200)})
-    assert 16 >= await users.size()
+    assert 3 * 16 >= 2 * await users.size()  # Three members hold two replicas of each entry.
     rows.is_down = True
 
     assert {f"key{n}": n for n in range(200)} == await users.get_many(

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cache.cluster.config.maps import MapPolicy, Policies
+from cache.cluster.ids import MemberId
 from cache.cluster.replication.budget import MemoryBudget
 from cache.cluster.replication.entries import ENTRY_BYTES, Entry
 from cache.cluster.replication.replica import PartitionReplica
@@ -111,8 +112,10 @@ def test_idle_ends_are_those_of_a_dumb_twin(steps: Sequence[tuple[int, bool, int
 
 
 def full(copy: PartitionReplica, written: bytes) -> list[bytes]:
-    room = MemoryBudget(None)
-    return [victim.key for victim in room.evict(copy, [("m", written)])]
+    room = MemoryBudget(None, copy._usage.policies)
+    placed = [(0, copy, [MemberId("a#1")])]
+    evicted = room.evict(0, copy, lambda: placed, names=["m"], written=[("m", written)])
+    return [victim.key for victim in evicted.get(0, ())]
 
 
 def test_entries_written_longest_ago_make_room() -> None:

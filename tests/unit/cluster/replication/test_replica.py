@@ -190,7 +190,7 @@ def test_what_is_the_librarys_own_makes_no_room() -> None:
     copy = replica()
     for number in range(3):
         copy.apply(HIDDEN + "locks", b"k%d" % number, _entry(number, 1))
-    assert copy.largest_map() is None
+    assert copy.oldest(None, ()) is None
     copy.apply("users", b"k", _entry(9, 1))
 
-    assert "users" == copy.largest_map()
+    assert (9, "users") == copy.oldest(None, ())
