@@ -29,7 +29,12 @@ def members(*, as_json: bool, target: Target) -> None:
     from rich.console import Console
     from rich.table import Table
 
-    table = Table(title=f"{len(rows)} members as seen by {target.at}", title_justify="left")
+    table = Table(
+        title=f"{len(rows)} members as seen by {target.at}",
+        title_justify="left",
+        box=None,
+        pad_edge=False,
+    )
     for heading in ("name", "address", "state", "role"):
         table.add_column(heading, no_wrap=True)
     for heading in ("owned", "copies"):
@@ -47,7 +52,7 @@ def members(*, as_json: bool, target: Target) -> None:
             f"{row['lag']:.1f} s" if row["lag"] else "",
             "/".join(part for part in (row["zone"], row["host"]) if part),
         )
-    Console().print(table)
+    Console(width=10_000).print(table)  # A narrower console would cut cells.
 
 
 @click.command()

@@ -506,3 +506,19 @@ def test_ready_waits_for_a_member_that_is_starting(
     result = CliRunner().invoke(cli, ["ready", "--wait", "60"])
 
     assert (0, "ready\n") == (result.exit_code, result.output)
+
+
+def test_members_cuts_nothing_at_80_columns(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Long names leave headings and hosts whole."""
+
+    async def inspect(*_: object) -> list[dict[str, object]]:
+        texts = dict.fromkeys(("name", "address", "state", "zone", "host"), "x" * 30)
+        numbers = dict.fromkeys(("leaving", "is_coordinator", "owned", "copies", "lag"), 0)
+        return [{**texts, **numbers}]
+
+    monkeypatch.setattr("cache.cli.inspecting._inspect", inspect)
+
+    result = CliRunner().invoke(cli, ["members", "--at", "127.0.0.1:1"], env={"COLUMNS": "80"})
+
+    assert "zone/host" in result.output
+    assert 5 == result.output.count("x" * 30)
