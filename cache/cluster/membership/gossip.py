@@ -310,7 +310,7 @@ class MemberView:
     def declare_dead_on_refusal(self, member: Member, now: float) -> None:
         """Declare a member dead because nobody listens at its address any more."""
         self._refusal_deaths[member.id] = None
-        self.outputs.append(Noted("member.refused", member.id))
+        self.outputs.append(Noted("member.not_listening", member.id))
         self.declare_dead(member, self.local.id, now)
 
     def trusts_refusals(self, member: MemberId, now: float) -> bool:
