@@ -102,7 +102,7 @@ MUTATIONS: Final = (
         "count a joining copy that missed a write",
         "Ownership.deactivate",
         condition("replicas", "holder"),
-        f"{SAFEGUARDS}::test_writes_go_on_when_a_copy_can_be_reached_by_others_only[simulated]",
+        "tests/unit/cluster/replication/test_ownership.py::test_a_joining_member_that_missed_a_write_is_dropped",
     ),
     Mutation(
         "apply an older version",

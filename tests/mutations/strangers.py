@@ -45,4 +45,10 @@ STRANGER_MUTATIONS: Final[tuple[Mutation, ...]] = (
         assign("BROWSER_WORDS", "(b'post',)"),
         f"{RESP_TESTS}::test_a_web_page_cannot_execute_commands",
     ),
+    Mutation(
+        "strangers: no limit on the bytes before AUTH",
+        "STRANGER_BYTES_MAX",
+        assign("STRANGER_BYTES_MAX", "2**40"),
+        "tests/unit/cluster/resp/test_connection.py::test_a_stranger_may_send_few_bytes",
+    ),
 )

@@ -10,8 +10,10 @@ from tests.mutations.catalogue import (
 from tests.mutations.faults import (
     always,
     assign,
+    before,
     condition,
     drop,
+    never,
     skip,
 )
 
@@ -75,5 +77,35 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "Commits._send_batches",
         assign("unconfirmed_count", "1"),
         f"{MEMORY}::test_batches_to_a_stopped_copy_do_not_pile_up[simulated]",
+    ),
+    Mutation(
+        "retry a write after its deadline",
+        "Router._until_answered",
+        never("remaining deadline"),
+        "tests/integration/cluster/test_late_retries.py::test_a_caller_that_is_paused_at_any_step_spares_later_writes",
+    ),
+    Mutation(
+        "acknowledge a retried load before the backups have it",
+        "LoadService._confirm",
+        always("pending"),
+        "tests/integration/structures/test_retried_writes.py::test_a_retry_waits_for_the_backup[load-None]",
+    ),
+    Mutation(
+        "write a touched value to the store",
+        "Stamper.touched",
+        never("has_store"),
+        "tests/integration/structures/test_store_table.py::test_operations_match_the_model",
+    ),
+    Mutation(
+        "hand a partition over during a write to its store",
+        "storing",
+        before("for", "ownerships = ()", at=(1, 2)),
+        "tests/integration/structures/test_store_races.py::test_the_next_owner_does_not_overtake_a_running_write",
+    ),
+    Mutation(
+        "a new coordinator publishes no table",
+        "Coordinator._publish",
+        drop("previous coordinator me"),
+        "tests/unit/cluster/partitions/test_coordinator.py::test_a_new_coordinator_publishes_one_table_even_if_no_row_changes",
     ),
 )

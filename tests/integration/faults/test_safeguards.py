@@ -225,6 +225,7 @@ async def test_writes_go_on_when_a_copy_can_be_reached_by_others_only(
 ) -> None:
     """Indirect probes keep the backup's member alive, so the owner has the backup removed from the table."""
     _, owner, holder = await _placed(cluster)
+    forbid_tunnels(cluster)
     cluster.partition([owner], [holder])
 
     await cluster.member(owner).map("users").set(KEY, 2)
