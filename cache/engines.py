@@ -401,7 +401,7 @@ class LoopEngine:
         check_may_wait(loop)
         return wait_for(submit(loop, method, *args, **kwargs))
 
-    def reader(self, cache: Cache[Any]) -> Reader:
+    def reader(self, cache: Cache[Any], *, loads: bool = True) -> Reader:
         """Return a blocking `get`. It reads owned keys and near cache entries in the calling thread."""
         read_here = self._read_here
         is_view = cache is not self.root
@@ -411,7 +411,7 @@ class LoopEngine:
                 value = read_here(root_of(cache, key)[1] if is_view else key, MISSING)
                 if value is not MISSING:
                     return value
-            return self.run(cache.get, key, default)
+            return self.run(cache.get if loads else cache._peek, key, default)
 
         return get
 

@@ -196,6 +196,14 @@ class Cache(ABC, Generic[V]):
     async def close(self) -> None:
         """Cancel loads and release the cache's resources. Idempotent. Later calls raise `ClosedError`."""
 
+    async def _peek(self, key: Key, default: object) -> object:
+        """Like `get`, but leave the load from a store to a `get_or_set`, which has a `ttl` and tags."""
+        return await self.get(key, default)
+
+    async def _peek_entry(self, key: Key) -> CacheEntry[V] | None:
+        """Like `get_entry`, but load nothing from a store."""
+        return await self.get_entry(key)
+
     def _outdate_loads(self, prefix: str) -> None:
         """Prevent running loads of keys with `prefix` from being stored. A namespace's `clear` calls this."""
 
@@ -278,6 +286,12 @@ class NamespacedCache(Cache[V]):
         digits = name[1:].removeprefix("-")
         is_number = name.startswith("\x00") and digits.isascii() and digits.isdigit()
         return int(name[1:]) if is_number else name
+
+    async def _peek(self, key: Key, default: object) -> object:
+        return await self._cache._peek(self._outer(key), default)
+
+    async def _peek_entry(self, key: Key) -> CacheEntry[V] | None:
+        return await self._cache._peek_entry(self._outer(key))
 
     def _or_own(self, ttl: Ttl) -> Ttl:
         return self._ttl if isinstance(ttl, Default) else ttl

@@ -21,7 +21,7 @@ from typing import (
 )
 
 from cache.durations import DEFAULT
-from cache.engines import MISSING, Engine, Method, SyncFactory, engine_for, root_of
+from cache.engines import MISSING, Engine, LoopEngine, Method, SyncFactory, engine_for, root_of
 from cache.errors import CacheError, ConfigError, LockLostError, SessionLostError
 from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache, V
 from cache.keys import K, Key, Ttl, check_keys, check_tags
@@ -93,6 +93,9 @@ class SyncCache(Generic[V]):
         self._run = engine.run
         if type(self).get is SyncCache.get:
             self.get = engine.reader(cache)  # type: ignore[method-assign]  # the hot path
+            if isinstance(engine, LoopEngine):  # `@cached` prefers these, see `Cache._peek`.
+                self._peek = engine.reader(cache, loads=False)
+                self._peek_entry = lambda key: engine.run(cache._peek_entry, key)
 
     def __repr__(self) -> str:
         return f"<SyncCache of {self._cache!r}>"

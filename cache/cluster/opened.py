@@ -39,7 +39,12 @@ from cache.serializers import Serializer
 V = TypeVar("V")
 F = TypeVar("F", bound=Callable[..., object])
 
-BOUND: Final = (*sorted(Cache.__abstractmethods__ - {"close", "stats"}), "decr")
+BOUND: Final = (
+    *sorted(Cache.__abstractmethods__ - {"close", "stats"}),
+    "decr",
+    "_peek",
+    "_peek_entry",
+)
 """Methods that the map's bound methods replace while the cache is open."""
 
 MEET_INTERVAL: Final = 0.05
@@ -278,6 +283,8 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
 
     # -- operations before the map is open -----------------------------------------------------------
 
+    _peek = _after_opening(Cache._peek)
+    _peek_entry = _after_opening(Cache._peek_entry)
     add = _after_opening(Cache.add)
     clear = _after_opening(Cache.clear)
     decr = _after_opening(Cache.decr)

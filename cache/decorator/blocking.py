@@ -64,6 +64,7 @@ class BlockingCalls(Decisions[Future[Any]]):
     def __init__(self, cache: BlockingCache, plan: Plan) -> None:
         super().__init__(plan, RLock())  # The lock also guards `_refreshes`.
         self.cache = cache
+        self._peeks = hasattr(cache, "_peek")
         self._refreshes: dict[Key, Future[Any]] = {}
         self._threads: ThreadPoolExecutor | None = None
         self._process = 0
@@ -73,11 +74,14 @@ class BlockingCalls(Decisions[Future[Any]]):
         plan = self.plan
         values = plan.bind(args, kwargs)
         call = Call(args, kwargs, values, plan.key(args, kwargs, values))
+        cache: Any = self.cache  # Any: `Cache._peek` is optional.
         try:
             if self._needs_entry:
-                entry = self.cache.get_entry(call.key)
+                read = cache._peek_entry if self._peeks else cache.get_entry
+                entry = read(call.key)
             else:
-                found = self.cache.get(call.key, MISSING)
+                read = cache._peek if self._peeks else cache.get
+                found = read(call.key, MISSING)
                 if found is not MISSING:
                     with self._lock:
                         self.counts.hits += 1
@@ -113,7 +117,7 @@ class BlockingCalls(Decisions[Future[Any]]):
         return load.loaded
 
     async def _get_or_set(self, call: Call, load: Load, min_ttl: float) -> Any:
-        factory, ttl, tags = partial(self._load, load), self.plan.settings.ttl, self.plan.tags(call)
+        factory, ttl, tags = partial(self._load, load), self._policy.row_ttl(), self.plan.tags(call)
         return self.cache.get_or_set(call.key, factory, ttl=ttl, tags=tags, min_ttl=min_ttl)
 
     async def _delete(self, key: Key) -> None:

@@ -59,6 +59,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
     def __init__(self, cache: AsyncCache, plan: Plan, *, is_async: bool) -> None:
         super().__init__(plan, nullcontext())
         self.cache = cache
+        self._peeks = hasattr(cache, "_peek")
         # A cache that never waits offers its `get` without a coroutine too, as `LocalCache` does.
         nowait = None if self._needs_entry else getattr(cache, "get_nowait", None)
         self.get_nowait: Callable[[Key, Any], Any] | None = nowait
@@ -76,11 +77,13 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
 
     async def value(self, call: Call) -> Any:
         """Return the value of a call, from the cache or from the function."""
+        cache: Any = self.cache  # Any: `Cache._peek` is optional.
         try:
             if self.get_nowait is not None:
                 entry = None  # `Cached.__call__` has already missed.
             elif not self._needs_entry:
-                found = await within(self.cache.get(call.key, MISSING), self._timeout)
+                read = cache._peek if self._peeks else cache.get
+                found = await within(read(call.key, MISSING), self._timeout)
                 if found is not MISSING:
                     self.counts.hits += 1
                     return found
@@ -88,7 +91,8 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
             elif self._get_entry_nowait is not None:
                 entry = self._get_entry_nowait(call.key)
             else:
-                entry = await within(self.cache.get_entry(call.key), self._timeout)
+                read = cache._peek_entry if self._peeks else cache.get_entry
+                entry = await within(read(call.key), self._timeout)
         except FAULTS as error:
             return await self._serve_after_failed_read(call, error)
         if entry is None:
@@ -117,7 +121,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
         return load.loaded
 
     async def _get_or_set(self, call: Call, load: Load, min_ttl: float) -> Any:
-        factory, ttl, tags = partial(self._load, load), self.plan.settings.ttl, self.plan.tags(call)
+        factory, ttl, tags = partial(self._load, load), self._policy.row_ttl(), self.plan.tags(call)
         return await self.cache.get_or_set(call.key, factory, ttl=ttl, tags=tags, min_ttl=min_ttl)
 
     async def _delete(self, key: Key) -> None:

@@ -137,6 +137,11 @@ class Policy:
             ttl = self._lifetime(parse_ttl(ttl))
         return Loaded(result.value, ttl=ttl, tags=result.tags, store=result.store)
 
+    def row_ttl(self) -> Ttl:
+        """Return the time to live of a row that a map's store provides in place of the function."""
+        ttl = self.settings.ttl
+        return ttl + self.settings.grace if isinstance(ttl, float) else ttl
+
     def _lifetime(self, ttl: float | None) -> float | None:
         if ttl is None:
             return None

@@ -180,6 +180,7 @@ class ClusterClient:
             clock=clock,
             metrics=self._metrics,
         )
+        router.read_through = view.read_through
         near = NearReader(router, self._scope, self._metrics)
         self._maps = OpenMaps(router, near)
         self._site.start()

@@ -125,6 +125,7 @@ class Gateway:
             is_current=is_current,
             replica_count=self._config.replica_count,
             read_quorum=self._config.read_quorum,
+            read_through=[name for name, store in self._config.stores.items() if store.read],
         )
 
     async def _on_call(self, message: Call, peer: Peer) -> Reply:

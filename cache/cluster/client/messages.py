@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import msgspec
+
 from cache.cluster.partitions.messages import TableId, TableRecord
 from cache.cluster.wire.messages import Seconds, WireMessage
 
@@ -26,6 +28,8 @@ class ClusterView(WireMessage, frozen=True, tag=122):
     """Whether the table was the coordinator's during the call. Set only for a request with `confirm`."""
     replica_count: int
     read_quorum: int
+    read_through: list[str] = msgspec.field(default_factory=list)
+    """Names of the maps whose owners load absent keys from a store."""
 
 
 class Call(WireMessage, frozen=True, tag=80):

@@ -78,7 +78,7 @@ class Loader:
                 if raw is not None and min_ttl <= 0:
                     self._counts.hits += 1
                     return self._access.decode(raw)
-            if self._access.name in self._access.router.config.stores:
+            if self._access.is_loaded:
                 until = self._patience_ends()  # The read may have waited for the store.
 
         async def load() -> object:

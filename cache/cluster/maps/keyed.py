@@ -45,9 +45,25 @@ class KeyOperations(OwnedReads[V]):
 
     async def get_entry(self, key: Key) -> CacheEntry[V] | None:
         """Return the value of `key` with its time left, version, age and size, None if it is absent."""
+        return await self._entry(key, loads=True)
+
+    async def _peek(self, key: Key, default: object) -> object:
+        access = self._access
+        if not access.is_loaded:
+            return await self.get(key, default)
+        if (raw := await access.peek(key, access.router.deadline())) is None:
+            self._counts.misses += 1
+            return default
+        self._counts.hits += 1
+        return access.decode(raw)
+
+    async def _peek_entry(self, key: Key) -> CacheEntry[V] | None:
+        return await self._entry(key, loads=False)
+
+    async def _entry(self, key: Key, *, loads: bool) -> CacheEntry[V] | None:
         encoded, partition = self._access.locate(key)
         reply = await self._access.requests.call_owner(
-            partition, GetEntry(self._access.name, partition, encoded)
+            partition, GetEntry(self._access.name, partition, encoded, loads)
         )
         assert isinstance(reply, Found)
         if reply.value is None:

@@ -176,6 +176,8 @@ class GetEntry(WireMessage, frozen=True, tag=74):
     map: str
     partition: int
     key: bytes
+    loads: bool = True
+    """See `Get.loads`."""
 
 
 class Found(WireMessage, frozen=True, tag=75):

@@ -97,10 +97,9 @@ class MapAccess:
         self.site = router.site
         self.validity = router.site.validity
         self._serving = router.site.serving
-        store = router.config.stores.get(name)
-        self._is_loaded = store is not None and store.read
+        self.is_loaded = name in router.read_through
         """Whether the owner loads absent keys from a store."""
-        self._reads_here = router.config.read_quorum == 1 and not self._is_loaded
+        self._reads_here = router.config.read_quorum == 1 and not self.is_loaded
         watches_reads = router.policies.of(name).watches_reads
         keeps_some = router.config.limits.recent_bytes_max > OVERHEAD_BYTES
         # All handles of the map share the decoded values, so a handle with a serializer cannot use them.
@@ -181,12 +180,19 @@ class MapAccess:
         return None if found is None else found.value
 
     async def peek(self, key: Key, deadline: float) -> bytes | None:
-        """Read a key like `read`, but do not load it from a store that this member knows of."""
-        if not self._is_loaded:
+        """Read a key like `read`, but do not load it from the map's store."""
+        if not self.is_loaded:
             return await self.read(key, deadline)
         encoded, partition = self.locate(key)
-        raw = self._read_loaded(encoded, partition)
-        return raw or await self.router.peek(self.name, partition, encoded, deadline)
+        near = self.near if self._serving[partition] is None else None
+        if near is None:
+            raw = self._read_loaded(encoded, partition)
+            return raw or await self.router.peek(self.name, partition, encoded, deadline)
+        if (copy := near.get(encoded, self.now(), None)) is not None:
+            return copy
+        if await self.router.peek(self.name, partition, encoded, deadline) is None:
+            return None  # A fetch would load the row.
+        return await near.fetch(partition, encoded, deadline)
 
     def look_up(self, key: Key) -> Entry | tuple[int, bytes] | None:
         """Return the live entry of a key from local memory, or None if the key is absent.
@@ -218,7 +224,7 @@ class MapAccess:
     ) -> Awaitable[bytes | None]:
         """Read the encoded value at (partition, encoded key) from the near cache or the owner."""
         partition, encoded = place
-        if max_staleness is None and self.near is None and not self._is_loaded:
+        if max_staleness is None and self.near is None and not self.is_loaded:
             return self.requests.read(self.name, partition, encoded, deadline)
         return self._read_elsewhere(encoded, partition, max_staleness, deadline)
 
@@ -238,7 +244,7 @@ class MapAccess:
     async def _read_elsewhere(
         self, encoded: bytes, partition: int, max_staleness: float | None, deadline: float | None
     ) -> bytes | None:
-        if self._is_loaded and (raw := self._read_loaded(encoded, partition)) is not None:
+        if self.is_loaded and (raw := self._read_loaded(encoded, partition)) is not None:
             return raw
         if max_staleness is not None and not max_staleness >= 0:
             raise ValueError(f"max_staleness={max_staleness!r}: must be 0 seconds or more")
@@ -278,7 +284,7 @@ class MapAccess:
         other = copy(self)
         other.requests = recorder
         other.near = None
-        other._reads_here = other._is_loaded = False  # A read may follow a write in the pipeline.
+        other._reads_here = other.is_loaded = False  # A read may follow a write in the pipeline.
         other.recent, other.recent_bytes_max = {}, -1
         return other
 

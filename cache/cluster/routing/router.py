@@ -104,6 +104,8 @@ class Router:
         site.on_table(self._on_table)
         self._closed = False
         self._has_peers = True
+        self.read_through = [name for name, store in config.stores.items() if store.read]
+        """See `ClusterView.read_through`. A client sets it when it connects."""
         self._routes: Sequence[Route | None] | None = None
         """The route of each partition; None until the first use after a change."""
 

@@ -60,7 +60,7 @@ class Loading:
     def _one(self, handler: Handler, message: Any, peer: Peer | None) -> Answer:
         # Any: one of `LOADING`.
         if message.map not in self._stores.reading or (
-            isinstance(message, Get) and not message.loads
+            isinstance(message, Get | GetEntry) and not message.loads
         ):
             return handler(message, peer)
         if isinstance(message, Get) and message.backup:

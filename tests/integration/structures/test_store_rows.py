@@ -1,0 +1,68 @@
+"""A row from a store gets the time to live and tags of the call that loads it."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from cache.cluster.config import ClusterConfig, StoreConfig
+from cache.cluster.ids import Address
+from cache.cluster.near.settings import NearCache
+from cache.cluster.opened import ClusterCache
+from cache.sync import SyncCache
+from cache.testing import RecordingStore, TestCluster, run_cluster
+
+# Any: nodes, clients and caches, in the whole file.
+
+
+@pytest.mark.parametrize("near", [None, NearCache()])
+@pytest.mark.parametrize("stale", [0, 20])
+def test_members_and_clients_pass_ttl_and_tags(stale: int, near: NearCache | None) -> None:
+    """The row also gets the decorator's grace period, or it would be stale at once."""
+    store = RecordingStore()
+    store.rows.update({"n:a": 7, "n:b": 7})
+
+    async def two() -> int:
+        return 2
+
+    async def call(node: Any) -> None:
+        users = node.map("users", near_cache=near).namespace("n")
+        cached = users.cached(key=lambda: "a", ttl=10, stale=stale or None, tags=["t"])(two)
+        for _ in range(3):
+            assert (7, 7) == (await cached(), await users.get_or_set("b", two, ttl=10, tags=["t"]))
+        assert pytest.approx([10 + stale, 10], abs=1) == [await users.ttl(key) for key in "ab"]
+        assert 2 == await users.invalidate_tags("t")
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).run(call)
+        await (await cluster.client()).run(call)
+
+    stores = {"users": StoreConfig(store=store, write=None)}
+    run_cluster(scenario, size=2, seed=1, partition_count=8, stores=stores)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stale", [0, 2000])
+async def test_blocking_calls_pass_ttl_and_tags(stale: int) -> None:
+    """The first call also opens the cache."""
+    store = RecordingStore()
+    store.rows.update({"a": 7, "b": 7})
+    stores = {"users": StoreConfig(store=store, write=None)}
+    opened: Any = ClusterCache(ClusterConfig(bind=Address("127.0.0.1:0"), stores=stores), "users")
+    users: Any = SyncCache(opened)
+
+    def call() -> None:
+        assert (
+            7
+            == users.cached(key=lambda: "a", ttl=1000, stale=stale or None, tags=["t"])(lambda: 2)()
+        )
+        assert 7 == users.get_or_set("b", lambda: 2, ttl=1000, tags=["t"])
+        assert pytest.approx([1000 + stale, 1000], abs=200) == [users.ttl(key) for key in "ab"]
+        assert 2 == users.invalidate_tags("t")
+
+    try:
+        await asyncio.to_thread(call)
+    finally:
+        await opened.close()
