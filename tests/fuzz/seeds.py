@@ -57,7 +57,7 @@ def example(kind: Any, rng: Random) -> Any:  # Any: a type expression, and a val
     if origin is list:
         return [example(arguments[0], rng) for _ in range(rng.randrange(3))]
     if origin is tuple:
-        return tuple(example(argument, rng) for argument in arguments)
+        return tuple(example(argument, rng) for argument in arguments if argument is not ...)
     if origin is dict:
         return {example(arguments[0], rng): example(arguments[1], rng)}
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
