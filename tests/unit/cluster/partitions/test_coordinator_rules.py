@@ -7,7 +7,7 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from cache.cluster.ids import Address, MemberId
@@ -163,6 +163,7 @@ def test_no_step_breaks_a_rule(steps: list[Step]) -> None:
 
 @settings(max_examples=30)
 @given(STEPS)
+@example([("join", 1), ("catch up", 1), ("leave", 1)])
 def test_every_cluster_settles_once_nothing_happens(steps: list[Step]) -> None:
     """With as many complete copies as wanted, on members that stay."""
     world = World()
@@ -173,9 +174,11 @@ def test_every_cluster_settles_once_nothing_happens(steps: list[Step]) -> None:
         world.step(("catch up", 1))
         world.step(("release", 1))
 
-    staying = sum(not member.leaving for member in world.members.values())
+    staying = {member.id for member in world.members.values() if not member.leaving}
     assert 0 == world.coordinator.unsettled()
-    assert [min(2, staying)] * 4 == [len(row.replicas) for row in world.coordinator.table.rows]
+    for row in world.coordinator.table.rows:
+        assert min(2, len(staying)) == len(staying.intersection(row.replicas))
+        assert len(row.replicas) <= 2  # A leaver keeps a replica that no staying member can take.
 
 
 @pytest.mark.slow
