@@ -197,7 +197,7 @@ tasks:
     cmds: ["{{.PYTHON}} -m cache.compiling {{.CLI_ARGS}}"]
 
   docs:
-    desc: Build the searchable documentation with its API reference (open site/index.html); a dead link fails it
+    desc: Build the searchable documentation with its API reference (serve it with python -m http.server -d site -b 127.0.0.1); a dead link fails it
     cmds:
       - '"{{.PYTHON}}" -m pip install -qq --group docs'
       - '"{{.PYTHON}}" -m mkdocs build {{.CLI_ARGS}}'
