@@ -198,17 +198,22 @@ async def _run(bind: Bind, cluster: TestCluster, result: Result) -> None:
         sampling = False
     await cluster.wait_for_convergence(timeout=LIVENESS_BOUND)
     nemesis.close_division()
-    await cluster.eventually(
-        lambda: _copies_are_equal(cluster), within=EQUAL_BOUND, what="equal copies"
-    )
+    await _wait_for_equal_copies(cluster)
     result.violations += await load.check()
+    config = result.schedule.config
+    if config.get("write_quorum") not in (None, config.get("replica_count")):
+        # A check may write, and a quorum acknowledges a write before the other backups have it.
+        await _wait_for_equal_copies(cluster)
     result.violations += await compare_copies(cluster)
     result.violations += await _check_losses(cluster, nemesis)
     result.counts, result.faults, result.skipped = load.counts(), nemesis.done, nemesis.skipped
 
 
-async def _copies_are_equal(cluster: TestCluster) -> bool:
-    return not await compare_copies(cluster)
+async def _wait_for_equal_copies(cluster: TestCluster) -> None:
+    async def are_equal() -> bool:
+        return not await compare_copies(cluster)
+
+    await cluster.eventually(are_equal, within=EQUAL_BOUND, what="equal copies")
 
 
 async def compare_copies(cluster: TestCluster) -> list[str]:
