@@ -83,7 +83,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
                 entry = None  # `Cached.__call__` has already missed.
             elif not self._needs_entry:
                 read = cache._peek if self._peeks else cache.get
-                found = await within(read(call.key, MISSING), self._timeout)
+                found = await within(read(call.key, MISSING), self._timeout, call.copy_arguments)
                 if found is not MISSING:
                     self.counts.hits += 1
                     return found
@@ -92,7 +92,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
                 entry = self._get_entry_nowait(call.key)
             else:
                 read = cache._peek_entry if self._peeks else cache.get_entry
-                entry = await within(read(call.key), self._timeout)
+                entry = await within(read(call.key), self._timeout, call.copy_arguments)
         except FAULTS as error:
             return await self._serve_after_failed_read(call, error)
         if entry is None:

@@ -15,7 +15,8 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Any, Generic, NamedTuple, TypeVar
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
 from weakref import WeakSet
 
 from cache.decorator.arguments import Arguments, copy_containers
@@ -34,7 +35,8 @@ Refresh = TypeVar("Refresh")
 """A reload in the background: a task, or the future of a thread."""
 
 
-class Call(NamedTuple):
+@dataclass(slots=True)
+class Call:
     """One call of the function: its arguments and its cache key."""
 
     args: Args
@@ -42,6 +44,15 @@ class Call(NamedTuple):
     values: Args
     """The bound arguments, one for each parameter."""
     key: Key
+    is_copied: bool = False
+
+    def copy_arguments(self) -> None:
+        """Copy lists, dicts and sets before other code can change them. The key describes their contents."""
+        if not self.is_copied:
+            self.is_copied = True
+            self.args = copy_containers(self.args)
+            self.kwargs = copy_containers(self.kwargs)
+            self.values = copy_containers(self.values)
 
 
 class Plan:
@@ -112,7 +123,8 @@ class Load:
     __slots__ = ("args", "kwargs", "loaded")
 
     def __init__(self, call: Call) -> None:
-        # The caller may change its lists before the load starts. The key describes their old contents.
+        call.copy_arguments()
+        # The function may change its arguments, and it runs again if the cache fails.
         self.args: Args = copy_containers(call.args)
         self.kwargs: Kwargs = copy_containers(call.kwargs)
         self.loaded: Loaded[Any] | None = None
@@ -175,6 +187,7 @@ class Decisions(ABC, Generic[Refresh]):
             if may_reload:
                 value = await self._try_reload(call, min_ttl)
         else:
+            call.copy_arguments()
             refresh = self._refresh_soon(call, min_ttl)
             soft_timeout = policy.settings.soft_timeout
             if soft_timeout > 0 and refresh is not None and freshness is Freshness.STALE:

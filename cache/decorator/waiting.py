@@ -7,7 +7,7 @@ first suspends, which a local hit never does.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator
 from functools import partial
 from types import coroutine
 from typing import Any, TypeVar
@@ -17,19 +17,24 @@ from cache.errors import UnavailableError
 T = TypeVar("T")
 
 
-async def within(work: Coroutine[Any, Any, T], seconds: float | None) -> T:
-    """Await `work` and return its result.
+async def within(
+    work: Coroutine[Any, Any, T],
+    seconds: float | None,
+    before_wait: Callable[[], None] = lambda: None,
+) -> T:
+    """Await `work` and return its result. If it suspends, call `before_wait` before any other task runs.
 
     Raises:
         UnavailableError: `work` took longer than `seconds` (None for no limit) and was cancelled.
     """
-    if seconds is None:
-        return await work
     try:
         paused_on = work.send(None)
     except StopIteration as stop:
         result: T = stop.value
         return result
+    before_wait()
+    if seconds is None:
+        return await _resume(work, paused_on)
     try:
         async with asyncio.timeout(seconds) as timeout:
             return await _resume(work, paused_on)

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from cache import LocalCache, cached
 from cache.decorator import policy
 from cache.decorator.options import check_options
 from cache.decorator.policy import Freshness, Policy
@@ -349,3 +350,31 @@ def test_nothing_is_early_before_a_load_was_measured() -> None:
     early = Policy(check_options({"ttl": 60, "early": 100.0, "rng": Random(7)}), "f")
 
     assert all(early.judge(CacheEntry("v", 0.001)) is Freshness.FRESH for _ in range(100))
+
+
+@pytest.mark.parametrize("read_waits", [False, True])
+async def test_a_reload_uses_the_arguments_that_made_its_key(here: World, read_waits: bool) -> None:
+    """The list changes during the read, or after the call has returned."""
+    ids = [1, 2]
+
+    class Remote(LocalCache[Any]):
+        get_entry_nowait: Any = None
+
+        async def get_entry(self, key: Any) -> CacheEntry[Any] | None:
+            if read_waits:
+                await asyncio.sleep(0)
+                ids.append(100)
+            return LocalCache.get_entry_nowait(self, key)
+
+    async with Remote(clock=here.clock) as remote:
+
+        @cached(remote, ttl="1m", stale="1h")
+        async def total(numbers: list[int]) -> int:
+            return sum(numbers)
+
+        await remote.set(total.key_for(ids), 0, ttl=MINUTE)
+        assert await total(ids) == 0
+        ids.append(100)
+        await turns()
+
+        assert await total([1, 2]) == 3
