@@ -46,7 +46,7 @@ def encode_key(key: str | bytes | int) -> bytes:
         except ValueError as error:  # Python converts no more than 4,300 digits.
             raise CodecError("an integer key has too many digits; keys are short") from error
     if isinstance(key, str):
-        return encode_key(str(key))
+        return encode_key(str.__str__(key))  # `str(key)` is the name of an enum member.
     if isinstance(key, bytes):
         return b"b" + bytes(key)
     raise CodecError(f"key {key!r} is {type(key).__name__}; keys are str, bytes or int")

@@ -186,13 +186,14 @@ async def test_a_handle_with_a_serializer_decodes_for_itself(cluster: TestCluste
 
 @cluster_test("simulated", size=1, partition_count=8)
 async def test_keys_that_look_alike_are_told_apart(cluster: TestCluster) -> None:
-    """A subclass of text has its own text; what is no key is refused."""
+    """An enum member is the same key as its value. Bytes differ, and other types are refused."""
     owner = await _owner(cluster)
 
     class Name(str, Enum):  # noqa: UP042  # its text is not its value, unlike that of StrEnum
         ada = "ada"
 
-    assert await owner.do(lambda: owner.users.get(Name.ada)) is None
+    await owner.do(lambda: owner.users.set("ada", 7))
+    assert await owner.do(lambda: owner.users.get(Name.ada)) == 7
     assert await owner.do(lambda: owner.users.get(b"ada")) is None
     for wrong in (["ada"], 1.0, None):
         with pytest.raises(CodecError):
