@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Coroutine, Iterable
 from datetime import datetime
 from typing import Any, TypeVar, cast, overload
 
@@ -47,18 +47,22 @@ class KeyOperations(OwnedReads[V]):
         """Return the value of `key` with its time left, version, age and size, None if it is absent."""
         return await self._entry(key, loads=True)
 
-    async def _peek(self, key: Key, default: object) -> object:
+    def _peek(self, key: Key, default: object) -> Coroutine[None, None, object]:
+        # Not async: a second coroutine would slow every hit of `@cached`.
+        if self._access.is_loaded:
+            return self._get_without_load(key, default)
+        return self.get(key, default)
+
+    async def _get_without_load(self, key: Key, default: object) -> object:
         access = self._access
-        if not access.is_loaded:
-            return await self.get(key, default)
         if (raw := await access.peek(key, access.router.deadline())) is None:
             self._counts.misses += 1
             return default
         self._counts.hits += 1
         return access.decode(raw)
 
-    async def _peek_entry(self, key: Key) -> CacheEntry[V] | None:
-        return await self._entry(key, loads=False)
+    def _peek_entry(self, key: Key) -> Coroutine[None, None, CacheEntry[V] | None]:
+        return self._entry(key, loads=False)
 
     async def _entry(self, key: Key, *, loads: bool) -> CacheEntry[V] | None:
         encoded, partition = self._access.locate(key)
