@@ -1,4 +1,4 @@
-"""Fits a serializer into the stored format of `cache.codec`. No other module calls a serializer.
+"""Encodes values with an optional serializer. No other module calls a serializer.
 
 The serializer's output follows a marker, so it may begin with any byte. Tags and numbers bypass the
 serializer, because a key's owner invalidates and increments without it.

@@ -143,7 +143,7 @@ class Commits:
         return dropping
 
     def trim(self, ownership: Ownership, names: Iterable[str]) -> int:
-        """Count a partition and its maps `names` again, and evict some excess; return how many entries."""
+        """Recount a partition and its maps `names`, and evict some excess. Return the number evicted."""
         before = self._evicted.value
         if victims := self._make_room(ownership, names, ()):
             self.commit(ownership, (), dropping=victims)
