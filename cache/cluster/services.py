@@ -17,6 +17,7 @@ from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.consistent.shared_group import SharedGroup
 from cache.cluster.discovery.finder import Finder
+from cache.cluster.discovery.hosts import majority_of
 from cache.cluster.discovery.siblings import host_label
 from cache.cluster.dumps.service import Dumps, dump_folder
 from cache.cluster.entry_events.owner import EventOwner
@@ -334,6 +335,7 @@ def _consensus(
         logs=logs,
     )
     folder = None if config.peers else context.finder.log_folder
+    lists_hosts = context.finder.log_folder and config.peers and majority_of(config.peers)
 
     def caller(name: str) -> GroupCaller | SharedGroup:
         if folder is None:
@@ -354,7 +356,7 @@ def _consensus(
 
     return ConsensusService(
         host=host,
-        giving_up=GivingUp(host, rpc),
+        giving_up=GivingUp(host, rpc, len(set(config.peers)) if lists_hosts else None),
         callers={name: caller(name) for name in host.groups},
         membership=membership,
     )

@@ -47,8 +47,8 @@ GROUP_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     Mutation(
         "giving up: a majority that is only out of reach is given up",
-        "GivingUp._require_lost",
-        condition("is_lost", "group.leads"),
+        "GivingUp._lost_in_memory",
+        condition("assume_dead", "True"),
         f"{GIVING_UP}::test_a_group_that_may_live_is_not_given_up[simulated]",
     ),
 )

@@ -55,9 +55,9 @@ class Consistent:
         return self._info()
 
     async def give_up(self, group: str, uuid: str, *, assume_dead: bool = False) -> None:
-        """Recover from quorum loss: discard an in-memory group and all its data on every member.
+        """Recover from quorum loss: discard a group and all its data on every member.
 
-        An operator calls this on a member that has a replica, after a majority of the logs was lost. The next
+        An operator calls this on any member, after a majority of the logs was lost. The next
         use creates an empty group. Fencing tokens keep rising, because they start from its creator's wall
         clock. The shared log of one host can be given up only if it is damaged, and keeps its intact part.
 
@@ -66,10 +66,12 @@ class Consistent:
             uuid: the group's uuid, from `info`. It prevents discarding another group by mistake.
             assume_dead: asserts that the process of every voter that is not a live member has ended. Check
                 that first: a majority that is only cut off keeps granting the same locks as the new group.
+                A group on disks always needs it. There it asserts that no lost log will be restored.
 
         Raises:
             RejectedError: a majority may still exist, or a live member does not respond or agree. The message
-                says what to do. No group is created until all agree, and another call resumes the work.
+                says what to do. Nothing has changed.
+            IndeterminateError: a member failed after all had agreed. Another call resumes the work.
         """
         if self._give_up is None:
             raise RejectedError("groups cannot be given up from here; ask a member")

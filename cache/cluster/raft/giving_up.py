@@ -1,21 +1,23 @@
-"""Recovery from quorum loss: discards an in-memory group on every member at an operator's request.
+"""Recovery from quorum loss: discards a group on every member at an operator's request.
 
 A log counts as lost only if a live member of its name reported that. An unreachable log may still return,
 because a crash looks like a split. Only the operator can rule that out, with `assume_dead`.
+A log on a disk outlives its process, so an unreachable one never counts as lost.
 
-1. The operator calls a member that has a replica and knows that the quorum is lost.
-2. That member queries all live members, and aborts if one of them follows a leader.
-3. It has all members discard the group permanently (`Witness.given_up`), itself last. A member rejects that
-   if the remaining logs are a majority in its own configuration.
+1. The operator calls any member. It queries all live members, and aborts if a voter follows a leader.
+2. It asks all whether they agree, which changes nothing. A member refuses if the remaining logs are a
+   majority in its own configuration.
+3. It has all members discard the group permanently (`Witness.given_up`). One replica goes last.
 
-If the member dies in between, the members that still know the group prevent a new one. Another call resumes
-the work.
+If the caller dies in between, that replica prevents a new group. Another call resumes the work.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Collection
+
+from msgspec.structs import replace
 
 from cache.cluster.ids import MemberId, member_name
 from cache.cluster.raft.directory import replica_member
@@ -24,16 +26,18 @@ from cache.cluster.raft.group_replica import GroupReplica
 from cache.cluster.raft.host import RaftHost
 from cache.cluster.raft.messages import FindGroup, ForgetGroup, GroupView
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
-from cache.cluster.wire.registry import Request
-from cache.errors import RejectedError, RemoteProtocolError
+from cache.errors import IndeterminateError, RejectedError, RemoteProtocolError
 
 logger = logging.getLogger(__name__)
 
+Views = dict[MemberId, GroupView]
+
 
 class GivingUp:
-    """Gives up groups of one node."""
+    """Gives up groups of one node. `host_count` is the number of hosts that may vote, if it is known."""
 
-    def __init__(self, host: RaftHost, rpc: RpcEndpoint) -> None:
+    def __init__(self, host: RaftHost, rpc: RpcEndpoint, host_count: int | None) -> None:
+        self._host_count = host_count
         self._host = host
         self._directory = host.directory
         self._rpc = rpc
@@ -44,93 +48,112 @@ class GivingUp:
 
     async def give_up(self, name: str, uuid: str, *, assume_dead: bool) -> None:
         """See `Consistent.give_up`."""
-        group = self._host.group(name)
-        self._require_lost(group, uuid, assume_dead=assume_dead)
-        known, gone = group.witness.known, [str(one) for one in group.gone]
-        views = await self._ask(FindGroup(name))
-        # A view that names this replica or a lost log as the leader is outdated.
-        over = ("", group.me, *gone)
-        if assume_dead:
-            gone += self._absent_voters(group, views)
+        everyone = [one.id for one in self._directory.live().values()]
+        found = await self._ask(everyone, FindGroup(name))
+        if silent := sorted({*everyone} - found.keys()):
+            raise _rejected(name, f"{silent} do not answer")
+        views = {one: view for one, view in found.items() if uuid and view.uuid.hex() == uuid}
+        if not views:
+            uuids = sorted({view.uuid.hex() for view in found.values() if view.uuid})
+            raise _rejected(name, f"it has the uuid {' or '.join(uuids) or '(none)'}, not {uuid!r}")
+        if self._host_count or any(view.has_disk for view in found.values()):
+            advice = (
+                "it is kept on disks: start its members with their data_dir, or under the same name"
+                " with an empty one if it is lost, and pass assume_dead=True"
+            )
+            gone = self._lost_on_disks(name, found, views)
+            if not assume_dead:
+                raise _rejected(name, advice)
+        else:
+            advice = "if the processes of most voters have ended, pass assume_dead=True"
+            gone = self._lost_in_memory(views, assume_dead=assume_dead)
+            if not gone and not assume_dead:
+                raise _rejected(name, f"no log is known to be lost; {advice}")
+        for one, view in views.items():
             # Only voters notice that their leader is silent.
-            views = {
-                one: view
-                for one, view in views.items()
-                if member_name(one) in map(replica_member, view.voters)
-            }
-        leading = [v.leader for v in views.values() if v.uuid == known and v.leader not in over]
-        if leading or group.leads:
-            leading = leading or [group.me]
-            raise RejectedError(f"group {name} has a leader: {leading[0]}; nothing was given up")
+            votes = member_name(one) in map(replica_member, view.voters)
+            leader = self._directory.member_of(view.leader)
+            is_outdated = leader and found.get(leader.id, view).leader != view.leader
+            if votes and view.leader not in ("", *gone) and not is_outdated:
+                raise _rejected(name, f"it has the leader {view.leader}")
+        known = bytes.fromhex(uuid)
+        if refusing := await self._refusing(everyone, ForgetGroup(name, known, gone, True)):
+            raise _rejected(name, f"{refusing} do not confirm that a majority is lost; {advice}")
         logger.warning("raft.give_up group=%s uuid=%s gone=%s", name, uuid, gone)
-        views = await self._ask(ForgetGroup(name, known, gone))
-        silent = self._silent(views)
-        refusing = sorted(one for one, view in views.items() if view.uuid == known)
-        if silent or refusing:
-            raise RejectedError(
-                f"group {name} is not given up: members that do not answer {silent}, members that "
-                f"know of a majority that may still exist {refusing}; remove the cause and retry"
-            )
-        async with group.changing:
-            await self._host.forget(group)
+        voting = {one.id for one in self._directory.stayers()}
+        last = max(views, key=lambda one: (bool(views[one].voters), one in voting))
+        for members in ({*everyone} - {last}, {last}):
+            if refusing := await self._refusing(members, ForgetGroup(name, known, gone)):
+                raise IndeterminateError(
+                    f"group {name} is given up in part: {refusing} did not confirm; call again"
+                )
 
-    def _require_lost(self, group: GroupReplica, uuid: str, *, assume_dead: bool) -> None:
-        known = group.witness.known
-        if known == NO_GROUP or known.hex() != uuid:
-            raise RejectedError(
-                f"group {group.name} has the uuid {known.hex() or '(none)'} here, not {uuid!r}"
-            )
-        if self._host.has_disk:
-            raise RejectedError(
-                f"group {group.name} is kept on disks: start its members with their data_dir"
-            )
-        if not group.is_lost and not assume_dead:
-            raise RejectedError(
-                f"group {group.name}: this member does not know that a majority of its logs is lost. "
-                "If the processes of its unreachable voters have ended, pass assume_dead=True"
-            )
+    def _lost_in_memory(self, views: Views, *, assume_dead: bool) -> list[str]:
+        """Return the logs that were reported lost; with `assume_dead`, also those without a live member."""
+        gone = {one for view in views.values() for one in view.gone}
+        if assume_dead:
+            voters = {one for view in views.values() for one in view.voters}
+            gone |= {one for one in voters if self._directory.member_of(one) is None}
+        return sorted(gone)
 
-    def _absent_voters(self, group: GroupReplica, views: dict[MemberId, GroupView]) -> list[str]:
-        """Return the voters without a live member. Reject the call if the others may be a majority."""
-        if silent := self._silent(views):
-            raise RejectedError(f"group {group.name}: {silent} do not answer; nothing was given up")
-        own = group.view()
-        replicas = {
-            one: view for one, view in views.items() if view.uuid == own.uuid and view.voters
-        }
-        if replicas and not own.voters:
-            raise RejectedError(f"group {group.name}: ask {min(replicas)}, which has a replica")
-        voters = sorted({voter for view in (own, *replicas.values()) for voter in view.voters})
-        absent = [voter for voter in voters if self._directory.member_of(voter) is None]
-        if not _is_lost(group, absent):
-            raise RejectedError(
-                f"group {group.name} may have a live majority; nothing was given up"
+    def _lost_on_disks(self, name: str, found: Views, views: Views) -> list[str]:
+        """Return the logs whose members run without them.
+
+        Only replicas know the voters. If none is left, every host that may vote has to answer.
+        """
+        if not any(view.voters for view in views.values()):
+            hosts = {one.name for one in self._directory.stayers() if one.id in found}
+            if self._host_count is None or len(hosts) < self._host_count:
+                raise _rejected(
+                    name,
+                    "a member that is down may have it on its disk: start all members or hosts. If none"
+                    " has its log, stop all, and start them with an empty data_dir",
+                )
+        gone = {one for view in views.values() for one in view.gone}
+        members = {one: self._directory.member_of(one) for one in sorted(gone)}
+        return [one for one, member in members.items() if member and member.id in found]
+
+    async def _refusing(self, ids: Collection[MemberId], request: ForgetGroup) -> list[MemberId]:
+        """Send `request`; return the members that keep the group or do not answer."""
+        views = await self._ask(ids, request)
+        return sorted(one for one in ids if one not in views or views[one].uuid == request.uuid)
+
+    async def _ask(self, ids: Collection[MemberId], request: FindGroup | ForgetGroup) -> Views:
+        """Send `request` to members, which may include this one; return their views."""
+        group = self._host.group(request.group)
+        members = [one for one in self._directory.live().values() if one.id in ids]
+        views = await self._directory.ask_all(members, request, GroupView)
+        if (me := self._directory.me) in ids:
+            views[me] = (
+                group.view() if isinstance(request, FindGroup) else await self._forget(request)
             )
-        return absent
-
-    def _silent(self, views: dict[MemberId, GroupView]) -> list[str]:
-        return sorted(self._directory.live().keys() - {self._directory.me, *views})
-
-    async def _ask(self, request: Request) -> dict[MemberId, GroupView]:
-        """Send `request` to all other live members; return their views by member id."""
-        return await self._directory.ask_all(self._directory.live().values(), request, GroupView)
+        return views
 
     async def _on_forget(self, message: ForgetGroup, peer: Peer) -> GroupView:
         if peer.member is None:
             raise RemoteProtocolError("only members give up groups")
+        return await self._forget(message)
+
+    async def _forget(self, message: ForgetGroup) -> GroupView:
         group = self._host.group(message.group)
         async with group.changing:
-            may_forget = not self._host.has_disk and _is_lost(group, message.gone)
-            if group.witness.known == message.uuid and may_forget:
+            if group.witness.known == message.uuid and self._agrees(group, message.gone):
+                if message.is_trial:
+                    return replace(group.view(), uuid=NO_GROUP)
                 await self._host.forget(group)
-            elif group.witness.known == NO_GROUP:
+            elif group.witness.known == NO_GROUP and not message.is_trial:
                 group.witness.give_up(message.uuid)
         return group.view()
 
+    def _agrees(self, group: GroupReplica, gone: list[str]) -> bool:
+        """Return whether the quorum of the local configuration is lost; True without a local replica."""
+        status = group.status()
+        if self._host.has_disk and group.replica and (status is None or group.me in gone):
+            return False  # A halted log reports itself as gone, but returns after a repair.
+        if status is None or not status.members.voters:
+            return True
+        return not group.leads and group.is_lost_without(gone)
 
-def _is_lost(group: GroupReplica, gone: Iterable[str]) -> bool:
-    """Return whether the quorum of the local configuration is lost; True without a local replica."""
-    status = group.status()
-    if status is None or not status.members.voters:
-        return True
-    return not group.leads and group.is_lost_without(gone)
+
+def _rejected(name: str, reason: str) -> RejectedError:
+    return RejectedError(f"group {name}: {reason}; nothing was given up")

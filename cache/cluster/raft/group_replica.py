@@ -58,6 +58,7 @@ class HostContext:
     """The services that all groups of a node share."""
 
     member_name: str
+    has_disk: bool
     store: Callable[[], str]
     """Returns `Member.store` of this member."""
     config: ConsistentConfig
@@ -201,14 +202,14 @@ class GroupReplica:
     @property
     def is_lost(self) -> bool:
         """Whether so many logs are gone that nothing can be committed again."""
-        return self.is_lost_without(())
+        return self.is_lost_without(self.gone)
 
     def is_lost_without(self, absent: Iterable[str]) -> bool:
-        """Return `is_lost` as if `absent` were gone, too. A joint configuration needs both majorities."""
+        """Return `is_lost` as if exactly `absent` were gone. A joint configuration needs both majorities."""
         status = self.status()
         if status is None:
             return False
-        gone = {*absent, *self.gone}
+        gone = set(absent)
         sides = (status.members.voters, status.members.outgoing)
         return any(2 * len(gone.intersection(side)) >= len(side) > 0 for side in sides)
 
@@ -346,11 +347,14 @@ class GroupReplica:
     def view(self) -> GroupView:
         """Return this node's view of the group."""
         status = self.status()
+        has_disk = self._context.has_disk
         uuid, expected = self.witness.known, self._context.config.expected_size
         if status is None:
             leader = self.leader or ""
             born = uuid != NO_GROUP
-            return GroupView(uuid, born, expected, self.leader_term, leader, 0, [], [])
+            return GroupView(
+                uuid, born, expected, self.leader_term, leader, 0, [], [], (), has_disk
+            )
         members = status.members
         return GroupView(
             uuid,
@@ -361,6 +365,8 @@ class GroupReplica:
             status.commit,
             list(dict.fromkeys((*members.voters, *members.outgoing))),
             list(members.learners),
+            tuple(self.gone),
+            has_disk,
         )
 
     def offered(self, uuid: bytes, replica: str) -> Reply:

@@ -118,6 +118,7 @@ class RaftHost:
         self.founder = Founder(config, self.directory, clock, rng, self._accept, foundings)
         context = HostContext(
             member_name=self.directory.my_name,
+            has_disk=self.has_disk,
             store=lambda: membership.local().store,
             config=config,
             clock=clock,
@@ -334,6 +335,8 @@ class RaftHost:
     async def forget(self, group: GroupReplica) -> None:
         """Discard `group` permanently. The caller holds `group.changing`."""
         await self._end(group, "an operator gave it up")
+        if self._logs is not None:
+            await self._logs.forget_uuid(group.name)
         group.forget()
         self._wake(group.name)
 

@@ -236,6 +236,8 @@ class ForgetGroup(WireMessage, frozen=True, tag=188):
     uuid: bytes
     gone: list[str]
     """Logs that no longer exist, according to the members that held them or to the operator."""
+    is_trial: bool = False
+    """Whether to change nothing. A member that would discard the group answers with an empty uuid."""
 
 
 class GroupView(WireMessage, frozen=True, tag=178):
@@ -254,6 +256,10 @@ class GroupView(WireMessage, frozen=True, tag=178):
     """Commit index of this member's replica, or 0 if it has none."""
     voters: list[str]
     learners: list[str]
+    gone: tuple[str, ...] = ()
+    """Logs that their members reported as lost."""
+    has_disk: bool = False
+    """Whether this member's logs outlive its process."""
 
 
 class ReserveMember(WireMessage, frozen=True, tag=179):

@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 
 from cache.cluster.raft.founding import NO_GROUP
 from cache.cluster.raft.group_replica import GroupReplica
 from cache.cluster.raft.host import RaftHost
 from cache.cluster.raft.status import GroupInfo
-
-IF_DEAD: Final = (
-    "; if the processes of most voters have ended, their data is lost: "
-    "call node.consistent.give_up with assume_dead=True to create an empty group"
-)
 
 
 def why_not(host: RaftHost, name: str) -> str:
@@ -24,7 +19,11 @@ def why_not(host: RaftHost, name: str) -> str:
             return "it is created when it is first used"
         host.founder.is_idle(group)
         return f"it is not created yet: {group.waits_for or 'the members are being queried'}"
-    remedy = "" if host.has_disk else IF_DEAD
+    call = f"call node.consistent.give_up({name!r}, {group.witness.known.hex()!r}"
+    remedy = (
+        "; if most voters have lost their logs for good, "
+        f"{call}, assume_dead=True) to create an empty group"
+    )
     if status is None:
         voting = [one.name for one in host.directory.stayers()]
         return (
@@ -38,12 +37,12 @@ def why_not(host: RaftHost, name: str) -> str:
         text += (
             "; a majority of its logs is lost, or stopped by their disks (raft.halted): "
             "start all members that stopped later than this one, or "
-            "repair the disks and restart those members with their data_dir"
+            f"repair the disks and restart those members with their data_dir{remedy}"
         )
     elif group.is_lost:
         text += (
             "; a majority of its logs is lost, and with it their data: "
-            "call node.consistent.give_up to create an empty group"
+            f"{call}) to create an empty group"
         )
     elif dead and 2 * (len(dead) + len(gone)) >= len(voters):
         text += remedy

@@ -127,6 +127,10 @@ class StoredLogs:
             if (kept := await self._storage.get(NAMESPACE, group.encode())) is not None:
                 await self._commit(store.Put(FORMER, group.encode(), _read_kept(kept, group)[1]))
 
+    async def forget_uuid(self, group: GroupId) -> None:
+        """Remove the uuid that `keep_uuid` recorded."""
+        await self._commit(store.Delete(FORMER, group.encode()))
+
     async def former_uuid(self, group: GroupId) -> bytes:
         """Return the uuid that `keep_uuid` recorded; empty if there is none."""
         with suppress(CorruptStorageError):

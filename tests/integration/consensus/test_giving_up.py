@@ -1,4 +1,4 @@
-"""An operator recovers from quorum loss in an in-memory group that lost a majority of its logs."""
+"""An operator recovers from quorum loss in a group that lost a majority of its logs."""
 
 from __future__ import annotations
 
@@ -65,14 +65,15 @@ async def test_a_group_that_may_live_is_not_given_up(cluster: TestCluster) -> No
     leader = await leader_of(cluster)
     await voters_of(cluster, 3)
     [uuid] = await uuids(cluster)
-    with pytest.raises(RejectedError, match="does not know that a majority"):
+    with pytest.raises(RejectedError, match="no log is known to be lost"):
         await give_up(cluster, leader, uuid)
     with pytest.raises(RejectedError, match="has the uuid"):
         await give_up(cluster, leader, "00")
 
     cluster.isolate(leader)
     await cluster.wait_for_no_leader(among=[leader])
-    with pytest.raises(RejectedError, match="does not know that a majority"):
+    await cluster.sleep(15)  # The others are declared dead.
+    with pytest.raises(RejectedError, match="no log is known to be lost"):
         await give_up(cluster, leader, uuid)
     cluster.heal()
     await cluster.wait_for_consensus()
@@ -150,8 +151,49 @@ async def test_a_live_majority_is_not_assumed_dead(cluster: TestCluster) -> None
 
     for _ in range(10):
         for index in sorted({0, 1, 2, 3} - {leader}):
-            with pytest.raises(RejectedError, match=r"nothing was given up|has a replica"):
+            with pytest.raises(RejectedError, match="nothing was given up"):
                 await give_up(cluster, index, uuid, assume_dead=True)
         await cluster.sleep(0.1)
 
     assert 2 == await Counter(cluster, 3).add()
+
+
+async def token_of(cluster: TestCluster, index: int) -> int:
+    """Take a lock and return its fencing token."""
+
+    async def take(node: Node) -> int:
+        async with node.consistent.lock("x").held(wait="5s") as token:
+            return int(token)
+
+    return await cluster.member(index).run(take)
+
+
+@pytest.mark.slow
+@consensus_test("simulated", size=3, data_dir="kept")
+async def test_lost_disks_are_given_up_from_a_member_without_a_replica(
+    cluster: TestCluster,
+) -> None:
+    """Voters that are only down are not, and that rejection leaves every member in the group."""
+    await voters_of(cluster, 3)
+    for _ in range(2):
+        await cluster.add_member(data_dir=None, data=False)
+    await cluster.add_member(data=False)
+    await token_of(cluster, 3)
+    before = await token_of(cluster, 4)
+    uuid = (await cluster.member(0).raft()).uuid
+    for down, keep_disk in (((0, 1, 2), True), ((1, 2), True), ((1, 2), False)):
+        for index in down:
+            await cluster.kill(index)
+        await cluster.sleep(15)
+        with pytest.raises(NoQuorumError, match=f"{uuid}', assume_dead=True"):
+            await Counter(cluster, 3).get(timeout=3.0)
+        with pytest.raises(RejectedError, match=r"disk.*nothing was given up"):
+            await give_up(cluster, 3, uuid, assume_dead=True)
+        assert uuid == (await cluster.member(4).raft()).uuid
+        for index in down:
+            await cluster.restart(index, keep_disk=keep_disk)
+        await cluster.sleep(5)
+
+    await give_up(cluster, 3, uuid, assume_dead=True)
+
+    assert before < await token_of(cluster, 4)

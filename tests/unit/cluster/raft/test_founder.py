@@ -74,6 +74,7 @@ async def found(seconds: float) -> Willing:
     clock, config = FrozenClock(), ConsistentConfig.local()
     directory = Willing(clock, seconds)
     around = HostContext(
+        has_disk=False,
         member_name="m0",
         store=lambda: "00000000",
         config=config,

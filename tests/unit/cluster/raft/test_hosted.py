@@ -18,6 +18,7 @@ OLD, NEW = ReplicaId("a/1"), ReplicaId("b/1")
 
 def hosted() -> GroupReplica:
     around = HostContext(
+        has_disk=False,
         member_name="m",
         store=lambda: "00000000",
         config=ConsistentConfig.local(),
