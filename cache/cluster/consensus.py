@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 from cache.cluster.consistent.caller import GroupCaller
+from cache.cluster.consistent.earlier_log import reject_earlier_log
 from cache.cluster.consistent.group import Group
 from cache.cluster.consistent.shared_group import SharedGroup
 from cache.cluster.membership.service import MembershipService
@@ -29,7 +31,9 @@ class ConsensusService:
         giving_up: GivingUp,
         callers: Mapping[str, GroupCaller | SharedGroup],
         membership: MembershipService,
+        log_folder: Path | None,
     ) -> None:
+        self._unchecked_folder = log_folder
         self.host = host
         self._giving_up = giving_up
         self._callers = callers
@@ -61,6 +65,9 @@ class ConsensusService:
 
     def group(self, name: str) -> Group:
         """Return the group that holds the object `name`."""
+        if self._unchecked_folder is not None:
+            reject_earlier_log(self._unchecked_folder, has_peers=not self._shared)
+            self._unchecked_folder = None
         return self._callers[group_of(name, list(self.host.groups))]
 
     def _look_for_other_hosts(self) -> None:

@@ -358,6 +358,7 @@ def _consensus(
         host=host,
         giving_up=GivingUp(host, rpc, len(set(config.peers)) if lists_hosts else None),
         callers={name: caller(name) for name in host.groups},
+        log_folder=context.finder.log_folder,
         membership=membership,
     )
 

@@ -1,0 +1,30 @@
+"""Detects the state that siblings leave behind when `peers` is added or removed.
+
+Siblings use a shared log without `peers`, and Raft with them. Neither reads the other's state, so counters
+and ids would restart unnoticed.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from cache.errors import UnavailableError
+
+RAFT_USED: Final = "raft.used"
+"""Marks a host that has used Raft. Its store proves nothing, because it exists even if it is never used."""
+
+
+def reject_earlier_log(folder: Path, *, has_peers: bool) -> None:
+    """Raise `UnavailableError` if this host has used the other kind of log. Record the use of Raft."""
+    pattern = "main*.[0-9]*" if has_peers else RAFT_USED
+    if any(folder.glob(pattern)):
+        raise UnavailableError(
+            f"this host has used consistent structures {'without' if has_peers else 'with'} `peers`, and"
+            " their state is not carried over: counters and ids would restart. Undo the change of `peers`,"
+            f" or stop the processes with the old setting and remove {folder / pattern} to accept that"
+        )
+    if has_peers:
+        with suppress(OSError):  # The other hosts can serve locks while this disk is full.
+            (folder / RAFT_USED).touch(0o600)

@@ -1,0 +1,75 @@
+"""The consistent structures of siblings, when hosts reboot or `peers` changes."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from cache.cluster import ClusterConfig, Node, Siblings
+from cache.errors import RejectedError, UnavailableError
+from tests.integration.waiting import free_port
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def folder() -> Iterator[Path]:
+    """A private folder with a short path, for Unix sockets in it."""
+    with tempfile.TemporaryDirectory(prefix="pc") as made:
+        yield Path(made)
+
+
+def worker(folder: Path, host: int, peers: list[str]) -> Node:
+    """Return a sibling on the host with the given number."""
+    config = ClusterConfig.local(
+        discovery=Siblings("shop", folder / f"{host}"),
+        bind=f"127.0.0.{host}:0",
+        host=f"host{host}",
+        peers=peers,
+        secret="a shared secret",
+        dump_lifetime=None,
+    )
+    return Node(config)
+
+
+@pytest.mark.parametrize("grows", [True, False])
+async def test_a_change_of_peers_restarts_no_counter_unnoticed(folder: Path, grows: bool) -> None:
+    peers = [f"127.0.0.1:{free_port('127.0.0.1')}"]
+    async with worker(folder, 1, [] if grows else peers) as node:
+        await node.consistent.counter("c").add(5)
+
+    async with worker(folder, 1, peers if grows else []) as node:
+        with pytest.raises(UnavailableError, match="not carried over") as raised:
+            await node.consistent.counter("c").add(1)
+        named = Path(str(raised.value).partition(" remove ")[2].split()[0])
+        for path in named.parent.glob(named.name):
+            path.unlink()
+
+        assert 1 == await node.consistent.counter("c").add(1)
+
+
+async def test_a_sole_voter_is_given_up_only_once_it_is_back_without_its_log(folder: Path) -> None:
+    port = free_port("127.0.0.1")
+    peers = [f"127.0.0.{host}:{port}" for host in (1, 2)]
+    async with AsyncExitStack() as stack:
+        voter, other = await asyncio.gather(
+            *(stack.enter_async_context(worker(folder, host, peers)) for host in (1, 2))
+        )
+        async with other.consistent.lock("x").held(wait=30) as before:
+            uuid = other.consistent.info()["main"].uuid
+        await voter.close()
+        with pytest.raises(RejectedError, match="nothing was given up"):
+            await other.consistent.give_up("main", uuid, assume_dead=True)
+        shutil.rmtree(folder / "1")
+        rebooted = await stack.enter_async_context(worker(folder, 1, peers))
+
+        await rebooted.consistent.give_up("main", uuid, assume_dead=True)
+
+        async with other.consistent.lock("x").held(wait=30) as after:
+            assert int(before) < int(after)
