@@ -44,7 +44,7 @@ class MapBookkeeping:
         self.live = 0
         """Live entries."""
         self.size_bytes = 0
-        """Memory of all entries, tombstones included."""
+        """Memory of all entries. Tombstones count, except in a queue."""
         self.pending: dict[bytes, None] | None = {} if rules.is_queue else None
         """Live keys of a queue, oldest first."""
         self._is_idle_bounded = rules.max_idle < math.inf

@@ -54,6 +54,7 @@ class PartitionReplica:
         "_maps",
         "_tombstone_lifetime",
         "_tombstones",
+        "_uncounted_bytes",
         "_usage",
         "_views",
         "_wheel",
@@ -79,6 +80,11 @@ class PartitionReplica:
         self._tombstones: dict[str, int] = {}
         """The number of tombstones in each map."""
         self._usage = usage or Usage()
+        self._uncounted_bytes = 0
+        """Memory of the tombstones of write-behind queues, which no limit covers.
+
+        They cannot be evicted, because a returning member would then flush an old write over a newer row.
+        """
         self.readable: dict[str, dict[bytes, Entry]] = {}
         """Entries of the maps that do not track reads. The hot path reads them directly."""
         self.bookkeeping: dict[str, MapBookkeeping] = {}
@@ -263,12 +269,17 @@ class PartitionReplica:
         was_live = before is not None and before.value is not None
         size = weight(key, now) - weight(key, before)
         is_live = now is not None and now.value is not None
+        if books.pending is not None:
+            uncounted = weight(key, None if is_live else now)
+            uncounted -= weight(key, None if was_live else before)
+            size -= uncounted
+            self._uncounted_bytes += uncounted
+            self._usage.bytes -= uncounted
+            self._usage.of(map_name).pending += is_live - was_live
         if is_live:
             books.written(key, size, was_live=was_live)
         else:
             books.ended(key, size, was_live=was_live)
-        if books.pending is not None:
-            self._usage.of(map_name).pending += is_live - was_live
 
     def _count(self, size: int, overhead: int = 0) -> None:
         self.size_bytes += size
@@ -317,8 +328,13 @@ class PartitionReplica:
 
     @property
     def memory_bytes(self) -> int:
-        """Approximate memory of this replica."""
-        return self.size_bytes + ENTRY_BYTES * self.entry_count + self.view_bytes
+        """Approximate memory of this replica that counts toward the limit."""
+        return (
+            self.size_bytes
+            + ENTRY_BYTES * self.entry_count
+            + self.view_bytes
+            - self._uncounted_bytes
+        )
 
     # -- views -------------------------------------------------------------------------------
 

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from cache.cluster import StoreConfig
 from cache.cluster.config import LimitsConfig
 from cache.cluster.config.maps import MapPolicy
 from cache.cluster.maps.messages import Outcomes, SetMany
@@ -18,6 +19,7 @@ from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key
 from cache.errors import OverloadedError
 from cache.testing import TestCluster, cluster_test
+from cache.testing.store import RecordingStore
 from tests.integration.inside import run_on
 from tests.integration.waiting import equal_copies
 
@@ -242,3 +244,18 @@ async def test_survivors_return_to_the_limit_without_a_write(cluster: TestCluste
 
     held = [_node(cluster, index).stats().readings["replication.bytes"] for index in range(2)]
     assert LIMIT / 2 < held[0] == held[1] <= LIMIT
+
+
+TINY = LimitsConfig(memory_bytes_max=16_384, value_bytes_max=2000)
+BEHIND = {"m": StoreConfig(store=RecordingStore(), write="behind")}
+
+
+@cluster_test("simulated", size=1, partition_count=2, limits=TINY, stores=BEHIND)
+async def test_flushed_writes_leave_room_for_entries(cluster: TestCluster) -> None:
+    """The tombstones of the queue neither reject writes nor displace entries."""
+    pages = cluster.member(0).map("m")
+    for start in range(0, 150, 10):
+        await pages.set_many(dict.fromkeys(range(start, start + 10), 1))
+        await cluster.sleep(1.5)
+
+    assert await pages.size() > 40
