@@ -204,7 +204,8 @@ class Copier:
     async def send_operations(self, ownership: Ownership, address: Address) -> None:
         """Send the records of operations that callers may retry. A replica is incomplete without them.
 
-        Operations that complete during the transfer are sent with their writes.
+        Operations that complete during the transfer are sent with their writes. The watermarks of
+        eviction are sent first.
 
         Raises:
             CacheError: some were not confirmed.
@@ -212,8 +213,11 @@ class Copier:
         replication, operations = self._replication, ownership.replica.operations
         operations.forget_over(replication.callers)
         window = self._window_to(address, ownership)
+        place = (ownership.partition, ownership.epoch)
+        if watermarks := ownership.replica.watermarks():
+            message = Replicate(*place, entries=[], operations=[], evicted=watermarks)
+            await replication.rpc.call(address, message, timeout=window.timeout(0))
         for done, size in in_chunks(operations.all(), replication.config.chunk_bytes):
-            place = (ownership.partition, ownership.epoch)
             message = Replicate(*place, entries=[], operations=done, evicted=[])
             await window.open()
             call = replication.rpc.call(address, message, timeout=window.timeout(size))

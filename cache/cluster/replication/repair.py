@@ -368,6 +368,7 @@ class Repair:
             if not self._replication.hlc.observe(record.hlc, wall):
                 continue
             entry = self._replication.received(record, counted_from)
+            entry = ownership.replica.screen(record.map, record.key, entry, counted_from)
             held = ownership.replica.entry(record.map, record.key)
             if ownership.replica.prevails(record.map, record.key, entry):
                 changes.append((record.map, record.key, entry))

@@ -40,6 +40,8 @@ STALE_MIN: Final = 64
 """The expiry wheel is rebuilt above `STALE_FACTOR` references per entry plus `STALE_MIN`."""
 SPARED_MAX: Final = 32
 """Maximum number of recently read entries that one eviction skips. It bounds the work of a write."""
+WATERMARKS_MAX: Final = 256
+"""Maximum number of maps whose latest evicted timestamp a replica remembers."""
 
 NEAR_SHARE: Final = 0.125
 """Fraction of `max_idle` for which a near cache may serve an entry without contacting its owner."""
@@ -51,6 +53,7 @@ class PartitionReplica:
     __slots__ = (
         "_digest",
         "_emptied",
+        "_evicted",
         "_maps",
         "_tombstone_lifetime",
         "_tombstones",
@@ -91,6 +94,8 @@ class PartitionReplica:
         """Bookkeeping of the maps whose policy needs it."""
         self._emptied = False
         """Whether a map has lost its last entry since the last sweep."""
+        self._evicted: dict[str, int] = {}
+        """The latest evicted timestamp (watermark) of each map, in order of their last eviction."""
         self._digest = Digest()
         self._wheel = ExpiryWheel()
         self._tombstone_lifetime = tombstone_lifetime
@@ -406,6 +411,10 @@ class PartitionReplica:
 
     def drop(self, victim: KeyVersion) -> bool:
         """Evict an entry if it has exactly this version; return whether it had."""
+        if self._usage.limit is not None or self._usage.policies.of(victim.map).bounded:
+            self._evicted[victim.map] = max(victim.hlc, self._evicted.pop(victim.map, 0))
+            if len(self._evicted) > WATERMARKS_MAX:
+                del self._evicted[next(iter(self._evicted))]
         held = self.entry(victim.map, victim.key)
         if held is None or held.version != (victim.hlc, victim.origin):
             return False
@@ -413,6 +422,23 @@ class PartitionReplica:
         if self.listener is not None:
             self.listener(victim.map, victim.key, held, None, EVICTED)
         return True
+
+    def watermarks(self) -> list[KeyVersion]:
+        """Return evictions of no key. Another replica learns the watermarks when it drops them."""
+        return [KeyVersion(name, b"", hlc, 0) for name, hlc in self._evicted.items()]
+
+    def screen(self, map_name: str, key: bytes, entry: Entry, now: float) -> Entry:
+        """Return an entry to merge, or a tombstone just above it if a later version may have been evicted.
+
+        The tombstone also removes the entry from the replica that sent it. Hidden maps lose nothing.
+        """
+        is_old = entry.hlc <= self._evicted.get(map_name, -1)
+        if not is_old or entry.value is None or map_name[:1] == HIDDEN:
+            return entry
+        held = self.entry(map_name, key)
+        if held is not None and held.version >= entry.version:
+            return entry
+        return Entry(None, entry.hlc, entry.origin + 1, now + self._tombstone_lifetime)
 
     def close(self) -> None:
         """Stop counting the memory of this replica, because it is dropped."""

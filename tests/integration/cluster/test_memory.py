@@ -259,3 +259,24 @@ async def test_flushed_writes_leave_room_for_entries(cluster: TestCluster) -> No
         await cluster.sleep(1.5)
 
     assert await pages.size() > 40
+
+
+@pytest.mark.slow
+@cluster_test("simulated", size=3, replica_count=2, partition_count=8, limits=TINY)
+async def test_a_returning_member_restores_nothing_older_than_an_eviction(
+    cluster: TestCluster,
+) -> None:
+    """The tombstones and the later values are evicted during its pause."""
+    pages = cluster.member(0).map("m")
+    await pages.set_many(dict.fromkeys(range(20), "old"))
+    await cluster.pause(2)
+    await cluster.sleep(10.0)
+    await pages.delete_many(range(10))
+    await pages.set_many(dict.fromkeys(range(10, 20), "new"))
+    for number in range(100):
+        await cluster.member(0).map("other").set(number, 1)
+    await cluster.resume(2)
+    await cluster.sleep(20.0)
+
+    assert "old" not in (await pages.get_many(range(20))).values()
+    await equal_copies(cluster, within=10.0)
