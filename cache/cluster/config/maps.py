@@ -23,9 +23,11 @@ RESOLVED_MAX: Final = 4096
 """Maps whose resolved rules are cached. The rules of further maps are resolved on each use."""
 
 HIDDEN: Final = "\x00"
-"""Name prefix of the library's internal maps. `Node.map` rejects it, and their entries are never evicted."""
+"""Name prefix of the library's internal maps. `Node.map` rejects it, and their values are never evicted."""
 QUEUE: Final = HIDDEN + "queue:"
 """Name prefix of the maps that queue writes for a store."""
+LOCKS: Final = HIDDEN + "lock:"
+"""Name prefix of the maps that hold locks. Their tombstones may be evicted."""
 _GLOB: Final = re.compile(r"[*?\[]")
 
 Inherited = int | Default | None

@@ -10,7 +10,8 @@ The fencing token is the timestamp of the entry that granted the lock. It only r
 1. The owner's hybrid clock gives the entry a timestamp later than any that the owner has issued or seen.
 2. The owner sends the token only after every replica (or `write_quorum`) has confirmed the entry. Each has
    then seen the timestamp, and issues later ones if it is promoted. A new replica sees the timestamp in the
-   entry or in its tombstone, which stays for `tombstone_lifetime` after the release or expiry.
+   entry or in its tombstone, which stays for `tombstone_lifetime` after the release or expiry. If the
+   tombstone is evicted, the replica sees the timestamp in `PartitionReplica.watermarks`.
 3. If a replica has a later version from another side of a split, that version wins. If it is no longer a held
    lock, the owner grants the lock again with a later timestamp.
 """
@@ -21,7 +22,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final
 
-from cache.cluster.config.maps import HIDDEN
+from cache.cluster.config.maps import LOCKS
 from cache.cluster.ids import MemberId
 from cache.cluster.locks.messages import (
     LOCK_BUSY,
@@ -50,9 +51,6 @@ from cache.cluster.wire.messages import OPERATION_MAX
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, NotOwnerError
 from cache.metrics import Metrics
-
-LOCKS: Final = HIDDEN + "lock:"
-"""Name prefix of the hidden map that holds a map's locks."""
 
 KEEP_SECONDS: Final = 2.0
 """Seconds of one long poll. The caller then repeats its request, which shows that it is alive."""
@@ -163,7 +161,7 @@ class LockService:
                 return LOST
             pending = self._commits.repeat(ownership, done, lock[1:])
             return FREE if pending is None else _decided(pending.future, lambda: FREE)
-        done = OperationRecord(_number(message.attempt), lock[1], lock[2], b"")
+        done = OperationRecord(_number(message.attempt), "", lock[2], None)
         tombstone = self._replication.stamper(lock[1]).tombstone()
         answer = self._commit(ownership, (lock[1], lock[2], tombstone), [done], lambda: FREE)
         self._advance(lock)

@@ -79,6 +79,8 @@ class Holder:
         self._check_epoch(message.partition, message.epoch, peer)
         self._raise_fence(message.partition, message.epoch)
         latest = max(map(_hlc_of, message.entries)) if message.entries else 0
+        for victim in message.evicted:
+            latest = max(latest, victim.hlc)
         if not self._replication.hlc.observe(latest, self._replication.clock.wall()):
             raise RemoteProtocolError(DAMAGED)
         replica = self._replication.copy_of(message.partition)

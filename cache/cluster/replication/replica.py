@@ -13,7 +13,7 @@ from itertools import islice
 from operator import itemgetter
 from typing import Final
 
-from cache.cluster.config.maps import HIDDEN
+from cache.cluster.config.maps import HIDDEN, LOCKS
 from cache.cluster.replication.bookkeeping import MapBookkeeping
 from cache.cluster.replication.digest import BUCKET_COUNT, Digest, add_to_buckets, bucket_of
 from cache.cluster.replication.entries import (
@@ -382,12 +382,19 @@ class PartitionReplica:
         """Return the timestamp and map of the oldest evictable entry of a map, or of all maps for None."""
         heads = []
         for one in self._maps if name is None else (name,):
-            if one[:1] != HIDDEN:
-                for key, entry in self.entries(one).items():
-                    if (one, key) not in protected:
-                        heads.append((entry.hlc, one))
-                        break
+            for key, entry in self._evictable(one):
+                if (one, key) not in protected:
+                    heads.append((entry.hlc, one))
+                    break
         return min(heads, default=None)
+
+    def _evictable(self, name: str) -> Iterable[tuple[bytes, Entry]]:
+        """Return the entries that a map may lose, oldest first. Hidden maps lose only released locks."""
+        if name[:1] != HIDDEN:
+            return self.entries(name).items()
+        if name.startswith(LOCKS) and self._tombstones.get(name):
+            return (item for item in self._maps[name].items() if item[1].value is None)
+        return ()
 
     def victim(self, name: str, protected: Collection[tuple[str, bytes]]) -> KeyVersion | None:
         """Choose the entry of a map to evict, which is never one of `protected`.
@@ -398,7 +405,7 @@ class PartitionReplica:
         entries = self._maps[name]
         books = self.bookkeeping.get(name)
         spared = SPARED_MAX if books is not None and books.rules.lru else 0
-        for key, entry in list(islice(entries.items(), len(protected) + spared + 1)):
+        for key, entry in list(islice(self._evictable(name), len(protected) + spared + 1)):
             if (name, key) in protected:
                 continue
             if spared and books is not None and books.spare(key):

@@ -280,3 +280,19 @@ async def test_a_returning_member_restores_nothing_older_than_an_eviction(
 
     assert "old" not in (await pages.get_many(range(20))).values()
     await equal_copies(cluster, within=10.0)
+
+
+@cluster_test("simulated", size=1, partition_count=2, limits=TINY)
+async def test_released_locks_are_evicted_and_held_ones_stay(cluster: TestCluster) -> None:
+    """Leaving the outer block would raise if its lock were lost."""
+
+    async def work(node: Node) -> None:
+        async with node.map("m").lock("held"):
+            for number in range(150):
+                async with node.map("m").lock(number):
+                    pass
+        await node.map("m").set_many(dict.fromkeys(range(20), 1))
+
+    await cluster.member(0).run(work)
+
+    assert 20 == await cluster.member(0).map("m").size()

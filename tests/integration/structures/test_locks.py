@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from cache.cluster import DistributedLock, LimitsConfig, LockToken
+from cache.cluster.config.maps import LOCKS
 from cache.cluster.locks.messages import LOCK_LOST, AcquireLock, LockTurn
-from cache.cluster.locks.owner import LOCKS
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.transit import TRANSIT_MAX
 from cache.cluster.timekeeping import COMPARE_INTERVAL

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from cache.cluster import AtLeast, Between, DistributedMap, LessThan, LimitsConfig
-from cache.cluster.locks.owner import LOCKS
+from cache.cluster.config.maps import LOCKS
 from cache.cluster.queries.owner import SMALL
 from cache.errors import ConfigError
 from cache.keys import Key
