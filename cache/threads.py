@@ -12,7 +12,7 @@ import ipaddress
 import os
 import socket
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final, Literal, TypeVar
 from weakref import WeakValueDictionary
@@ -33,13 +33,26 @@ def in_thread(
     """
     loop, pools = asyncio.get_running_loop(), _pools(os.getpid())
     executor = pools.setdefault(pool, ThreadPoolExecutor(THREADS_MAX, f"cache.{pool}"))
+    unclaimed = [function]
+    outcome: Future[R] = Future()
+
+    def run() -> R:
+        # An executor that cannot start a thread keeps the call queued, so two threads may get here.
+        with suppress(IndexError):
+            claimed = unclaimed.pop()
+            try:
+                outcome.set_result(claimed(*arguments))
+            except BaseException as error:  # noqa: BLE001  # The next line raises it.
+                outcome.set_exception(error)
+        return outcome.result()
+
     try:
         # Only its calls refer to the executor, so its threads end after the last call.
-        return loop.run_in_executor(executor, lambda _: function(*arguments), executor)
+        return loop.run_in_executor(executor, lambda _: run(), executor)
     except RuntimeError:
         future: asyncio.Future[R] = loop.create_future()
     try:
-        future.set_result(function(*arguments))
+        future.set_result(run())
     except Exception as error:  # noqa: BLE001  # The future raises it.
         future.set_exception(error)
     return future

@@ -7,10 +7,12 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
 
 import pytest
 
 from cache.cluster import ClusterConfig, Node
+from cache.testing.sim.world import World, run_simulation
 from cache.threads import THREADS_MAX, in_thread
 
 FORK_AND_EXIT = """
@@ -56,6 +58,31 @@ async def test_an_idle_pool_keeps_no_thread() -> None:
     assert not thread.is_alive()
 
 
+def test_a_simulated_call_runs_without_being_awaited() -> None:
+    async def call() -> None:
+        assert in_thread(abs, -1).result() == 1
+
+    async def scenario(world: World) -> None:
+        await world.process("p").run(call())
+
+    run_simulation(1, scenario)
+
+
 @pytest.mark.slow
 def test_calls_run_after_a_fork_and_at_exit() -> None:
     assert subprocess.check_output([sys.executable, "-c", FORK_AND_EXIT]) == b"child exit"
+
+
+async def test_a_call_runs_once_if_no_thread_can_start() -> None:
+    done, calls = threading.Event(), list[int]()
+
+    def block() -> threading.Thread:
+        done.wait(10)
+        return threading.current_thread()
+
+    busy = in_thread(block)
+    with patch.object(threading.Thread, "start", side_effect=RuntimeError):
+        await in_thread(calls.append, 1)
+    done.set()
+    (await busy).join(10)
+    assert calls == [1]

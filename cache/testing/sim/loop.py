@@ -148,11 +148,16 @@ class SimLoop(asyncio.AbstractEventLoop):
         assert isinstance(task, SimTask), "only this loop's tasks have this callback"
         self.tasks.pop(task, None)
 
-    async def run_in_executor(  # type: ignore[override]  # a coroutine is awaitable as a future is
+    def run_in_executor(  # type: ignore[override]  # the arguments are untyped
         self, executor: object, func: Callable[..., T], *args: Any
-    ) -> T:
+    ) -> asyncio.Future[T]:
         """Run the function inline, because threads are not deterministic."""
-        return func(*args)
+        future: asyncio.Future[T] = self.create_future()
+        try:
+            future.set_result(func(*args))
+        except Exception as error:  # noqa: BLE001  # The future raises it.
+            future.set_exception(error)
+        return future
 
     # -- other methods that asyncio calls ----------------------------------------------------
 
