@@ -406,6 +406,8 @@ class Node:
                 await self.drain()
         else:
             await self.abort()
+        if self._state is _State.CLOSED:  # Another task may still be stopping the node.
+            await self._closed.wait()
 
     async def abort(self) -> None:
         """Stop immediately, without migrating data or sending a leave message; idempotent."""
