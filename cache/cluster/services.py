@@ -348,6 +348,7 @@ def _consensus(
             folder,
             ConsistentMachine(),
             ttl=ttl,
+            timeout=config.operation_timeout,
             boot=boot,
             clock=clock,
             scope=scope,

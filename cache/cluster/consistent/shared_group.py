@@ -12,10 +12,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Iterable
+from collections.abc import Awaitable, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from xxhash import xxh3_64_intdigest
 
@@ -33,11 +33,14 @@ from cache.cluster.scope import Scope
 from cache.errors import (
     CacheError,
     ClosedError,
+    OperationTimeoutError,
     UnavailableError,
 )
 from cache.forks import watch
 
 logger = logging.getLogger(__name__)
+
+R = TypeVar("R")
 
 DEATH_CHECK_INTERVAL: Final = 0.25
 """Seconds between checks for dead processes while a query waits, unless inotify reports one sooner."""
@@ -62,6 +65,7 @@ class SharedGroup(SessionKeeper):
         clock: its monotonic time must be the same in all processes of the host.
         scope: owns the tasks.
         guard: checks the event loop of each call; None allows any.
+        timeout: seconds after which a call without a deadline fails.
     """
 
     _unavailable = UnavailableError
@@ -77,11 +81,13 @@ class SharedGroup(SessionKeeper):
         clock: Clock,
         scope: Scope,
         guard: LoopGuard | None = None,
+        timeout: float = 10.0,
     ) -> None:
         super().__init__(name, ttl=ttl, retry_interval=RETRY_INTERVAL, clock=clock, scope=scope)
         self._folder = folder
         self._boot = boot
         self._guard = guard
+        self._timeout = timeout
         self._closed = False
         self._rejection: str | None = None
         """The reason why calls are currently rejected, or None."""
@@ -98,11 +104,22 @@ class SharedGroup(SessionKeeper):
     # -- Group -----------------------------------------------------------------------------------
 
     async def command(self, data: bytes, *, deadline: float | None = None) -> bytes:
-        """See `Group`. `deadline` is ignored, because no other process has to respond."""
+        """See `Group`."""
         self._check()
-        answer = await self._command(data, GroupCall(math.inf))
+        work = self._command(data, GroupCall(math.inf))
+        answer = await self._until(deadline, work, OperationTimeoutError)
         self._replica.flush_soon()
         return answer
+
+    async def _until(
+        self, deadline: float | None, work: Awaitable[R], error: type[CacheError], wait: float = 0.0
+    ) -> R:
+        """Return the result of `work`; raise `error` if it still runs `wait` seconds after the deadline."""
+        left = self._timeout if deadline is None else deadline - self._clock.monotonic()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(left + wait):
+                return await work
+        raise error(f"group {self.name}: the log in {self._folder} was busy until the deadline")
 
     async def query(
         self,
@@ -115,6 +132,9 @@ class SharedGroup(SessionKeeper):
     ) -> bytes | None:
         """See `Group`. `lease` is ignored, because reads are local."""
         self._check()
+        return await self._until(deadline, self._query(data, wait), UnavailableError, wait)
+
+    async def _query(self, data: bytes, wait: float) -> bytes | None:
         ends_at, machine = self._clock.monotonic() + wait, self._replica.state.machine
         while True:
             await self._replica.catch_up()
@@ -129,6 +149,9 @@ class SharedGroup(SessionKeeper):
     async def session(self, user: object = None, *, close_dead: bool = False) -> int:
         """See `Group`."""
         self._check()
+        return await self._until(None, self._use(user, close_dead=close_dead), UnavailableError)
+
+    async def _use(self, user: object, *, close_dead: bool) -> int:
         if close_dead:
             with suppress(OSError):  # Those sessions still expire.
                 await self._close_dead_sessions()
