@@ -34,12 +34,12 @@ class LogWitness:
         self.file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         self.has_more = False
         """Whether the last `confirm` found that a process has read a further record."""
-        self._position = len(_SEAL)
+        self.position = len(_SEAL)
 
     def confirm(self, records: Sequence[bytes]) -> int:
         """Fill the slots of the next records, until one contradicts its slot; return how many agree."""
         size = (len(records) + 1) * _SLOT.size
-        found = os.pread(self.file, size, self._position).ljust(size, b"\0")
+        found = os.pread(self.file, size, self.position).ljust(size, b"\0")
         known = [one if one ^ other == _ONES else None for one, other in _SLOT.iter_unpack(found)]
         slots = bytearray()
         for checksum, wanted in zip(map(crc32, records), known, strict=False):
@@ -48,8 +48,8 @@ class LogWitness:
             slots += _SLOT.pack(checksum, checksum ^ _ONES)
         if not found.startswith(slots):
             with suppress(OSError):  # The log has these records, so they count on a full disk too.
-                os.pwrite(self.file, slots, self._position)
-        self._position += len(slots)
+                os.pwrite(self.file, slots, self.position)
+        self.position += len(slots)
         self.has_more = known[-1] is not None
         return len(slots) // _SLOT.size
 

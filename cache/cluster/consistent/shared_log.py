@@ -81,6 +81,8 @@ class SharedLog:
         self.is_sealed = False
         """Whether the last `read` found the seal. No answer may depend on its records then."""
         self._frames = Frames(b"")
+        self._unconfirmed: list[bytes | None] = []
+        """Records of a `read` that failed at the witness. The next one returns them."""
         self._mark = b""
         self._synced = 0
         """Number of the latest file whose name is on the disk, as far as this process knows."""
@@ -153,7 +155,7 @@ class SharedLog:
         self.close()
         self._file, self._mark, self.number = file, mark, number
         self._frames, self._records_read = Frames(mark), xxh3_64()
-        self.unreadable_bytes = 0
+        self.unreadable_bytes, self._unconfirmed = 0, []
         self.position = MARK_BYTES + HEAD_BYTES + len(head)
         return Beginning(number, mark, head[8:], int.from_bytes(head[:8], "big"))
 
@@ -222,6 +224,19 @@ class SharedLog:
             self.unreadable_bytes += len(data) - sum(
                 HEAD_BYTES + len(one) for one in records if one
             )
+        records, self._unconfirmed = self._unconfirmed + records, []
+        before = self._witness.position, self._witness.has_more, self._has_gap
+        try:
+            return self._confirm(records.copy(), is_all=is_all)
+        except OSError:
+            self._witness.position, self._witness.has_more, self._has_gap = before
+            self._unconfirmed = records
+            raise
+
+    def _confirm(
+        self, records: list[bytes | None], *, is_all: bool
+    ) -> tuple[list[bytes | None], bool]:
+        assert self._witness is not None
         if self._has_gap:
             return records, is_all
         # Only a slot that was filled before this read proves that its record is missing.

@@ -1,6 +1,7 @@
 """`SharedReplica`: the state that one process computes from the shared log of its host.
 
 The replica finds the latest file, applies it, appends its own entries and continues with the next file.
+It creates a successor only to the file that it applied to its end.
 
 **Damage** stops only a process that has yet to read the file. That process seals it, and one that has applied
 all witnessed records writes the next file within a second. If there is none, an operator decides
@@ -94,8 +95,9 @@ class _Phase(Enum):
     """The state of the latest file that this process knows."""
 
     CLOSED = "nothing was read yet"
+    OPENING = "its initial state is not loaded, so the state here may be stale"
     OPEN = "it is read and written"
-    ENDED = "the file has ended and needs a successor"
+    ENDED = "it was applied to its end and needs a successor"
     DAMAGED = "something in it is missing"
 
 
@@ -161,6 +163,8 @@ class SharedReplica:
         self._scope = scope
         self._on_changed = on_changed
         self._closed = False
+        self._halt = ""
+        """The reason why the replica closed itself; empty if it did not."""
 
         self._log = SharedLog(folder, name, boot)
         self._phase = _Phase.CLOSED
@@ -216,7 +220,9 @@ class SharedReplica:
         self._closed = True
         self._log.close()
 
-    def _closed_error(self) -> ClosedError:
+    def _closed_error(self) -> CacheError:
+        if self._halt:
+            return UnavailableError(self._halt)
         return ClosedError(f"group {self._name}: this node is closed")
 
     async def give_up(self, uuid: str) -> None:
@@ -244,6 +250,8 @@ class SharedReplica:
 
     def enter(self, operation: Operation) -> asyncio.Future[Applied]:
         """Add an entry to the batch of this event loop iteration; return the future of its result."""
+        if self._closed:
+            raise self._closed_error()
         future: asyncio.Future[Applied] = asyncio.get_running_loop().create_future()
         self._queue.append((operation, future))
         self._drive_soon()
@@ -302,7 +310,7 @@ class SharedReplica:
         _reject([future for _, future in queue], error)
         written, self._written = self._written, {}
         for batch in written.values():
-            batch.fail(error, may_be_read=self._phase is not _Phase.ENDED)
+            batch.fail(error, may_be_read=self._phase not in (_Phase.ENDED, _Phase.OPENING))
 
     def _error_of(self, error: Exception) -> CacheError:
         if isinstance(error, CacheError):
@@ -358,6 +366,13 @@ class SharedReplica:
                 self._check_tail()
         except DamagedError as error:
             self._report_damage(str(error))
+        except OSError:  # The end record may be consumed, so the file is read again.
+            self._phase = _Phase.OPENING
+            raise
+        except Exception as error:
+            self._halt = self.damage = f"group {self._name}: halted: an entry raised {error!r}"
+            self.close()
+            raise self._closed_error() from error
         finally:
             self._on_changed(self.state.machine.take_changed())
         if has_ended or (is_all and self._is_old):
@@ -434,17 +449,20 @@ class SharedReplica:
         readable = [number for number in numbers if number not in self._unreadable]
         beginning = self._log.open(readable[-1]) if readable else None
         latest = max(numbers, default=0)
+        if latest < self._top and self._phase is _Phase.OPENING:
+            self._report_beginning()
         if self._log.latest() != latest or latest < self._top:
             return  # There is a later file, and this one may be gone; or all were removed.
-        self._top = latest
+        has_ended = self._phase is _Phase.ENDED
+        self._top, self._phase = latest, _Phase.OPENING
         skipped = [number for number in numbers if number > max(readable, default=0)]
         if skipped and (self._log.is_witnessed(latest) or any(map(self._log.flushed, skipped))):
             self._report_beginning()
         if beginning is not None:
-            self._begin(beginning)
+            self._begin(beginning, has_ended=has_ended)
         elif readable:
             self._unreadable.add(readable[-1])
-        elif not any(self._log.mark(number).strip(b"\0") for number in numbers):
+        elif not self.mark and not any(self._log.mark(number).strip(b"\0") for number in numbers):
             if numbers:
                 logger.error("shared_log.lost folder=%s: a power cut left nothing", self._folder)
             self._log.make(self._top + 1, self._head(), self.state.snapshot())
@@ -472,7 +490,7 @@ class SharedReplica:
             )
         self._is_prepared = True
 
-    def _begin(self, beginning: Beginning) -> None:
+    def _begin(self, beginning: Beginning, *, has_ended: bool) -> None:
         """Load the initial state of the open file, unless this process already has that state."""
         head = _HEADS.decode(beginning.head)
         if head.version != VERSION:
@@ -482,7 +500,7 @@ class SharedReplica:
             )
         if beginning.number < self._top and head.boot == self._boot:
             self._report_beginning()
-        if self._phase is _Phase.ENDED and not self._leaps and head.before == self.mark:
+        if has_ended and not self._leaps and head.before == self.mark:
             self._go_on(beginning, head)
         elif beginning.state_bytes > INLINE_BYTES_MAX:
             self._run_exclusively(self._restore_slowly(beginning, head))
@@ -516,11 +534,10 @@ class SharedReplica:
         self._is_old = (
             head.boot != self._boot or head.time > self.now() or beginning.number < self._top
         )
-        self._phase = _Phase.OPEN
         self._on_changed(self.state.machine.take_changed())
         if self._log.latest() > self._top:  # A sealed witness may have been removed meanwhile.
-            self._leaps, self._phase = True, _Phase.ENDED
             return
+        self._phase = _Phase.OPEN
         if self._is_old:
             return
         for number in list(self._written):  # They landed after the previous file's end record.

@@ -61,7 +61,8 @@ def damage(path: Path, kind: str, position: tuple[str, int], copies: dict[str, b
 class Oracle:
     """Tracks the values that the counter may have."""
 
-    def __init__(self, value: int) -> None:
+    def __init__(self, value: int, cause: str = "main.2 is damaged") -> None:
+        self._cause = cause
         self._values = {value}
 
     async def check(self, grid: Consistent, call: str) -> bool:
@@ -75,7 +76,7 @@ class Oracle:
             self._values = {outcome}
             return True
         assert isinstance(outcome, UnavailableError | IndeterminateError)
-        assert "main.2 is damaged" in str(outcome)
+        assert self._cause in str(outcome)
         if isinstance(outcome, IndeterminateError):
             self._values |= after
         return False
