@@ -61,7 +61,7 @@ CONSISTENT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     _of(
         "shared log: read without applying what others wrote",
-        "SharedGroup.query",
+        "SharedGroup._query",
         skip("catch_up"),
         "test_linearizability.py::test_histories_under_faults_are_linearizable[shared_log-register-0]",
     ),
