@@ -55,6 +55,12 @@ WRITTEN: Final = b"\x01"
 RESTORED_TTL: Final = 1.0
 """Seconds to live of a value that is read from the queue. Only the store knows the row's time to live."""
 
+CLEANUP_TIMEOUT: Final = 1.0
+"""Maximum seconds to wait for a cancelled call. Its rollback may hang on a dead connection."""
+
+ABANDONED_MAX: Final = 64
+"""A store gets no new call while this many abandoned calls still run."""
+
 Row = tuple[bytes, float] | StoreError | None
 """The store's result for one key: (encoded value, time to live), an error, or None if it has no value."""
 
@@ -102,6 +108,7 @@ class Store:
         self._codec = ValueCodec(config.serializer, map_name)
         self._calls = metrics.counter("stores.calls")
         self._failures = metrics.counter("stores.failures")
+        self._abandoned: list[asyncio.Future[Any]] = []  # Any: results are not used
 
     def is_atomic(self, *, deletes: bool) -> bool:
         """Return whether a batch is one call. Otherwise `MapStore` loops, and may fail halfway."""
@@ -177,15 +184,26 @@ class Store:
         self._calls.add()
         name = f"{what} of the store of {self.map!r}"
 
+        if len(self._abandoned) >= ABANDONED_MAX:
+            self._failures.add()
+            for abandoned in self._abandoned:
+                abandoned.cancel()
+            # The cause tells `Retries` that the store is down.
+            raise StoreError(f"{name} was not called: too many calls hang") from ConnectionError()
+
         async def call() -> Any:
             return await getattr(self.config.store, what)(*arguments)
 
         # `gather` gives the store a task of its own, so that its cancellation differs from this task's.
+        running = asyncio.gather(call(), return_exceptions=True)
         try:
             async with asyncio.timeout(self.config.timeout) as limit:
-                (result,) = await asyncio.gather(call(), return_exceptions=True)
+                (result,) = await asyncio.shield(running)
         except TimeoutError as error:
             result = error
+        finally:
+            if running.cancel():
+                await self._await_cleanup(running, what)
         if not isinstance(result, BaseException):
             return result
         self._failures.add()
@@ -198,6 +216,17 @@ class Store:
         is_unknown = isinstance(result, TimeoutError | IndeterminateError)
         failure = IndeterminateError if is_unknown else StoreError
         raise failure(f"{name} raised {kind}: {result}") from result
+
+    async def _await_cleanup(self, call: asyncio.Future[Any], what: str) -> None:  # Any: not used
+        """Wait briefly for a cancelled call to end, and otherwise abandon it."""
+        call.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+        try:
+            await asyncio.wait([call], timeout=min(CLEANUP_TIMEOUT, self.config.timeout))
+        finally:
+            if not call.done():
+                self._abandoned.append(call)
+                call.add_done_callback(self._abandoned.remove)
+                logger.warning("store.abandoned map=%s call=%s", self.map, what)
 
 
 class Stores:
