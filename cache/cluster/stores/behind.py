@@ -142,7 +142,8 @@ class WriteBehind:
             CacheError: the store accepted nothing, and failed for keys that were not set aside.
         """
         replication, retries = self._replication, self._retries[store.map]
-        clock, is_any, retry_count = replication.clock, False, 0
+        clock, is_any = replication.clock, False
+        failed_retries, lost_seconds = 0, 0.0
         outage: CacheError | None = None
         async with self._flushing[store.map]:
             patient_until = clock.monotonic() + CONFIRM_TIMEOUT
@@ -150,9 +151,9 @@ class WriteBehind:
                 retries.note_version((ownership.partition, key), entry.hlc)
             for places in retries.round(list(self._places(store.map)), due_at):
                 found, is_retry = self._find(store.map, places), places[0] in retries.aside
-                if retry_count >= 2 and clock.monotonic() > due_at + store.config.delay:
+                if failed_retries >= 2 and lost_seconds > store.config.delay and due_at < math.inf:
                     break  # Rows on which the store hangs must not delay new writes.
-                retry_count += is_retry
+                started_at = clock.monotonic()
                 batch = await self._confirmed(found, store.map, patient_until - clock.monotonic())
                 if replication.stalled or replication.awaits_dumps:
                     break
@@ -161,7 +162,11 @@ class WriteBehind:
                     while calls and not replication.stalled:
                         is_any |= await self._write(store, calls.pop(0), calls)
                 except CacheError as error:
-                    outage = outage if is_retry else error
+                    if is_retry:
+                        failed_retries += 1
+                        lost_seconds += clock.monotonic() - started_at
+                    else:
+                        outage = error
         if outage is not None and not is_any:
             raise outage
         return is_any

@@ -91,8 +91,12 @@ class Retries:
     def succeed(self, batch: Sequence[Place]) -> None:
         """Record that the store accepted a batch."""
         self._failures_left = max(self._failures_left, FAILURES_AFTER_SUCCESS_MAX)
-        self.aside.pop(batch[0], None)
+        if batch[0] in self.aside:  # An outage may be over, so the next retry is twice as large.
+            batches, size = self._batches, min(2 * len(batch), self._config.batch_max)
+            while len(batches) > 1 and len(batches[-1]) + len(batches[-2]) <= size:
+                batches.append([*batches.pop(), *batches.pop()])
         for place in batch:
+            self.aside.pop(place, None)
             self._suspects.pop(place, None)
 
     def fail(self, batch: Sequence[Place], error: CacheError, now: float, version: int) -> bool:

@@ -1,0 +1,88 @@
+"""Write-behind recovers from outages and from calls that hang."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+
+import pytest
+
+from cache.cluster import MapStore
+from cache.cluster.config import StoreConfig
+from cache.keys import Key
+from cache.testing import TestCluster, run_cluster
+
+pytestmark = pytest.mark.sim
+LATENCY = 0.1
+
+
+class Table(MapStore):
+    def __init__(self, error: type[Exception] | None) -> None:
+        self.error = error
+        self.rows: dict[Key, object] = {}
+
+    async def write(self, items: Mapping[Key, object]) -> None:
+        await asyncio.wait([asyncio.Future()], timeout=LATENCY)
+        if self.error or "bad" in items.values():
+            raise self.error or ValueError
+        self.rows.update(items)
+
+    async def store(self, key: Key, value: object, version: int) -> None:
+        await self.write({key: value})
+
+    async def delete(self, key: Key, version: int) -> None:
+        del self.rows[key]
+
+
+class BatchTable(Table):
+    async def store_many(self, items: Mapping[Key, object], versions: Mapping[Key, int]) -> None:
+        await self.write(items)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("error", [OSError, TimeoutError, RuntimeError])
+@pytest.mark.parametrize("outage", [2, 40])
+@pytest.mark.parametrize("kind", [Table, BatchTable])
+@pytest.mark.parametrize("hot_count", [0, 15])
+@pytest.mark.parametrize("bad_count", [0, 3])
+def test_a_backlog_drains_at_near_the_speed_of_the_store(
+    error: type[Exception], outage: int, kind: type[Table], hot_count: int, bad_count: int
+) -> None:
+    table = kind(error)
+
+    async def scene(cluster: TestCluster) -> None:
+        users = cluster.member(0).map("users")
+        await users.set_many({n: "bad" if n < 0 else "old" for n in range(-bad_count, 100)})
+        await cluster.sleep(outage)
+        table.error = None
+        call_count = 120 + 2 * hot_count if kind is Table else 20 + 16 * bad_count
+        for second in range(4 + round(call_count * LATENCY)):
+            await users.set_many({f"hot-{n}": second for n in range(hot_count)})
+            await cluster.sleep(1)
+        assert 100 + hot_count == len(table.rows)
+
+    config = StoreConfig(store=table, read=False, write="behind", delay=1, backoff_max=2)
+    run_cluster(scene, size=1, partition_count=4, stores={"users": config})
+
+
+def test_a_call_whose_rollback_hangs_is_abandoned(caplog: pytest.LogCaptureFixture) -> None:
+    async def scene(cluster: TestCluster) -> None:
+        await cluster.member(0).map("users").set("ada", 1)
+        await cluster.sleep(10)
+        assert {"ada": 1} == table.rows
+        await cluster.sleep(15)
+
+    class Hanging(Table):
+        async def write(self, items: Mapping[Key, object]) -> None:
+            if self.error:
+                self.error = None
+                try:
+                    await asyncio.Future()
+                finally:
+                    await asyncio.wait([asyncio.Future()], timeout=20)
+            await super().write(items)
+
+    table = Hanging(OSError)
+    config = StoreConfig(store=table, read=False, write="behind", timeout=1)
+    run_cluster(scene, size=1, partition_count=4, stores={"users": config})
+    assert 1 == caplog.text.count("store.abandoned")
