@@ -201,9 +201,10 @@ class Store:
                 (result,) = await asyncio.shield(running)
         except TimeoutError as error:
             result = error
-        finally:
-            if running.cancel():
-                await self._await_cleanup(running, what)
+            await self._cancel(running, what)
+        except asyncio.CancelledError:
+            await self._cancel(running, what)
+            raise
         if not isinstance(result, BaseException):
             return result
         self._failures.add()
@@ -217,8 +218,9 @@ class Store:
         failure = IndeterminateError if is_unknown else StoreError
         raise failure(f"{name} raised {kind}: {result}") from result
 
-    async def _await_cleanup(self, call: asyncio.Future[Any], what: str) -> None:  # Any: not used
-        """Wait briefly for a cancelled call to end, and otherwise abandon it."""
+    async def _cancel(self, call: asyncio.Future[Any], what: str) -> None:  # Any: not used
+        """Cancel a call, and abandon it unless it ends soon."""
+        call.cancel()
         call.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
         try:
             await asyncio.wait([call], timeout=min(CLEANUP_TIMEOUT, self.config.timeout))
