@@ -211,8 +211,10 @@ async def test_a_port_that_another_program_has_is_a_warning(
     folder: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Other hosts cannot find this one. Workers serve all the same, and take the port once it is free."""
-    with socket.create_server(("127.0.0.1", 0)) as program:
-        port = program.getsockname()[1]
+    # The program hangs up. A silent one looks like a busy member, and fails the start.
+    program = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
+    async with program:
+        port = program.sockets[0].getsockname()[1]
         async with lone_worker(folder, port) as node, lone_worker(folder, port):
 
             def warnings() -> list[str]:

@@ -214,11 +214,11 @@ def refuse(cluster: TestCluster, owner: int, error: CacheError, *, times: int) -
     admit = structures._replication.admit
     refused: list[int] = []
 
-    def sometimes(partition: int) -> Any:  # Any: passed on
+    def sometimes(partition: int, **options: bool) -> Any:  # Any: passed on
         if len(refused) < times:
             refused.append(partition)
             raise error
-        return admit(partition)
+        return admit(partition, **options)
 
     structures._replication.admit = sometimes
     return refused
