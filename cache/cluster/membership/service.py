@@ -80,7 +80,7 @@ EXCHANGES_MAX: Final = 16
 SIGNS_OF_LIFE: Final = (IndeterminateError, OverloadedError, SilentPeerError)
 """Errors that show that a member is running: it accepted the connection or the call, or was at a limit."""
 
-WARNINGS: Final = ("member.cannot_refute", "member.dead", "member.name_conflict", "member.no_room")
+WARNINGS: Final = ("member.cannot_refute", "member.name_conflict", "member.no_room")
 """Events that need an operator's attention."""
 
 

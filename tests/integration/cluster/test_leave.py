@@ -190,15 +190,3 @@ async def test_a_leaver_is_not_declared_dead_if_its_packets_are_not_read(
         await cluster.wait_for_convergence(1)
 
     assert "member.dead" not in other.stats().readings
-
-
-def test_a_crash_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    """An operator sees it with the default logging configuration."""
-
-    async def crash(cluster: TestCluster) -> None:
-        await cluster.kill(1)
-        await cluster.wait_for_convergence(1)
-
-    cluster_test(size=2, partition_count=8)(crash)("simulated")
-
-    assert {"WARNING"} == {r.levelname for r in caplog.records if "member.dead" in r.getMessage()}
