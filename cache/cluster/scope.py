@@ -9,9 +9,16 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Coroutine
-from typing import Any
+from typing import Any, Final
 
 logger = logging.getLogger(__name__)
+
+CLEANUP_TIMEOUT: Final = 5.0
+"""Seconds for a cancelled task to end, before `Scope.close` cancels it again.
+
+Code outside the library may swallow a cancellation. On Python 3.11, `asyncio.wait_for` does so if the result
+arrives at the same time.
+"""
 
 
 class Scope:
@@ -68,4 +75,4 @@ class Scope:
         while tasks := [task for task in self._tasks if task is not current]:
             for task in tasks:
                 task.cancel()
-            await asyncio.wait(tasks)
+            await asyncio.wait(tasks, timeout=CLEANUP_TIMEOUT)

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+from contextlib import suppress
 
 import pytest
 
 from cache.cluster.scope import Scope
+from cache.testing.sim.world import World
 
 
 async def _for_ever(ended: list[str], name: str) -> None:
@@ -48,6 +50,24 @@ async def test_close_waits_for_cleanup() -> None:
     await scope.close()
 
     assert steps == [0, 1, 2]
+
+
+def test_close_ends_a_task_that_swallows_a_cancellation() -> None:
+    """On Python 3.11, dnspython swallows one that arrives together with a response."""
+    scope, ended = Scope("node"), list[str]()
+
+    async def polls() -> None:
+        with suppress(asyncio.CancelledError):
+            await _for_ever(ended, "query")
+        await _for_ever(ended, "next query")
+
+    async def scenario() -> None:
+        scope.spawn(polls(), name="poller")
+        await asyncio.sleep(0)
+        await scope.close()
+        assert ["query", "next query"] == ended
+
+    World(0).run(scenario())
 
 
 async def test_close_twice_is_harmless() -> None:
