@@ -11,7 +11,7 @@ from cache.cluster.raft.group_replica import GroupReplica
 
 @pytest.mark.parametrize(("gone", "is_lost"), [("ab", True), ("de", True), ("ad", False)])
 def test_a_joint_configuration_is_lost_with_either_majority(gone: str, is_lost: bool) -> None:
-    group = Mock(gone=dict.fromkeys(gone))
+    group = Mock()
     group.status().members = Mock(outgoing=tuple("abc"), voters=tuple("cde"))
 
-    assert is_lost == GroupReplica.is_lost_without(group, ())
+    assert is_lost == GroupReplica.is_lost_without(group, gone)
