@@ -12,7 +12,7 @@ import decimal
 import enum
 import hashlib
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final
 from uuid import UUID
 
@@ -42,6 +42,10 @@ class Arguments:
             [p.default is p.empty for p in parameters if p.kind in POSITIONAL]
         )
         self._position_count = sum([kind in POSITIONAL for kind in kinds])
+        self._rest_at = self._position_count
+        self._keywords = {
+            p.name for p in parameters if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)
+        }
         self._defaults = tuple(parameter.default for parameter in parameters)
         needs_names = any(
             (p.kind is p.KEYWORD_ONLY and p.default is p.empty) or p.kind in VARIADIC
@@ -67,6 +71,19 @@ class Arguments:
         """Return the arguments with defaults filled in, positional wherever possible."""
         bound = self._bind(args, kwargs)
         return bound.args, bound.kwargs
+
+    def copy(
+        self, parameters: Collection[str], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Return the arguments of a valid call, with the containers of `parameters` copied."""
+        by_place, by_name = list(args), dict(kwargs)
+        for place, value in enumerate(args):
+            if self.names[min(place, self._rest_at)] in parameters:
+                by_place[place] = copy_containers(value)
+        for name, value in kwargs.items():
+            if (name if name in self._keywords else self.names[-1]) in parameters:
+                by_name[name] = copy_containers(value)
+        return tuple(by_place), by_name
 
     def _bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
         try:

@@ -73,7 +73,7 @@ class BlockingCalls(Decisions[Future[Any]]):
         """Return the value of a call, from the cache or from the function."""
         plan = self.plan
         values = plan.bind(args, kwargs)
-        call = Call(args, kwargs, values, plan.key(args, kwargs, values))
+        call = Call(args, kwargs, plan.copy, plan.key(args, kwargs, values))
         cache: Any = self.cache  # Any: `Cache._peek` is optional.
         try:
             if self._needs_entry:

@@ -112,7 +112,7 @@ class Cached(Decorated[AsyncCalls], Generic[P, R]):
             if value is not MISSING:
                 calls.counts.hits += 1
                 return value
-        value = await calls.value(Call(full, kwargs, values, key))
+        value = await calls.value(Call(full, kwargs, plan.copy, key))
         return value
 
     @overload

@@ -16,10 +16,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Generic, TypeVar
 from weakref import WeakSet
 
-from cache.decorator.arguments import Arguments, copy_containers
+from cache.decorator.arguments import Arguments
 from cache.decorator.keys import KeyMaker, Template
 from cache.decorator.options import Settings
 from cache.decorator.policy import FAULTS, MISSING, CacheInfo, Freshness, Policy
@@ -41,8 +42,7 @@ class Call:
 
     args: Args
     kwargs: Kwargs
-    values: Args
-    """The bound arguments, one for each parameter."""
+    copy: Callable[[Args, Kwargs], tuple[Args, Kwargs]]
     key: Key
     is_copied: bool = False
 
@@ -50,9 +50,7 @@ class Call:
         """Copy lists, dicts and sets before other code can change them. The key describes their contents."""
         if not self.is_copied:
             self.is_copied = True
-            self.args = copy_containers(self.args)
-            self.kwargs = copy_containers(self.kwargs)
-            self.values = copy_containers(self.values)
+            self.args, self.kwargs = self.copy(self.args, self.kwargs)
 
 
 class Plan:
@@ -76,6 +74,9 @@ class Plan:
         keys = KeyMaker(function, self._arguments, settings.key, skips_first=is_method)
         self.bind, self.key = self._arguments.bind, keys.make
         self._tags = [Template("tags", tag, self._arguments) for tag in settings.tags]
+        fields = set(keys.names).union(*(tag.names for tag in self._tags))
+        self.copy = partial(self._arguments.copy, fields)
+        """Copies the arguments that make the key or the tags."""
         self._function_errors: WeakSet[BaseException] = WeakSet()
 
     def call(self, args: Args, kwargs: Kwargs) -> Call:
@@ -86,11 +87,12 @@ class Plan:
             TypeError: the arguments do not match the signature.
         """
         values = self.bind(args, kwargs)
-        return Call(args, kwargs, values, self.key(args, kwargs, values))
+        return Call(args, kwargs, self.copy, self.key(args, kwargs, values))
 
     def tags(self, call: Call) -> list[str]:
         """Return the tags of a call's value."""
-        return [template.fill(call.values) for template in self._tags]
+        values = self.bind(call.args, call.kwargs) if self._tags else ()
+        return [template.fill(values) for template in self._tags]
 
     def group_tags(self) -> list[str]:
         """Return the tags that all values of the function have.
@@ -125,8 +127,7 @@ class Load:
     def __init__(self, call: Call) -> None:
         call.copy_arguments()
         # The function may change its arguments, and it runs again if the cache fails.
-        self.args: Args = copy_containers(call.args)
-        self.kwargs: Kwargs = copy_containers(call.kwargs)
+        self.args, self.kwargs = call.copy(call.args, call.kwargs)
         self.loaded: Loaded[Any] | None = None
         """The result. Stays None if another caller's load provided the value."""
 

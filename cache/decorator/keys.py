@@ -178,6 +178,8 @@ class KeyMaker:
             raise ConfigError(f"{arguments.function_name}: key={key!r}: a template or a function")
         else:
             self._prefix = _default_prefix(function, arguments.function_name)
+        self.names = (self._template or arguments).names
+        """The parameters, or attributes of them, that a key may depend on."""
 
     def make(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], values: Values) -> Key:
         """Return the key of a call whose bound arguments are `values`.

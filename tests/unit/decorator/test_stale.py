@@ -378,3 +378,17 @@ async def test_a_reload_uses_the_arguments_that_made_its_key(here: World, read_w
         await turns()
 
         assert await total([1, 2]) == 3
+
+
+async def test_only_the_arguments_of_the_key_and_the_tags_are_copied() -> None:
+    """Any other argument may be large, and would slow down every hit that waits."""
+    given = [1]
+    async with LocalCache[Any]() as local:
+
+        @cached(local, ttl="1m", key="{a}:{rest}", tags=["{named}"])
+        async def shared(a: object, b: object, *rest: object, c: object, **named: object) -> Any:
+            return [one is given for one in (a, b, *rest, c, *named.values())]
+
+        found = await shared(given, given, given, given, c=given, d=given)
+
+    assert found == [False, True, False, False, True, False]
