@@ -4,7 +4,7 @@ A lone request is not delayed: it is sent at once if no other is pending and the
 Large values are sent one by one, because batching them saves nothing and makes each wait for all.
 Reads of large values queue here, so that their replies fill neither the stream nor the owner's memory.
 
-Nothing is retried here. When a batch fails, the router retries each of its keys.
+When a store fails a batch of reads, each key is resent alone. The router handles all other failures.
 """
 
 from __future__ import annotations
