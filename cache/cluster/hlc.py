@@ -39,9 +39,14 @@ def wall_of(stamp: int) -> float:
     return (stamp >> COUNTER_BITS) / 1000
 
 
+def made_stamp(hlc: int, origin: int) -> int:
+    """Return the timestamp at which a version was written or loaded."""
+    return hlc if origin < LOADED else _loaded_at(origin) << COUNTER_BITS
+
+
 def made_at(hlc: int, origin: int) -> float:
     """Return the wall time in seconds at which a version was written or loaded, or slightly later."""
-    return wall_of(hlc) if origin < LOADED else _loaded_at(origin) / 1000
+    return wall_of(made_stamp(hlc, origin))
 
 
 def is_before(hlc: int, origin: int, stamp: int) -> bool:

@@ -17,6 +17,7 @@ from heapq import heappop, heappush, heapreplace
 from typing import Final
 
 from cache.cluster.config.maps import Policies
+from cache.cluster.hlc import made_stamp
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.messages import KeyVersion
@@ -194,7 +195,7 @@ class _Account:
                 self._take_turn(partition, pool, goal, evicted)
             for name, key in written:
                 if (entry := replica.entry(name, key)) is not None:
-                    self._latest = max(self._latest, entry.hlc)
+                    self._latest = max(self._latest, made_stamp(entry.hlc, entry.origin))
             self._evict_oldest(pool, goal, evicted)
 
     def _evict_oldest(self, pool: _Pool, goal: float, evicted: Evicted) -> None:

@@ -14,6 +14,7 @@ from operator import itemgetter
 from typing import Final
 
 from cache.cluster.config.maps import HIDDEN, LOCKS
+from cache.cluster.hlc import made_stamp
 from cache.cluster.replication.bookkeeping import MapBookkeeping
 from cache.cluster.replication.digest import BUCKET_COUNT, Digest, add_to_buckets, bucket_of
 from cache.cluster.replication.entries import (
@@ -384,7 +385,7 @@ class PartitionReplica:
         for one in self._maps if name is None else (name,):
             for key, entry in self._evictable(one):
                 if (one, key) not in protected:
-                    heads.append((entry.hlc, one))
+                    heads.append((made_stamp(entry.hlc, entry.origin), one))
                     break
         return min(heads, default=None)
 

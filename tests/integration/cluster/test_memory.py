@@ -296,3 +296,22 @@ async def test_released_locks_are_evicted_and_held_ones_stay(cluster: TestCluste
     await cluster.member(0).run(work)
 
     assert 20 == await cluster.member(0).map("m").size()
+
+
+ROWS = RecordingStore()
+READING = {"m": StoreConfig(store=ROWS)}
+
+
+@cluster_test("simulated", size=1, partition_count=4, limits=ROOM, stores=READING)
+async def test_loaded_rows_displace_the_older_entries_of_another_map(cluster: TestCluster) -> None:
+    """A first load has the timestamp 0, but its age counts from the load."""
+    ROWS.rows = dict.fromkeys(range(40), VALUE)
+    for number in range(300):
+        await cluster.member(0).map("cold").set(number, VALUE)
+    await cluster.sleep(1.0)
+    rows = cluster.member(0).map("m")
+
+    for number in range(40):
+        await rows.get(number)
+
+    assert 40 == await rows.size()
