@@ -11,6 +11,7 @@ from typing import Generic, TypeVar, cast
 from cache.durations import DEFAULT
 from cache.errors import CacheError, ClosedError, WrongLoopError
 from cache.keys import Key, Ttl, has_prefix
+from cache.tasks import cancel_and_wait
 
 F = TypeVar("F")
 V = TypeVar("V")
@@ -176,14 +177,8 @@ class SingleFlight(Generic[V]):
         for task in tuple(self._tasks):
             if task.get_loop().is_closed():
                 del self._tasks[task]  # It never ends.
-        if not self._tasks:
-            return  # Without a load to wait for, no loop is needed either.
-        current = asyncio.current_task()
-        while tasks := [task for task in self._tasks if task is not current]:
-            for task in tasks:
-                task.cancel()
-            await asyncio.wait(tasks)
-            await asyncio.sleep(0)  # Let `_ended` see them.
+        if self._tasks:  # Without a load to wait for, no loop is needed either.
+            await cancel_and_wait(self._tasks)
 
 
 def check_factory(factory: F) -> F:

@@ -1,7 +1,7 @@
 """Structured concurrency for a node: every background task belongs to a scope that waits for it.
 
 An `asyncio.TaskGroup` must be entered and left in one task. An application's start-up and shutdown hooks run
-in different tasks, so a scope has an explicit `close`. Nothing else in the library creates tasks.
+in different tasks, so a scope has an explicit `close`.
 """
 
 from __future__ import annotations
@@ -9,16 +9,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Coroutine
-from typing import Any, Final
+from typing import Any
+
+from cache.tasks import cancel_and_wait
 
 logger = logging.getLogger(__name__)
-
-CLEANUP_TIMEOUT: Final = 5.0
-"""Seconds for a cancelled task to end, before `Scope.close` cancels it again.
-
-Code outside the library may swallow a cancellation. On Python 3.11, `asyncio.wait_for` does so if the result
-arrives at the same time.
-"""
 
 
 class Scope:
@@ -71,8 +66,4 @@ class Scope:
     async def close(self) -> None:
         """Cancel every task and wait until all have ended; idempotent."""
         self._closed = True
-        current = asyncio.current_task()
-        while tasks := [task for task in self._tasks if task is not current]:
-            for task in tasks:
-                task.cancel()
-            await asyncio.wait(tasks, timeout=CLEANUP_TIMEOUT)
+        await cancel_and_wait(self._tasks)

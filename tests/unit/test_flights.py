@@ -11,6 +11,7 @@ import pytest
 
 from cache.errors import ClosedError, WrongLoopError
 from cache.local import LocalCache
+from cache.testing.sim import World, run_simulation
 
 Runner = Callable[[Coroutine[Any, Any, object]], object]  # Any: what is sent in is not looked at
 
@@ -74,3 +75,26 @@ async def test_a_load_of_a_loop_that_runs_is_not_joined_from_another() -> None:
     await cache.close()
     with pytest.raises(ClosedError):
         await waiting
+
+
+def test_close_cancels_a_load_again_if_its_cleanup_hangs() -> None:
+    """The cleanup may wait for the very call that cancelled it."""
+
+    async def scenario(world: World) -> None:
+        cache: LocalCache[None] = LocalCache()
+        started, closed = asyncio.Event(), asyncio.Event()
+
+        async def load() -> None:
+            started.set()
+            try:
+                await closed.wait()
+            finally:
+                await closed.wait()
+
+        waiting = asyncio.ensure_future(cache.get_or_set("k", load))
+        await started.wait()
+        await asyncio.wait_for(cache.close(), 60)
+        with pytest.raises(ClosedError):
+            await waiting
+
+    run_simulation(1, scenario)

@@ -1,0 +1,23 @@
+"""Cancellation of tasks whose owner closes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from typing import Final
+
+CLEANUP_TIMEOUT: Final = 5.0
+"""Seconds for a cancelled task to end, before `cancel_and_wait` cancels it again.
+
+Code outside the library may swallow a cancellation. On Python 3.11, `asyncio.wait_for` does so if the result
+arrives at the same time.
+"""
+
+
+async def cancel_and_wait(tasks: Collection[asyncio.Task[object]]) -> None:
+    """End all `tasks` except the current one. Their owner must remove each from `tasks` when it is done."""
+    current = asyncio.current_task()
+    while others := [task for task in tasks if task is not current]:
+        for task in others:
+            task.cancel()
+        await asyncio.wait(others, timeout=CLEANUP_TIMEOUT)
