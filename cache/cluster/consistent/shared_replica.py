@@ -19,8 +19,8 @@ import asyncio
 import itertools
 import logging
 import secrets
-from collections.abc import Callable, Coroutine, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
@@ -225,6 +225,22 @@ class SharedReplica:
             return UnavailableError(self._halt)
         return ClosedError(f"group {self._name}: this node is closed")
 
+    def _halt_on(self, step: str, error: Exception) -> CacheError:
+        """Close the replica, whose state may be half changed; return the error for its callers."""
+        self._halt = self.damage = f"group {self._name}: halted: {step} raised {error!r}"
+        self.close()
+        return self._closed_error()
+
+    @contextmanager
+    def _halting_on_bug(self) -> Iterator[None]:
+        """Halt the replica if a change of files raises an unexpected exception."""
+        try:
+            yield
+        except (OSError, CacheError):
+            raise
+        except Exception as error:
+            raise self._halt_on("loading or saving the state", error) from error
+
     async def give_up(self, uuid: str) -> None:
         """Continue without the unreadable part of a damaged file.
 
@@ -349,9 +365,11 @@ class SharedReplica:
             case _Phase.DAMAGED if self._log.latest() <= self._top:
                 self._refuse()
             case _Phase.ENDED if self._log.latest() <= self._top:
-                self._make_next()
+                with self._halting_on_bug():
+                    self._make_next()
             case _:
-                self._open()
+                with self._halting_on_bug():
+                    self._open()
         return False
 
     def _read(self) -> bool:
@@ -370,9 +388,7 @@ class SharedReplica:
             self._phase = _Phase.OPENING
             raise
         except Exception as error:
-            self._halt = self.damage = f"group {self._name}: halted: an entry raised {error!r}"
-            self.close()
-            raise self._closed_error() from error
+            raise self._halt_on("an entry", error) from error
         finally:
             self._on_changed(self.state.machine.take_changed())
         if has_ended or (is_all and self._is_old):
@@ -590,7 +606,8 @@ class SharedReplica:
     ) -> None:
         failure = None
         try:
-            await work
+            with self._halting_on_bug():
+                await work
         except (OSError, CacheError) as error:
             failure = self._error_of(error)
             self._fail(failure)
@@ -666,7 +683,7 @@ class SharedReplica:
         self._has_unflushed = True
         if not self._is_flushing:
             self._is_flushing = True
-            self._scope.spawn(self._flush_later(), name=f"flush.{self._name}")
+            self._scope.spawn_if_open(self._flush_later(), name=f"flush.{self._name}")
 
     async def _flush_later(self) -> None:
         try:

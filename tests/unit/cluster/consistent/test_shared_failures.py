@@ -6,6 +6,7 @@ import asyncio
 import errno
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from itertools import count, product
 from pathlib import Path
@@ -133,3 +134,33 @@ async def test_close_waits_for_the_abort_of_another_task() -> None:
 
     async with Node() as node:
         await asyncio.gather(node.abort(), close())
+
+
+def test_a_state_machine_that_cannot_restore_halts_the_replica(tmp_path: Path) -> None:
+    async def scene(machine: Machine) -> None:
+        counter = machine.process().counter("n")
+        with (
+            patch.object(ConsistentMachine, "restore", side_effect=[KeyError, None]),
+            pytest.raises(UnavailableError, match="halted"),
+        ):
+            await counter.get()
+        assert machine.groups[0].info().halted
+
+    play(tmp_path, scene)
+
+
+@pytest.mark.parametrize("turns", [1, 2, 3])
+def test_a_command_survives_the_end_of_its_scope(tmp_path: Path, turns: int) -> None:
+    async def scene(machine: Machine) -> None:
+        counter = machine.process().counter("n")
+        await counter.add()
+        await pause(0.3)  # The background flush ends.
+        call = asyncio.ensure_future(counter.add())
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        machine.groups[0].stop()
+        await machine.scopes[0].close()
+        with suppress(CacheError):
+            assert await call == 2
+
+    play(tmp_path, scene)
