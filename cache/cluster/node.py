@@ -124,6 +124,8 @@ class Node:
         self._metrics.gauge("node.tasks", lambda: self._scope.task_count)
         self._farewell = Scope(f"{self._name}.farewell")
         self._state = _State.NEW
+        self._start_limit: asyncio.Timeout | None = None
+        """Set while `start` runs. `abort` lets it expire."""
         self._transport: Transport | None = None
         self._built: Services | None = None
         """The services. They are built during `start`, once the address is known."""
@@ -191,6 +193,7 @@ class Node:
                 `config.dump_dir` is not writable. The message names the field.
             StorageError: `config.data_dir` is another member's or a copy of it, in use, damaged, or
                 cannot be written.
+            ClosedError: the node was started before, or was closed during this call.
         """
         if self._state is not _State.NEW:
             raise ClosedError(f"node {self._name} was started before; create a new one")
@@ -198,41 +201,57 @@ class Node:
         self._guard = LoopGuard(self._name)
         watch(self, Node._forked)
         try:
-            if self.config.setup is not None:
-                _run_setup(self.config.setup, self)
-            if self._storage is not None:
-                await self._storage.open()
-            self.config = await self._finder.enter(self.config)
-            transport = await self._listen()
-            await self._open_host_member()
-            services = self._build(transport)
-            await self._finder.listening(self._address)
-            await services.consensus.open()
-            services.dumps.prepare()
-            services.membership.may_begin = not self._is_beside_port
-            # A member that loads dumps may stall briefly. Wait for it, because it has the data.
-            patience = self.config.leave_timeout if services.dumps.others_load() else 0.0
-            has_begun = await services.membership.join(self.config.join_timeout + patience)
-            services.consensus.start()
-            await self._finder.announce()
-            if self._is_beside_port and self._standbys is not None:
-                self._standbys.add(self._address)
-            await services.timekeeping.start()
-            if has_begun and await services.dumps.load():
-                services.partitions.found()
-            services.partitions.start()
-            services.upkeep.start()
-            services.repair.start()
-            services.map_owner.start()
-            await services.partitions.wait_ready()
-            await services.dumps.open()
-            await self._open_resp_port()
-            services.dumps.discard_copied()
+            await self._start_unless_aborted()
         except BaseException:
             await self.abort()
             raise
         self._state = _State.SERVING
         logger.info("node.serving name=%s address=%s", self._name, self._address)
+
+    async def _start_unless_aborted(self) -> None:
+        limit = asyncio.timeout(None)
+        try:
+            async with limit as self._start_limit:
+                await self._start_services()
+        except TimeoutError:
+            if not limit.expired():
+                raise
+        finally:
+            self._start_limit = None
+        if limit.when() is not None:
+            raise ClosedError(f"node {self._name} was closed during its start")
+
+    async def _start_services(self) -> None:
+        if self.config.setup is not None:
+            _run_setup(self.config.setup, self)
+        if self._storage is not None:
+            await self._storage.open()
+        self.config = await self._finder.enter(self.config)
+        transport = await self._listen()
+        await self._open_host_member()
+        services = self._build(transport)
+        await self._finder.listening(self._address)
+        await services.consensus.open()
+        services.dumps.prepare()
+        services.membership.may_begin = not self._is_beside_port
+        # A member that loads dumps may stall briefly. Wait for it, because it has the data.
+        patience = self.config.leave_timeout if services.dumps.others_load() else 0.0
+        has_begun = await services.membership.join(self.config.join_timeout + patience)
+        services.consensus.start()
+        await self._finder.announce()
+        if self._is_beside_port and self._standbys is not None:
+            self._standbys.add(self._address)
+        await services.timekeeping.start()
+        if has_begun and await services.dumps.load():
+            services.partitions.found()
+        services.partitions.start()
+        services.upkeep.start()
+        services.repair.start()
+        services.map_owner.start()
+        await services.partitions.wait_ready()
+        await services.dumps.open()
+        await self._open_resp_port()
+        services.dumps.discard_copied()
 
     async def _listen(self) -> Transport:
         environment = self._environment
@@ -415,6 +434,11 @@ class Node:
             return
         if self._state is not _State.NEW:
             self._guard.check()
+        if self._start_limit is not None:  # The interrupted start closes what it has opened.
+            if self._start_limit.when() is None:
+                self._start_limit.reschedule(0)
+            await self._closed.wait()
+            return
         self._state = _State.CLOSED
         # The steps run from the last to the first. Each runs even if another fails or is cancelled.
         async with AsyncExitStack() as steps:

@@ -9,6 +9,7 @@ import pytest
 
 from cache.cluster import ClusterClient, ClusterConfig, Node
 from cache.cluster.takeover import require_free
+from cache.errors import ClosedError
 
 pytestmark = [pytest.mark.sockets, pytest.mark.parametrize("turns", [1, 2, 3, 5])]
 
@@ -43,3 +44,16 @@ async def test_a_client_closes_after_a_cancelled_call(verb: str, turns: int) -> 
             await client.start()
         await cancel(getattr(client, verb), turns)
         await client.wait_closed()
+
+
+async def test_close_interrupts_the_start_of_a_node(turns: int) -> None:
+    async with asyncio.timeout(20), Node() as first:
+        node = Node(ClusterConfig.local().with_changes(peers=(first.address,)))
+        start = asyncio.ensure_future(node.start())
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        await asyncio.gather(node.close(), node.close())
+        require_free(node.address)
+        with pytest.raises(ClosedError, match="during its start"):
+            await start
+        await first.abort()
