@@ -281,15 +281,29 @@ async def test_a_member_that_is_killed_alone_brings_no_deleted_key_back(folder: 
         assert {} == await after.map("shop").get_many(["key-0", "key-1"])
 
 
-async def test_a_dump_goes_when_another_member_has_its_entries(folder: Path) -> None:
+async def test_a_dump_goes_when_another_member_has_its_entries(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Until then the others need it if its reader is killed."""
     async with worker(folder) as first:
         await first.map("shop").set_many(KEYS)
 
+    open_dumps = service.Dumps.open
+
+    async def open_in_company(self: service.Dumps) -> None:
+        """Wait for the other worker, because a lone member removes its dump when it starts to serve."""
+
+        async def has_company() -> bool:
+            return len(self._membership.members()) == 2
+
+        await eventually(has_company, within=20, what="the other worker")
+        await open_dumps(self)
+
+    monkeypatch.setattr(service.Dumps, "open", open_in_company)
     workers = [worker(folder) for _ in range(2)]
     await asyncio.gather(*(one.start() for one in workers))
-    rows = workers[0].partition_table().rows
-    assert dumps(folder) or all(len(row.replicas) == 2 for row in rows)
+    tables = [one.partition_table() for one in workers]
+    assert dumps(folder) or any(all(len(row.replicas) == 2 for row in t.rows) for t in tables)
 
     async def is_gone() -> bool:
         return not dumps(folder)
