@@ -15,6 +15,7 @@ from cache.cluster.resp.client import Shared
 from cache.cluster.resp.connection import RespConnection
 from cache.cluster.scope import Scope
 from cache.cluster.transport.inherited import HasDescriptor, let_go
+from cache.cluster.transport.sockets import serve
 from cache.forks import watch
 from cache.threads import resolve
 
@@ -44,7 +45,10 @@ class RespServer:
         loop = asyncio.get_running_loop()
         try:
             hosts = await resolve(host)
-            self._server = await loop.create_server(self._accept, hosts, port, backlog=BACKLOG)
+            server = await loop.create_server(
+                self._accept, hosts, port, backlog=BACKLOG, start_serving=False
+            )
+            self._server = await serve(server)
         except OSError as error:
             raise OSError(
                 error.errno, f"resp_bind={bind} (TCP): {error.strerror or error}"

@@ -162,7 +162,7 @@ class SocketTransport:
         if self._tls is not None:
             factory = partial(_Detacher, partial(self._accept_tls, self._tls.server, factory))
         self._binding = "TCP"
-        server = await loop.create_server(factory, host, port)
+        server = await serve(await loop.create_server(factory, host, port, start_serving=False))
         bound: int = server.sockets[0].getsockname()[1]
         self._binding = "UDP"
         try:
@@ -217,7 +217,8 @@ class SocketTransport:
         factory = partial(_Tracker, self._track, on_stream)
         loop = asyncio.get_running_loop()
         try:
-            self._unix_server = await loop.create_unix_server(factory, path, **secured)
+            server = await loop.create_unix_server(factory, path, start_serving=False, **secured)
+            self._unix_server = await serve(server)
             os.chmod(path, 0o600)  # noqa: PTH101  (its folder is private already)
         except OSError as error:
             logger.warning("transport.no_unix_socket path=%s error=%s", path, error)
@@ -408,6 +409,19 @@ def tune(tcp: socket.socket) -> None:
     if hasattr(socket, "TCP_KEEPIDLE"):
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_SECONDS // 4)
+
+
+async def serve(server: asyncio.Server) -> asyncio.Server:
+    """Start a server that was created with `start_serving=False`, and close it if that fails.
+
+    asyncio leaves the port open if `create_server` itself is cancelled while it starts to serve.
+    """
+    try:
+        await server.start_serving()
+    except BaseException:
+        server.close()
+        raise
+    return server
 
 
 def _bound_socket(host: str, port: int) -> socket.socket:

@@ -11,7 +11,7 @@ from cache.cluster import ClusterClient, ClusterConfig, Node
 from cache.cluster.takeover import require_free
 from cache.errors import ClosedError
 
-pytestmark = [pytest.mark.sockets, pytest.mark.parametrize("turns", [1, 2, 3, 5])]
+pytestmark = [pytest.mark.sockets, pytest.mark.parametrize("turns", [1, 2, 3, 4, 5])]
 
 
 async def cancel(call: Callable[[], Awaitable[object]], turns: int) -> None:
