@@ -44,7 +44,7 @@ tasks:
 
   short-tests:
     internal: true
-    cmds: ["{{.PYTHON}} -m pytest -q -m 'not slow' -n {{.JOBS}} --dist worksteal"]
+    cmds: ["{{.PYTHON}} -m pytest -q -m 'not slow' --ignore tests/others -n {{.JOBS}} --dist worksteal"]
 
   checks-and-campaigns:
     internal: true
@@ -70,6 +70,7 @@ tasks:
       - task: test-consensus
       - task: test-faults
       - task: test-servers
+      - task: test-others
       - task: mutants
         vars: {SHARE: 3}
 
@@ -100,6 +101,10 @@ tasks:
   test-servers:
     desc: Tests against servers and clients of other projects (Redis, etcd, Node.js, uvicorn); arguments after -- go to pytest
     cmds: ["{{.PYTHON}} -m pytest tests/integration/servers -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+
+  test-others:
+    desc: The test suites of other projects against our backends and the Redis port (downloads their sources); arguments after -- go to pytest
+    cmds: ["{{.PYTHON}} -m pytest tests/others -raP --timeout 600 -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   sim:
     desc: Random clusters under faults in virtual time (SEEDS=300); a failing seed is shrunk to a file that replays it

@@ -18,6 +18,7 @@ from tests.budget import pytest_runtest_call  # noqa: F401  # a hook for all tes
 from tests.redis_servers import redis_servers  # noqa: F401  # a fixture for all tests
 
 INTEGRATION = Path(__file__).parent / "integration"
+OTHERS = Path(__file__).parent / "others"
 
 # No deadline: machines that share their cores with others would fail at random. In CI the examples
 # are the same each time; a failing one prints the decorator that replays it.
@@ -37,7 +38,7 @@ def _logging_is_enabled() -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the tests in tests/integration, and skip Redis tests if redis-server is missing."""
+    """Mark tests by their folder, and skip Redis tests if redis-server is missing."""
     no_redis = pytest.mark.skip(reason="no redis-server on PATH")
     redis_is_missing = shutil.which("redis-server") is None
     for item in items:
@@ -45,5 +46,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.cluster)
             if not item.get_closest_marker("sim") and not item.get_closest_marker("smoke"):
                 item.add_marker(pytest.mark.slow)
+        if OTHERS in item.path.parents:
+            item.add_marker(pytest.mark.slow)
         if redis_is_missing and item.get_closest_marker("redis") is not None:
             item.add_marker(no_redis)
