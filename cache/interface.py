@@ -204,6 +204,10 @@ class Cache(ABC, Generic[V]):
         """Like `get_entry`, but load nothing from a store."""
         return await self.get_entry(key)
 
+    def _root(self) -> Cache[V]:
+        """Return the cache behind any namespaces."""
+        return self
+
     def _outdate_loads(self, prefix: str) -> None:
         """Prevent running loads of keys with `prefix` from being stored. A namespace's `clear` calls this."""
 
@@ -292,6 +296,9 @@ class NamespacedCache(Cache[V]):
 
     async def _peek_entry(self, key: Key) -> CacheEntry[V] | None:
         return await self._cache._peek_entry(self._outer(key))
+
+    def _root(self) -> Cache[V]:
+        return self._cache._root()
 
     def _or_own(self, ttl: Ttl) -> Ttl:
         return self._ttl if isinstance(ttl, Default) else ttl

@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final
 from uuid import UUID
 
+from cache.decorator.identity import class_name, state_of, unique_class_name
 from cache.errors import CodecError
 
 DEPTH_MAX: Final = 20
@@ -31,13 +32,28 @@ VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWO
 class Arguments:
     """Binds calls to the parameters of one function, as Python does, defaults included."""
 
-    def __init__(self, function: Callable[..., object], name: str) -> None:
-        self.signature = inspect.signature(function)
+    def __init__(
+        self, function: Callable[..., object], name: str, *, is_method: bool = False
+    ) -> None:
+        declared = inspect.signature(function).parameters
+        self.signature = _called_signature(
+            function, next(iter(declared), "self") if is_method else None
+        )
+        self.hidden = [name for name in declared if name not in self.signature.parameters]
+        """Parameters of a wrapped function that its wrapper does not declare."""
         self.function_name = name
         parameters = list(self.signature.parameters.values())
         self.names = tuple(parameter.name for parameter in parameters)
         """Names of all parameters, in the order of the values that `bind` returns."""
         kinds = [parameter.kind for parameter in parameters]
+        # A wrapper may add or remove arguments. Even so, if a required argument is valid both by name and
+        # in its declared position, both mean the same. An optional argument gives no such certainty.
+        is_opaque = tuple(kinds[is_method:]) == VARIADIC
+        self._required_names = {
+            place: p.name
+            for place, p in enumerate(declared.values())
+            if is_opaque and p.kind is p.POSITIONAL_OR_KEYWORD and p.default is p.empty
+        }
         self._required_count = sum(
             [p.default is p.empty for p in parameters if p.kind in POSITIONAL]
         )
@@ -62,6 +78,10 @@ class Arguments:
         """
         if not kwargs and self._required_count <= len(args) <= self._position_count:
             return args + self._defaults[len(args) :] if len(args) < len(self.names) else args
+        if self._required_names:
+            kwargs = dict(kwargs)
+            while (name := self._required_names.get(len(args), "")) in kwargs:
+                args += (kwargs.pop(name),)
         bound = self._bind(args, kwargs)
         return tuple(bound.arguments[name] for name in self.names)
 
@@ -94,6 +114,18 @@ class Arguments:
         return bound
 
 
+def _called_signature(function: Callable[..., object], receiver: str | None) -> inspect.Signature:
+    """Return the signature that callers use. `receiver` names the first parameter of a method."""
+    # Only caches, ours and those of `functools`, are known to pass their arguments on unchanged.
+    called = inspect.unwrap(function, stop=lambda layer: not hasattr(type(layer), "cache_info"))
+    signature = inspect.signature(called, follow_wrapped=False)
+    parameters = list(signature.parameters.values())
+    if receiver and parameters and parameters[0].kind is inspect.Parameter.VAR_POSITIONAL:
+        name = "self" if receiver in signature.parameters else receiver
+        parameters.insert(0, inspect.Parameter(name, inspect.Parameter.POSITIONAL_ONLY))
+    return signature.replace(parameters=parameters)
+
+
 def canonical_text(value: object, depth: int = 0) -> str:
     """Return the canonical text of a value. Values of different content or type have different texts.
 
@@ -119,11 +151,22 @@ def canonical_text(value: object, depth: int = 0) -> str:
         case set() | frozenset() if type(value) in (set, frozenset):
             texts = sorted(canonical_text(item, depth + 1) for item in value)
             return type(value).__name__ + "{" + ",".join(texts) + "}"
-        case enum.Enum() if value.name is not None:
-            kind = type(value)
-            return f"{kind.__module__}.{kind.__qualname__}.{value.name}"
         case _:
-            raise CodecError(f"is {type(value).__qualname__}, which has no exact text")
+            return _object_text(value, depth + 1)
+
+
+def _object_text(value: Any, depth: int) -> str:  # Any: its attributes are looked up first
+    kind = type(value)
+    if hasattr(kind, "__cache_key__"):
+        key = value.__cache_key__
+        return f"{class_name(kind)}<{canonical_text(key() if callable(key) else key, depth)}>"
+    if isinstance(value, enum.Enum) and value.name is not None:
+        return f"{class_name(kind)}.{value.name}"
+    if isinstance(value, type):
+        return f"class({unique_class_name(value)})"
+    if (state := state_of(value)) is not None:
+        return unique_class_name(kind) + canonical_text(state, depth)
+    raise CodecError(f"is {kind.__qualname__}, which has no exact text")
 
 
 def _joined(values: Iterable[object], depth: int) -> str:

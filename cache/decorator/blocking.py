@@ -14,12 +14,13 @@ from threading import RLock
 from typing import Any, Final, Protocol, runtime_checkable
 
 from cache.coroutines import run_at_once
-from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan
+from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan, Work
 from cache.decorator.policy import FAULTS, MISSING, REFRESHES_MAX, Freshness
 from cache.durations import DEFAULT
 from cache.entries import CacheEntry
 from cache.flights import Loaded
 from cache.keys import Key, Ttl
+from cache.sharing import IMMUTABLE, private_copy
 
 REFRESH_THREADS: Final = 4
 """Maximum concurrent reloads of one function. Further reloads wait for a thread."""
@@ -65,7 +66,7 @@ class BlockingCalls(Decisions[Future[Any]]):
         super().__init__(plan, RLock())  # The lock also guards `_refreshes`.
         self.cache = cache
         self._peeks = hasattr(cache, "_peek")
-        self._refreshes: dict[Key, Future[Any]] = {}
+        self._refreshes: dict[Key | None, Future[Any]] = {}
         self._threads: ThreadPoolExecutor | None = None
         self._process = 0
 
@@ -73,30 +74,37 @@ class BlockingCalls(Decisions[Future[Any]]):
         """Return the value of a call, from the cache or from the function."""
         plan = self.plan
         values = plan.bind(args, kwargs)
-        call = Call(args, kwargs, plan.copy, plan.key(args, kwargs, values))
+        key = plan.key(args, kwargs, values)
+        if self._policy.is_skipping:
+            return run_at_once(self._serve_skipping(Call(args, kwargs, plan.copy, key)))
         cache: Any = self.cache  # Any: `Cache._peek` is optional.
         try:
             if self._needs_entry:
                 read = cache._peek_entry if self._peeks else cache.get_entry
-                entry = read(call.key)
+                entry = read(key)
             else:
                 read = cache._peek if self._peeks else cache.get
-                found = read(call.key, MISSING)
+                found = read(key, MISSING)
                 if found is not MISSING:
                     with self._lock:
                         self.counts.hits += 1
-                    return found
+                    return (
+                        found
+                        if type(found) in IMMUTABLE or not plan.copies_hits
+                        else private_copy(found)
+                    )
                 entry = None
         except FAULTS as error:
+            call = Call(args, kwargs, plan.copy, key)
             return run_at_once(self._serve_after_failed_read(call, error))
         if entry is None:
-            return run_at_once(self._serve_missing(call))
+            return run_at_once(self._serve_missing(Call(args, kwargs, plan.copy, key)))
         with self._lock:
             freshness = self._policy.judge(entry)
-            if freshness is Freshness.FRESH:
-                self.counts.hits += 1
-                return entry.value
-        return run_at_once(self._serve_old(call, entry, freshness))
+            self.counts.hits += freshness is Freshness.FRESH
+        if freshness is Freshness.FRESH:
+            return private_copy(entry.value) if plan.copies_hits else entry.value
+        return run_at_once(self._serve_old(Call(args, kwargs, plan.copy, key), entry, freshness))
 
     # -- loads -------------------------------------------------------------------------------
 
@@ -107,7 +115,7 @@ class BlockingCalls(Decisions[Future[Any]]):
             self.counts.loads += 1
         started_at = monotonic()
         try:
-            made = self.plan.function(*load.args, **load.kwargs)
+            made = self.plan.for_cache(load.call, self.plan.function(*load.args, **load.kwargs))
             with self._lock:
                 load.loaded = self._policy.loaded(made, monotonic() - started_at)
         except Exception as error:
@@ -120,6 +128,9 @@ class BlockingCalls(Decisions[Future[Any]]):
         factory, ttl, tags = partial(self._load, load), self._policy.row_ttl(), self.plan.tags(call)
         return self.cache.get_or_set(call.key, factory, ttl=ttl, tags=tags, min_ttl=min_ttl)
 
+    async def _read(self, key: Key) -> None:
+        getattr(self.cache, "_peek", self.cache.get)(key, None)
+
     async def _delete(self, key: Key) -> None:
         self.cache.delete(key)
 
@@ -128,22 +139,21 @@ class BlockingCalls(Decisions[Future[Any]]):
 
     # -- in the background -------------------------------------------------------------------
 
-    def _refresh_soon(self, call: Call, min_ttl: float) -> Future[Any] | None:
+    def _run_soon(self, key: Key | None, work: Work) -> Future[Any] | None:
         with self._lock:
             if self._process != os.getpid():  # A forked child has none of its parent's threads.
                 self._process = os.getpid()
                 self._refreshes, self._threads = {}, None
-            refresh = self._refreshes.get(call.key)
+            refresh = self._refreshes.get(key)
             if refresh is not None:
                 return refresh
-            may_reload = self.plan.policy.may_reload(call.key)
-            if not may_reload or len(self._refreshes) >= REFRESHES_MAX:
+            if len(self._refreshes) >= REFRESHES_MAX:
                 return None
             if self._threads is None:
                 self._threads = ThreadPoolExecutor(REFRESH_THREADS, "cache.refresh")
-            refresh = self._threads.submit(lambda: run_at_once(self._try_reload(call, min_ttl)))
-            self._refreshes[call.key] = refresh
-        refresh.add_done_callback(partial(self._forget, call.key))
+            refresh = self._threads.submit(lambda: run_at_once(work()))
+            self._refreshes[key] = refresh
+        refresh.add_done_callback(partial(self._forget, key))
         return refresh
 
     async def _wait_for(self, refresh: Future[Any], seconds: float) -> Any:
@@ -152,7 +162,7 @@ class BlockingCalls(Decisions[Future[Any]]):
         except (TimeoutError, CancelledError):  # `close` cancels reloads.
             return MISSING
 
-    def _forget(self, key: Key, refresh: Future[Any]) -> None:
+    def _forget(self, key: Key | None, refresh: Future[Any]) -> None:
         with self._lock:
             if self._refreshes.get(key) is refresh:
                 del self._refreshes[key]
@@ -178,4 +188,4 @@ class BlockingCalls(Decisions[Future[Any]]):
     def refresh(self, args: Args, kwargs: Kwargs) -> Any:
         """Reload the value of a call and return it."""
         call = self.plan.call(args, kwargs)
-        return run_at_once(self._reload(call, float("inf")))
+        return self.plan.for_caller(run_at_once(self._reload(call, float("inf"))))

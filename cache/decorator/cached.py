@@ -32,6 +32,7 @@ from cache.decorator.policy import MISSING, CacheInfo
 from cache.errors import ConfigError
 from cache.flights import Loaded
 from cache.keys import Key
+from cache.sharing import IMMUTABLE, private_copy
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")
@@ -56,6 +57,11 @@ class Decorated(Generic[Calls]):
     def __repr__(self) -> str:
         return f"<cached {self._calls.plan.name} over {self._calls.cache!r}>"
 
+    def __reduce__(self) -> str | tuple[object, ...]:
+        """Pickle and copy by name, like a function or a bound method."""
+        name = self._calls.plan.name
+        return (getattr, (*self._bound, name.rpartition(".")[2])) if self._bound else name
+
     @property
     def __isabstractmethod__(self) -> bool:
         return getattr(self._calls.plan.function, "__isabstractmethod__", False)
@@ -66,7 +72,9 @@ class Decorated(Generic[Calls]):
         function_place = f"{plan.function.__module__}.{plan.name}"
         # A function that is defined elsewhere and only assigned in the class keeps its keys.
         if self._wrapper is None and not plan.is_method and function_place.startswith(place):
-            self._calls.use_plan(Plan(plan.function, plan.settings, is_method=True))
+            self._calls.use_plan(
+                Plan(plan.function, plan.settings, is_method=True, cache=self._calls.cache)
+            )
 
     def _bind(self, instance: object, owner: type | None) -> Self:
         if self._wrapper is classmethod:
@@ -74,7 +82,7 @@ class Decorated(Generic[Calls]):
         if instance is None or self._wrapper is staticmethod or self._bound:
             return self
         bound = object.__new__(type(self))
-        bound.__dict__.update(self.__dict__)
+        bound.__dict__ = self.__dict__.copy()
         bound._bound = (instance,)
         return bound
 
@@ -98,7 +106,7 @@ class Cached(Decorated[AsyncCalls], Generic[P, R]):
         """Return the value for these arguments, from the cache or from the function.
 
         Raises:
-            CodecError: an argument cannot be part of a key, or the value cannot be stored.
+            CodecError: an argument cannot be part of a key, or the result can be used only once.
             ClosedError: the cache was closed.
             Exception: the function's own error, if there is no stale value to return.
         """
@@ -111,6 +119,8 @@ class Cached(Decorated[AsyncCalls], Generic[P, R]):
             value = calls.get_nowait(key, MISSING)
             if value is not MISSING:
                 calls.counts.hits += 1
+                if type(value) not in IMMUTABLE and plan.copies_hits:
+                    value = private_copy(value)
                 return value
         value = await calls.value(Call(full, kwargs, plan.copy, key))
         return value
@@ -219,6 +229,16 @@ class BlockingCached(Decorated[BlockingCalls], Generic[P, R]):
         self._calls.close()
 
 
+# Pydantic takes an unknown object in a model's body for a field without a type, and rejects the model. It
+# exempts the classes of `functools`, and offers other decorators no way to declare a method.
+class _CachedMethod(Cached[P, R]):
+    __module__ = "functools"
+
+
+class _BlockingCachedMethod(BlockingCached[P, R]):
+    __module__ = "functools"
+
+
 if TYPE_CHECKING:
     # Type checkers do not show a descriptor that it wraps a class method. These types treat a function whose
     # first parameter is a class as a class method, which also binds when it is accessed on the class.
@@ -259,9 +279,9 @@ class AsyncDecorator:
             ConfigError: the key or the tags do not fit the function.
             TypeError: `function` is a generator, a class, or not callable.
         """
-        plan, wrapper = _planned(function, self._settings)
+        plan, wrapper = _planned(function, self._settings, self._cache)
         calls = AsyncCalls(self._cache, plan, is_async=_is_async(plan.function))
-        return Cached(calls, wrapper)
+        return (_CachedMethod if plan.is_method or wrapper else Cached)(calls, wrapper)
 
 
 class BlockingDecorator:
@@ -286,12 +306,13 @@ class BlockingDecorator:
             ConfigError: the key or the tags do not fit the function.
             TypeError: `function` is async, a generator, a class, or not callable.
         """
-        plan, wrapper = _planned(function, self._settings)
+        plan, wrapper = _planned(function, self._settings, self._cache)
         if _is_async(plan.function):
             raise TypeError(
                 f"{plan.name} is async and {self._cache!r} blocks: use an async cache for it"
             )
-        return BlockingCached(BlockingCalls(self._cache, plan), wrapper)
+        kind = _BlockingCachedMethod if plan.is_method or wrapper else BlockingCached
+        return kind(BlockingCalls(self._cache, plan), wrapper)
 
 
 @overload
@@ -318,7 +339,7 @@ def cached(
         function reaches all waiting callers and is not stored.
         Under failure: if the cache rejects a request or does not respond within `timeout`, the function is
         called without it. Async callers in one process share that call. Failures are counted, and logged
-        once a minute.
+        once a minute. After three reads in a row without a response, calls skip the cache until it is back.
         Tested by: tests/unit/decorator.
 
     Raises:
@@ -338,7 +359,11 @@ def cached(
     return BlockingDecorator(cache, settings)
 
 
-def _planned(function: Any, settings: Settings) -> tuple[Plan, type | None]:  # Any: checked here
+def _planned(
+    function: Any,  # Any: checked here
+    settings: Settings,
+    cache: object,
+) -> tuple[Plan, type | None]:
     wrapper = type(function) if isinstance(function, (classmethod, staticmethod)) else None
     if wrapper is not None:
         function = function.__func__
@@ -351,7 +376,7 @@ def _planned(function: Any, settings: Settings) -> tuple[Plan, type | None]:  # 
             "once; return a list of what it yields"
         )
     is_method = wrapper is classmethod or (wrapper is None and _looks_like_method(function))
-    return Plan(function, settings, is_method=is_method), wrapper
+    return Plan(function, settings, is_method=is_method, cache=cache), wrapper
 
 
 def _looks_like_method(function: AnyFunction) -> bool:

@@ -9,12 +9,13 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final, Protocol, runtime_checkable
 
-from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan
+from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan, Work
 from cache.decorator.policy import FAULTS, MISSING, REFRESHES_MAX, Freshness
 from cache.decorator.waiting import within
 from cache.entries import CacheEntry
 from cache.flights import Flight, Loaded, SingleFlight
 from cache.keys import Key, Ttl
+from cache.sharing import IMMUTABLE, private_copy
 
 TASK_NAME: Final = "cache.refresh"
 
@@ -72,12 +73,14 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
             function if is_async else partial(asyncio.to_thread, _run_blocking, function)
         )
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._refreshes: dict[Key, asyncio.Task[Any]] = {}
+        self._refreshes: dict[Key | None, asyncio.Task[Any]] = {}
         self._flights: SingleFlight[Any] = SingleFlight()
 
     async def value(self, call: Call) -> Any:
         """Return the value of a call, from the cache or from the function."""
         cache: Any = self.cache  # Any: `Cache._peek` is optional.
+        if self._policy.is_skipping:
+            return await self._serve_skipping(call)
         try:
             if self.get_nowait is not None:
                 entry = None  # `Cached.__call__` has already missed.
@@ -86,7 +89,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
                 found = await within(read(call.key, MISSING), self._timeout, call.copy_arguments)
                 if found is not MISSING:
                     self.counts.hits += 1
-                    return found
+                    return private_copy(found) if self.plan.copies_hits else found
                 entry = None
             elif self._get_entry_nowait is not None:
                 entry = self._get_entry_nowait(call.key)
@@ -100,7 +103,12 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
         freshness = self._policy.judge(entry)
         if freshness is Freshness.FRESH:
             self.counts.hits += 1
-            return entry.value
+            found = entry.value
+            return (
+                found
+                if type(found) in IMMUTABLE or not self.plan.copies_hits
+                else private_copy(found)
+            )
         return await self._serve_old(call, entry, freshness)
 
     # -- loads -------------------------------------------------------------------------------
@@ -114,6 +122,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
             made = self._run(*load.args, **load.kwargs)
             while inspect.isawaitable(made):  # Twice for a sync function that returns an awaitable.
                 made = await made
+            made = self.plan.for_cache(load.call, made)
             load.loaded = self._policy.loaded(made, monotonic() - started_at)
         except Exception as error:
             self.plan.count_error(error)
@@ -123,6 +132,9 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
     async def _get_or_set(self, call: Call, load: Load, min_ttl: float) -> Any:
         factory, ttl, tags = partial(self._load, load), self._policy.row_ttl(), self.plan.tags(call)
         return await self.cache.get_or_set(call.key, factory, ttl=ttl, tags=tags, min_ttl=min_ttl)
+
+    async def _read(self, key: Key) -> None:
+        await within(getattr(self.cache, "_peek", self.cache.get)(key, None), self._timeout)
 
     async def _delete(self, key: Key) -> None:
         await self.cache.delete(key)
@@ -134,16 +146,13 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
 
     # -- in the background -------------------------------------------------------------------
 
-    def _refresh_soon(self, call: Call, min_ttl: float) -> asyncio.Task[Any] | None:
+    def _run_soon(self, key: Key | None, work: Work) -> asyncio.Task[Any] | None:
         self._enter_loop()
-        task = self._refreshes.get(call.key)
-        if task is None:
-            if len(self._refreshes) >= REFRESHES_MAX or not self._policy.may_reload(call.key):
-                return None
-            loop = asyncio.get_running_loop()
-            task = loop.create_task(self._try_reload(call, min_ttl), name=TASK_NAME)
-            self._refreshes[call.key] = task
-            task.add_done_callback(partial(_forget, self._refreshes, call.key))
+        task = self._refreshes.get(key)
+        if task is None and len(self._refreshes) < REFRESHES_MAX:
+            task = asyncio.get_running_loop().create_task(work(), name=TASK_NAME)
+            self._refreshes[key] = task
+            task.add_done_callback(partial(_forget, self._refreshes, key))
         return task
 
     async def _wait_for(self, refresh: asyncio.Task[Any], seconds: float) -> Any:
@@ -184,7 +193,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
     async def refresh(self, args: Args, kwargs: Kwargs) -> Any:
         """Reload the value of a call and return it."""
         call = self.plan.call(args, kwargs)
-        return await self._reload(call, float("inf"))
+        return self.plan.for_caller(await self._reload(call, float("inf")))
 
 
 def _run_blocking(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -198,6 +207,8 @@ def _keep_nothing(loaded: Loaded[Any], flight: Flight[Any]) -> None:
     """Discard a value that was loaded without the cache."""
 
 
-def _forget(refreshes: dict[Key, asyncio.Task[Any]], key: Key, task: asyncio.Task[Any]) -> None:
+def _forget(
+    refreshes: dict[Key | None, asyncio.Task[Any]], key: Key | None, task: asyncio.Task[Any]
+) -> None:
     if refreshes.get(key) is task:
         del refreshes[key]

@@ -6,16 +6,18 @@ A call binds its arguments, builds its key and reads the cache. Then:
 - A stale value is returned and reloaded in the background.
 - A missing value is loaded with `get_or_set`, which runs one load for all processes that share the cache.
 - If the cache fails, the function is called without it.
+- If the cache keeps failing, calls skip it until it responds to a probe in the background.
 
 `AsyncCalls` and `BlockingCalls` serve fresh hits themselves, for speed, and provide the I/O for the rest.
 """
 
 from __future__ import annotations
 
+import inspect
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Generic, TypeVar
 from weakref import WeakSet
@@ -23,17 +25,19 @@ from weakref import WeakSet
 from cache.decorator.arguments import Arguments
 from cache.decorator.keys import KeyMaker, Template
 from cache.decorator.options import Settings
-from cache.decorator.policy import FAULTS, MISSING, CacheInfo, Freshness, Policy
+from cache.decorator.policy import FAULTS, MISSING, NO_RESPONSE, CacheInfo, Freshness, Policy
 from cache.entries import CacheEntry
-from cache.errors import ConfigError
+from cache.errors import CodecError, ConfigError
 from cache.flights import Loaded
 from cache.keys import Key
+from cache.sharing import check_reusable, private_copy
 
 Args = tuple[Any, ...]  # Any: arguments and results of functions of any kind, in this whole module
 Kwargs = dict[str, Any]
 
 Refresh = TypeVar("Refresh")
 """A reload in the background: a task, or the future of a thread."""
+Work = Callable[[], Coroutine[Any, Any, Any]]
 
 
 @dataclass(slots=True)
@@ -59,19 +63,30 @@ class Plan:
     Args:
         function: the decorated function.
         settings: the validated options.
-        is_method: whether the first parameter is `self` or `cls`, which a default key omits.
+        is_method: whether the first parameter is `self` or `cls`.
+        cache: the async or blocking cache of the results.
     """
 
     def __init__(
-        self, function: Callable[..., Any], settings: Settings, *, is_method: bool
+        self, function: Callable[..., Any], settings: Settings, *, is_method: bool, cache: object
     ) -> None:
         self.function = function
         self.name: str = getattr(function, "__qualname__", None) or repr(type(function))
         self.settings = settings
         self.is_method = is_method
         self.policy = Policy(settings, self.name)
-        self._arguments = Arguments(function, self.name)
-        keys = KeyMaker(function, self._arguments, settings.key, skips_first=is_method)
+        inner: Any = getattr(cache, "cache", cache)  # A `SyncCache` has an async one.
+        self.root: Any = inner._root() if hasattr(inner, "_root") else None
+        """The cache behind any `SyncCache` and namespaces. None for a cache of another library."""
+        is_local = hasattr(self.root, "copies_values")
+        self.copies_hits = settings.copy and not getattr(
+            self.root, "copies_values", self.root is not None
+        )
+        """Whether a hit needs a copy. A remote cache decodes a new object for each read."""
+        self._arguments = Arguments(function, self.name, is_method=is_method)
+        keys = KeyMaker(
+            function, self._arguments, settings.key, is_method=is_method, is_local=is_local
+        )
         self.bind, self.key = self._arguments.bind, keys.make
         self._tags = [Template("tags", tag, self._arguments) for tag in settings.tags]
         fields = set(keys.names).union(*(tag.names for tag in self._tags))
@@ -108,6 +123,39 @@ class Plan:
             )
         return tags
 
+    def for_caller(self, value: Any) -> Any:
+        """Return a value that several callers may have received, as the result of one of them."""
+        return private_copy(value) if self.settings.copy else value
+
+    def for_cache(self, call: Call, made: Any) -> Loaded[Any]:
+        """Return the function's result as it may be stored.
+
+        Raises:
+            CodecError: the result can be used only once, or is nested too deeply to copy.
+        """
+        loaded = made if isinstance(made, Loaded) else Loaded(made)
+        try:
+            check_reusable(loaded.value)
+            value = self.for_caller(loaded.value)
+        except CodecError as error:
+            if inspect.iscoroutine(loaded.value):
+                loaded.value.close()
+            raise CodecError(f"{self.name}(): {error}") from None
+        except RecursionError:
+            raise CodecError(
+                f"{self.name}(): the result is too deep to copy; pass copy=False"
+            ) from None
+        return replace(loaded, value=value, store=loaded.store and self._has_same_key(call))
+
+    def _has_same_key(self, call: Call) -> bool:
+        """Return whether a default key still describes the arguments. Models among them are not copied."""
+        try:
+            return (
+                self.settings.key is not None or self.call(call.args, call.kwargs).key == call.key
+            )
+        except CodecError:
+            return False
+
     def count_error(self, error: Exception) -> None:
         """Count an error of the function, and record it so that `is_fault` does not blame the cache."""
         self.policy.counts.errors += 1
@@ -122,10 +170,11 @@ class Plan:
 class Load:
     """One run of the decorated function, and its result."""
 
-    __slots__ = ("args", "kwargs", "loaded")
+    __slots__ = ("args", "call", "kwargs", "loaded")
 
     def __init__(self, call: Call) -> None:
         call.copy_arguments()
+        self.call = call
         # The function may change its arguments, and it runs again if the cache fails.
         self.args, self.kwargs = call.copy(call.args, call.kwargs)
         self.loaded: Loaded[Any] | None = None
@@ -161,47 +210,74 @@ class Decisions(ABC, Generic[Refresh]):
             self.counts.misses += 1
         load = Load(call)
         try:
-            return await self._get_or_set(call, load, 0.0)
+            return self.plan.for_caller(await self._get_or_set(call, load, 0.0))
         except FAULTS as error:
             if not self.plan.is_fault(error):
                 raise
             with self._lock:
                 self._policy.cache_failed(error)
             if load.loaded is not None:  # The function returned, but its value could not be stored.
-                return load.loaded.value
-            return await self._call_without_cache(call)
+                return self._unstored(load.loaded.value)
+            return self._unstored(await self._call_without_cache(call))
 
     async def _serve_after_failed_read(self, call: Call, error: Exception) -> Any:
         with self._lock:
+            self._policy.read_failed(error)
+        return self._unstored(await self._call_without_cache(call))
+
+    async def _serve_skipping(self, call: Call) -> Any:
+        with self._lock:
             self.counts.misses += 1
-            self._policy.cache_failed(error)
-        return await self._call_without_cache(call)
+            self.counts.failures += 1
+        if self.plan.settings.clock.monotonic() >= self._policy.probe_at:
+            self._run_soon(None, partial(self._probe, call.key))
+        return self._unstored(await self._call_without_cache(call))
+
+    def _unstored(self, value: Any) -> Any:
+        """Return a result that did not pass through the cache."""
+        return self.plan.for_caller(value)
+
+    async def _probe(self, key: Key) -> None:
+        """Read `key`, and stop skipping the cache unless the read gets no response.
+
+        A cancelled probe also stops the skipping. Otherwise a program that runs each call in its own event
+        loop would never use the cache again.
+        """
+        is_silent = False
+        try:
+            await self._read(key)
+        except Exception as error:  # noqa: BLE001  # The next call reports other errors.
+            is_silent = isinstance(error, NO_RESPONSE)
+            with self._lock:
+                self._policy.cache_failed(error)
+                self._policy.skip_cache()
+        finally:
+            self._policy.is_skipping = is_silent
 
     async def _serve_old(self, call: Call, entry: CacheEntry[Any], freshness: Freshness) -> Any:
         """Reload a value that is due. Return the new value if the caller gets one in time, else the old."""
         policy = self._policy
         min_ttl = policy.min_ttl(entry, freshness)
         value = MISSING
+        with self._lock:
+            may_reload = policy.may_reload(call.key)
         if freshness is Freshness.SPARE:
-            with self._lock:
-                may_reload = policy.may_reload(call.key)
             if may_reload:
                 value = await self._try_reload(call, min_ttl)
-        else:
+        elif may_reload:
             call.copy_arguments()
-            refresh = self._refresh_soon(call, min_ttl)
+            refresh = self._run_soon(call.key, partial(self._try_reload, call, min_ttl))
             soft_timeout = policy.settings.soft_timeout
             if soft_timeout > 0 and refresh is not None and freshness is Freshness.STALE:
                 value = await self._wait_for(refresh, soft_timeout)
         with self._lock:
             if value is not MISSING:
                 self.counts.misses += 1
-                return value
-            if freshness is Freshness.EARLY:
+            elif freshness is Freshness.EARLY:
                 self.counts.hits += 1
             else:
                 self.counts.stale += 1
-        return entry.value
+        return self.plan.for_caller(entry.value if value is MISSING else value)
 
     async def _reload(self, call: Call, min_ttl: float) -> Any:
         """Reload a value that has under `min_ttl` seconds left. The old one stays during the load."""
@@ -235,10 +311,14 @@ class Decisions(ABC, Generic[Refresh]):
         """Call the function and store nothing."""
 
     @abstractmethod
-    def _refresh_soon(self, call: Call, min_ttl: float) -> Refresh | None:
-        """Run `_try_reload` in the background, unless it already runs for this key. Return that reload.
+    async def _read(self, key: Key) -> None:
+        """Read `key` from the cache, and discard the value."""
 
-        Returns None if the key is paused after an error, or if `REFRESHES_MAX` reloads are running.
+    @abstractmethod
+    def _run_soon(self, key: Key | None, work: Work) -> Refresh | None:
+        """Run the reload of `key`, or the probe for None, in the background unless it already runs.
+
+        Returns that work, or None if `REFRESHES_MAX` reloads are running.
         """
 
     @abstractmethod

@@ -13,10 +13,13 @@ from __future__ import annotations
 import inspect
 import string
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 from operator import attrgetter
 from typing import Any, Final
 
 from cache.decorator.arguments import Arguments, canonical_text, shorten
+from cache.decorator.identity import Instances, module_name
 from cache.errors import CodecError, ConfigError
 from cache.keys import Key
 
@@ -92,6 +95,12 @@ class Template:
                 "{user} or {user.id}, or pass a function as key="
             )
         parameter = name.partition(".")[0]
+        if parameter in arguments.hidden:
+            raise ConfigError(
+                f"{self._title}: another decorator hides {parameter!r} and may pass arguments itself; "
+                "put the cache's decorator below it, pass a function as key=, or give its wrapper a "
+                "__signature__"
+            )
         if parameter not in arguments.names:
             known = ", ".join(arguments.names) or "none"
             raise ConfigError(
@@ -137,7 +146,8 @@ def unfit(function_name: str, what: str, name: str, error: Exception) -> CodecEr
     """Return the error for an argument that cannot be part of a key."""
     return CodecError(
         f"{function_name}(): {what} cannot be part of a key: it {error}; name what identifies it, "
-        f"as in key='...:{{{name}.id}}', or pass a function as key="
+        f"as in key='...:{{{name}.id}}', or pass a function as key=, or give its class a "
+        "__cache_key__ method"
     )
 
 
@@ -149,7 +159,8 @@ class KeyMaker:
         arguments: binds its calls.
         key: a template, a function that takes the same arguments and returns the key, or None to use the
             module, qualified name and arguments.
-        skips_first: whether a default key omits the first parameter (`self` or `cls`).
+        is_method: whether the first parameter is `self` or `cls`.
+        is_local: whether only this process uses the keys, so that they may name an instance.
     """
 
     def __init__(
@@ -158,13 +169,15 @@ class KeyMaker:
         arguments: Arguments,
         key: str | Callable[..., Key] | None,
         *,
-        skips_first: bool,
+        is_method: bool,
+        is_local: bool,
     ) -> None:
         self._arguments = arguments
         self._template: Template | None = None
         self._function: Callable[..., Key] | None = None
-        self._start = 1 if skips_first else 0
-        self._checks_class = skips_first and arguments.names[:1] == (MAKES_CLASS,)
+        self._instances, self._is_local = Instances(), is_local
+        self._start = 1 if is_method else 0
+        self._checks_class = is_method and arguments.names[:1] == (MAKES_CLASS,)
         if isinstance(key, str):
             self._template = Template("key", key, arguments)
             if not self._template.names and arguments.names[self._start :]:
@@ -178,6 +191,12 @@ class KeyMaker:
             raise ConfigError(f"{arguments.function_name}: key={key!r}: a template or a function")
         else:
             self._prefix = _default_prefix(function, arguments.function_name)
+            self._receivers = _receivers(function, arguments.function_name)
+            for receiver in self._receivers:
+                try:
+                    self._receiver_text(receiver)
+                except CodecError as error:
+                    raise ConfigError(str(error)) from error
         self.names = (self._template or arguments).names
         """The parameters, or attributes of them, that a key may depend on."""
 
@@ -198,12 +217,28 @@ class KeyMaker:
             return self._called(self._function, args, kwargs)
         own = values[self._start :]
         try:
-            text = ",".join([canonical_text(value) for value in own])
+            text = canonical_text(own[0]) if len(own) == 1 else ",".join(map(canonical_text, own))
         except (CodecError, ValueError):
             for name, value in zip(self._arguments.names[self._start :], own, strict=True):
                 self._check(name, value)
             raise
+        if self._start:
+            text = f"{self._receiver_text(values[0])};{text}"
+        for receiver in self._receivers:
+            text = f"{self._receiver_text(receiver)};{text}"
         return f"{self._prefix}({shorten(text)})"
+
+    def _receiver_text(self, receiver: object) -> str:
+        """Return the text of a method's `self` or `cls`: its content if possible, or else its identity."""
+        if known := self._instances.get(receiver):
+            return known
+        try:
+            return canonical_text(receiver)
+        except ValueError as error:
+            if self._is_local and not hasattr(type(receiver), "__cache_key__"):
+                with suppress(TypeError):
+                    return self._instances.add(receiver)
+            raise unfit(self._arguments.function_name, "its instance", "self", error) from error
 
     def _check(self, name: str, value: object) -> None:
         try:
@@ -225,6 +260,25 @@ class KeyMaker:
         return key
 
 
+def _receivers(function: object, name: str) -> list[object]:
+    """Return the objects to which a function, or one that it wraps, is already bound.
+
+    Raises:
+        ConfigError: one of the functions is a `partial`.
+    """
+    found = []
+    while function is not None:
+        if isinstance(function, partial):
+            raise ConfigError(
+                f"{name}: the arguments of a partial would not be part of its keys; pass key="
+            )
+        receiver = getattr(function, "__self__", None)
+        if receiver is not None and not inspect.ismodule(receiver):
+            found.append(receiver)
+        function = getattr(function, "__wrapped__", None)
+    return found
+
+
 def _default_prefix(function: Callable[..., object], name: str) -> str:
     """Return the function's module and qualified name.
 
@@ -237,7 +291,8 @@ def _default_prefix(function: Callable[..., object], name: str) -> str:
     )
     if not module or not qualname or "<lambda>" in qualname:
         raise ConfigError(f"{name}: it has no name of its own to make keys from; pass key=")
-    code = getattr(inspect.unwrap(function), "__code__", None)
+    inner = inspect.unwrap(function)
+    code = getattr(inner, "__code__", None)
     outer = [free for free in getattr(code, "co_freevars", ()) if free != "__class__"]
     if outer:
         # Two closures over different values would share their keys.
@@ -245,4 +300,4 @@ def _default_prefix(function: Callable[..., object], name: str) -> str:
             f"{name}: it uses {', '.join(outer)} of the function around it, which would not be part "
             f"of its keys; pass key=, such as key='{function.__name__}:...'"
         )
-    return f"{module}.{qualname}"
+    return f"{module_name(module, getattr(inner, '__globals__', None))}.{qualname}"

@@ -47,6 +47,10 @@ class CachedOptions(TypedDict, total=False):
     """How long to wait for the cache (not for the function) before continuing without it. The default is
     1 second. None leaves only the cache's own timeout.
     """
+    copy: bool
+    """Give each caller its own copy of containers, dataclasses, models and web responses. The default is
+    True. False makes local hits of large results faster, and is safe if no caller changes them.
+    """
     clock: Clock
     """Measures load durations and pauses; for tests."""
     rng: Random
@@ -69,6 +73,7 @@ class Settings:
     none_ttl: float | None
     jitter: float
     timeout: float | None
+    copy: bool
     clock: Clock
     rng: Random
 
@@ -103,6 +108,7 @@ def check_options(options: CachedOptions) -> Settings:
         none_ttl=_seconds("none_ttl", options.get("none_ttl")) or None,
         jitter=options.get("jitter", 0.0),
         timeout=_parsed("timeout", options.get("timeout", TIMEOUT)),
+        copy=options.get("copy", True),
         clock=options.get("clock") or SystemClock(),
         rng=options.get("rng") or Random(),
     )

@@ -21,7 +21,7 @@ from typing import Any, Final
 from cache.decorator.options import Settings
 from cache.durations import Default, parse_ttl
 from cache.entries import CacheEntry
-from cache.errors import IndeterminateError, RejectedError
+from cache.errors import IndeterminateError, NotOwnerError, RejectedError, UnavailableError
 from cache.flights import Loaded
 from cache.keys import Key, Ttl
 
@@ -29,6 +29,13 @@ logger = logging.getLogger(__name__)
 
 FAULTS: Final = (RejectedError, IndeterminateError)
 """Errors that mean the cache failed. The decorator then calls the function without the cache."""
+
+NO_RESPONSE: Final = (UnavailableError, NotOwnerError, IndeterminateError)
+"""The faults that a caller has usually waited for."""
+UNANSWERED_MAX: Final = 3
+"""Consecutive reads without a response after which calls skip the cache."""
+PROBE_PAUSE: Final = 1.0
+"""Seconds between a failed read of a skipped cache and the next probe."""
 
 MISSING: Final[Any] = object()  # Any: stands in for a value
 LOG_INTERVAL: Final = 60.0
@@ -56,7 +63,7 @@ class CacheInfo:
     errors: int
     """Loads that raised."""
     failures: int
-    """Cache failures that caused a call without the cache or aborted a reload."""
+    """Calls that ran without the cache because it failed, and reloads and probes that it failed."""
 
 
 class Counts:
@@ -89,6 +96,11 @@ class Policy:
         self.counts = Counts()
         self.load_seconds = 0.0
         """How long the last load in this process took."""
+        self.is_skipping = False
+        """Whether calls skip the cache until it responds to a probe."""
+        self.probe_at = 0.0
+        self._unanswered_count = 0
+        self._unanswered_call = 0  # The number of the last call whose read got no response.
         self._function_name = function_name
         self._grace, self._early = settings.grace, settings.early
         self._logged_at = -math.inf
@@ -162,6 +174,25 @@ class Policy:
                 type(error).__name__,
                 self.counts.failures,
             )
+
+    def read_failed(self, error: Exception) -> None:
+        """Count a call whose read failed. Begin to skip the cache after `UNANSWERED_MAX` in a row."""
+        counts = self.counts
+        counts.misses += 1
+        self.cache_failed(error)
+        if isinstance(error, NO_RESPONSE):
+            # The counts reveal a success in between, so a hit has nothing to reset.
+            call = counts.hits + counts.stale + counts.misses
+            is_next = call == self._unanswered_call + 1
+            self._unanswered_count = self._unanswered_count + 1 if is_next else 1
+            self._unanswered_call = call
+            if self._unanswered_count >= UNANSWERED_MAX:
+                self.skip_cache()
+
+    def skip_cache(self) -> None:
+        """Make calls skip the cache, and allow the next probe after `PROBE_PAUSE`."""
+        self.is_skipping = True
+        self.probe_at = self.settings.clock.monotonic() + PROBE_PAUSE
 
     def reload_failed(self, key: Key, error: Exception) -> None:
         """Pause reloads of `key` for `RETRY_PAUSE` seconds."""

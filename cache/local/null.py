@@ -22,6 +22,7 @@ class NullCache(Cache[V]):
     """
 
     def __init__(self) -> None:
+        self.copies_values = False
         self.flights: SingleFlight[V] = SingleFlight()
         self._misses = 0
         self._sets = 0

@@ -129,7 +129,7 @@ async def test_failures_are_logged_once_a_minute(
 
     messages = [record.getMessage() for record in caplog.records]
     assert len(messages) == 2
-    assert messages[1].endswith("read error=UnavailableError failures=11")
+    assert messages[1].endswith("read error=UnavailableError failures=12")  # With one probe.
     assert "secret" not in "".join(messages)
 
 

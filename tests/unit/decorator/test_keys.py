@@ -33,7 +33,7 @@ class Whole(enum.IntEnum):
 
 class Pair(NamedTuple):
     a: int
-    b: int
+    b: object
 
 
 class User:
@@ -182,7 +182,7 @@ def test_the_fast_path_binds_as_python_does(function: Callable[..., Any]) -> Non
             assert tuple(bound.arguments.values()) == arguments.bind(args, kwargs)
 
 
-REFUSED: list[Any] = [object(), Pair(1, 2), [User(1)], {"a": User(1)}, 10**5000, print]
+REFUSED: list[Any] = [object(), Pair(1, object()), [User(1)], {"a": User(1)}, 10**5000, print]
 
 
 @pytest.mark.parametrize("value", REFUSED, ids=lambda value: type(value).__name__)

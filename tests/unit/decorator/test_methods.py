@@ -26,7 +26,7 @@ async def _empty() -> None:
 class Users:
     """Has slots: nothing may be kept on an instance."""
 
-    __slots__ = ("tenant",)
+    __slots__ = ("__weakref__", "tenant")
 
     def __init__(self, tenant: str) -> None:
         self.tenant = tenant
@@ -80,16 +80,14 @@ class Admins(Users):
         return await super().everywhere(name)
 
 
-async def test_self_is_not_part_of_a_default_key() -> None:
-    """Two instances share values, through either spelling of the call."""
-    first, second = Users("a"), Users("b")
+async def test_each_instance_has_its_own_values() -> None:
+    """Both spellings of a call share them."""
+    first, second = Users("a"), Admins("b")
 
     assert await first.everywhere("ann") == await second.everywhere(name="ann") == "ann/all"
-    assert await Users.everywhere(second, "ann") == await Admins("c").admin("ann") == "ann/all"
+    assert await Users.everywhere(first, "ann") == await second.admin("ann") == "ann/all"
 
-    assert calls == [(first, "ann", "all")]
-    assert f"{__name__}.Users.everywhere('ann','all')" == first.everywhere.key_for("ann")
-    assert first.everywhere.key_for("ann") == Users.everywhere.key_for(second, "ann")
+    assert calls == [(first, "ann", "all"), (second, "ann", "all")]
 
 
 async def test_a_template_may_ask_for_parts_of_self() -> None:
@@ -104,18 +102,19 @@ async def test_a_template_may_ask_for_parts_of_self() -> None:
 
 async def test_a_method_is_known_whatever_its_first_parameter_is_called() -> None:
     """The class says so when it is made."""
-    await Users("a").odd("x")
-    await Users.odd(Users("b"), "x")
+    users = Users("a")
+    await users.odd("x")
+    await Users.odd(users, "x")
 
     assert len(calls) == 1
 
 
 @pytest.mark.parametrize("name", ["above", "below"])
 async def test_class_methods_on_either_side_of_classmethod(name: str) -> None:
-    """From the class, from an instance, from a subclass: one value, `cls` as Python would have it."""
+    """A class and its instances share a value. A subclass has its own."""
     for thing in (Users, Users("a"), Admins):
         assert await getattr(thing, name)("x") == "x"
-    assert calls == [(Users, "x")]
+    assert calls == [(Users, "x"), (Admins, "x")]
 
 
 @pytest.mark.parametrize("name", ["above", "below"])
@@ -123,7 +122,7 @@ async def test_a_class_method_is_invalidated_from_its_class(name: str) -> None:
     """On either side, too, until Python 3.13: see the refusal below."""
     if name == "above" and sys.version_info >= (3, 13):
         pytest.skip("@classmethod no longer binds what it covers")
-    await getattr(Users, name)("x")
+    await getattr(Admins, name)("x")
 
     assert await getattr(Admins, name).invalidate("x")
     await getattr(Admins, name)("x")

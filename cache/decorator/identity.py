@@ -1,0 +1,88 @@
+"""Identifies the modules, classes and objects that are part of a key."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import secrets
+import sys
+import weakref
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from cache.errors import CodecError
+
+SCRIPTS: Final = ("__main__", "__mp_main__")
+"""The module names of a script, and of the same script in a worker of `multiprocessing`."""
+MODEL_STATE: Final = ("__pydantic_extra__", "__pydantic_private__", "__pydantic_fields_set__")
+
+
+def module_name(name: str, namespace: Mapping[str, Any] | None = None) -> str:  # Any: globals
+    """Return a module's name in keys. A script uses its import name, or else its file."""
+    if name not in SCRIPTS:
+        return name
+    namespace = namespace or vars(sys.modules[name])
+    imported: str = getattr(namespace.get("__spec__"), "name", name)
+    return _script_name(namespace.get("__file__")) if imported in SCRIPTS else imported
+
+
+@functools.cache
+def _script_name(file: str | None) -> str:
+    if file is None or file.startswith("<"):  # A notebook or a prompt shares no keys.
+        return f"__main__@{secrets.token_hex(8)}"
+    return ascii(str(Path(file).resolve()))
+
+
+def class_name(kind: type) -> str:
+    """Return the module and qualified name of a class."""
+    return f"{module_name(kind.__module__)}.{kind.__qualname__}"
+
+
+def unique_class_name(kind: type) -> str:
+    """Return `class_name`, or raise `CodecError` if other classes may have the same name."""
+    found: object = sys.modules.get(kind.__module__)
+    for part in kind.__qualname__.split("."):
+        found = getattr(found, part, None)
+    if found is not kind:
+        raise CodecError(f"is {kind.__qualname__}, a class that cannot be imported by its name")
+    return class_name(kind)
+
+
+def state_of(value: object) -> dict[str, object] | None:
+    """Return the attributes of a frozen dataclass, named tuple or Pydantic model, and None for others."""
+    kind: Any = type(value)  # Any: its attributes are looked up first.
+    if dataclasses.is_dataclass(value) and kind.__dataclass_params__.frozen:
+        names = tuple(field.name for field in dataclasses.fields(value))
+    elif isinstance(value, tuple) and hasattr(kind, "_fields"):
+        names = kind._fields
+    elif hasattr(kind, MODEL_STATE[-1]):
+        names = MODEL_STATE
+    else:
+        return None
+    state = {name: getattr(value, name, None) for name in names}
+    for name, item in getattr(value, "__dict__", {}).items():  # Subclasses add attributes.
+        if name not in state and not any(
+            isinstance(vars(base).get(name), functools.cached_property) for base in kind.__mro__
+        ):
+            state[name] = item
+    return state
+
+
+class Instances:
+    """Gives objects random names without keeping them alive. Python reuses an `id`, so that is no name."""
+
+    def __init__(self) -> None:
+        self._names: dict[int, tuple[str, object]] = {}
+        """The name of each live object, and the weak reference that removes the name, by `id`."""
+
+    def get(self, instance: object) -> str | None:
+        """Return the name of `instance`, if it has one."""
+        known = self._names.get(id(instance))
+        return None if known is None else known[0]
+
+    def add(self, instance: object) -> str:
+        """Return the name of `instance`. Raises `TypeError` if it allows no weak reference."""
+        address = id(instance)
+        reference = weakref.ref(instance, functools.partial(self._names.pop, address))
+        return self._names.setdefault(address, (f"@{secrets.token_hex(8)}", reference))[0]

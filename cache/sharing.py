@@ -1,0 +1,122 @@
+"""Makes values safe to share between callers: copies data, and rejects values that work only once.
+
+`deepcopy` does not fit, because it also copies connections, sentinels and other objects with an identity.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import enum
+from collections import deque
+from collections.abc import AsyncIterator, Coroutine, Iterator
+from copy import copy, deepcopy
+from io import IOBase
+from typing import Any, Final
+
+from cache.errors import CodecError
+
+IMMUTABLE: Final = frozenset({str, bytes, int, float, bool, type(None), dt.date, dt.datetime})
+REUSABLE: Final = IMMUTABLE | {dict, list, tuple, set}
+"""Frequent types that need no call of `check_reusable`."""
+
+RECORD_MARKS: Final = ("__dataclass_fields__", "__attrs_attrs__", "__pydantic_fields_set__")
+HEADERS: Final = ("headers", "_headers", "cookies", "_cookies")
+"""The attributes in which Starlette, Django, Werkzeug and aiohttp keep a response's headers."""
+
+Copies = dict[int, Any]  # Any: values of every type, in this whole module
+"""The copies so far by the `id` of their original, like the memo of `deepcopy`."""
+
+
+def check_reusable(value: object) -> None:
+    """Raise `CodecError` for an iterator, a generator, a coroutine, a file or a streaming response."""
+    kind = type(value)
+    if _is_response(kind):
+        is_consumed = (
+            hasattr(value, "body_iterator")  # Starlette
+            or getattr(value, "streaming", False)  # Django
+            or getattr(value, "is_streamed", False)  # Werkzeug
+            or kind.__name__ == "StreamResponse"  # aiohttp, whose other responses inherit from it
+        )
+    elif kind.__module__ == "tempfile":
+        is_consumed = isinstance(getattr(value, "file", value), IOBase)
+    else:
+        is_consumed = issubclass(kind, (Iterator, AsyncIterator, Coroutine))
+    if is_consumed:
+        raise CodecError(
+            f"{kind.__qualname__} can be used only once, so it cannot be cached; "
+            "cache its content, such as a list or bytes"
+        )
+
+
+def private_copy(value: Any, copies: Copies | None = None) -> Any:
+    """Copy the containers, arrays, dataclasses, models and web responses in `value`. Share other objects.
+
+    Raises:
+        CodecError: a part of the value can be used only once.
+    """
+    kind = type(value)
+    if copies is None:
+        if kind is dict and IMMUTABLE.issuperset(map(type, value.values())):
+            return value.copy()
+        copies = {}
+    if kind in IMMUTABLE:
+        return value
+    if id(value) in copies:
+        return copies[id(value)]
+    if kind is dict or kind is list:
+        return _copy_items(value, value.copy(), copies)
+    if kind is tuple or (issubclass(kind, tuple) and hasattr(kind, "_fields")):
+        items = [private_copy(item, copies) for item in value]
+        is_same = all(new is old for new, old in zip(items, value, strict=True))
+        return value if is_same else tuple.__new__(kind, items)
+    return _copy_object(value, copies)
+
+
+def _copy_items(value: Any, made: Any, copies: Copies) -> Any:
+    copies[id(value)] = made
+    # Subclasses such as multi-dicts show other items than they hold, so this uses the base class.
+    base: Any = dict if isinstance(value, dict) else list if isinstance(value, list) else deque
+    for place, item in dict.items(value) if base is dict else enumerate(value):
+        if type(item) not in IMMUTABLE:
+            base.__setitem__(made, place, private_copy(item, copies))
+    return made
+
+
+def _copy_object(value: Any, copies: Copies) -> Any:
+    kind = type(value)
+    check_reusable(value)
+    if issubclass(kind, enum.Enum) or hasattr(kind, "_sa_class_manager"):
+        return value  # SQLAlchemy tracks its rows by identity, even if they are dataclasses.
+    if _is_response(kind) or any(hasattr(kind, mark) for mark in RECORD_MARKS):
+        return _copy_attributes(value, copies)
+    if issubclass(kind, (dict, list, deque, set, bytearray)) or hasattr(kind, "__array__"):
+        try:
+            made = copies[id(value)] = copy(value)
+        except (TypeError, KeyError):  # A subclass is read-only, or maps attributes to its keys.
+            return value
+        has_items = made is not value and issubclass(kind, (dict, list, deque))
+        return _copy_items(value, made, copies) if has_items else made
+    return value
+
+
+def _copy_attributes(value: Any, copies: Copies) -> Any:
+    kind = type(value)
+    try:
+        state: Any = object.__getstate__(value)
+        made = copies[id(value)] = object.__new__(kind)
+    except TypeError:  # The class extends a built-in type, such as `Exception`.
+        made = copies[id(value)] = copy(value)
+        state = getattr(value, "__dict__", None)
+    attributes, slots = state if isinstance(state, tuple) else (state, {})
+    for name, item in (attributes or {}).items():
+        is_header = name in HEADERS and _is_response(kind)
+        vars(made)[name] = deepcopy(item, copies) if is_header else private_copy(item, copies)
+    for name, item in slots.items():
+        object.__setattr__(made, name, private_copy(item, copies))
+    return made
+
+
+def _is_response(kind: type) -> bool:
+    return hasattr(kind, "set_cookie") and (
+        hasattr(kind, "delete_cookie") or hasattr(kind, "del_cookie")
+    )

@@ -1,0 +1,188 @@
+"""A default key contains everything that tells results apart, or the function is rejected."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import inspect
+import pickle
+import runpy
+import weakref
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+from pydantic import BaseModel
+
+import cache
+from cache import SyncCache, cached
+from cache.errors import CodecError, ConfigError
+
+STORE = SyncCache.open("local://")
+SHARED = cache.open("cluster://127.0.0.1:0/unused")
+
+
+class Priced:
+    factor: int
+
+    @cached(STORE)
+    def price(self, count: int) -> int:
+        return self.factor * count
+
+    @cached(SHARED)
+    async def shared(self) -> None: ...
+
+    def plain(self, count: int) -> int:
+        return self.factor * count
+
+
+class Shop(Priced):
+    def __init__(self, factor: int) -> None:
+        self.factor = factor
+
+
+class Keyed(Shop):
+    def __cache_key__(self) -> int:
+        return self.factor
+
+
+@dataclass(frozen=True)
+class Frozen(Priced):
+    factor: int
+
+    @functools.cached_property
+    def double(self) -> int:
+        return 2 * self.factor
+
+
+class Outlet(Frozen):
+    pass
+
+
+class Model(BaseModel, Priced):
+    factor: int
+
+    @cached(STORE)
+    def grow(self) -> int:
+        self.factor += 1
+        return self.factor
+
+
+@cached(STORE)
+def square(number: int) -> int:
+    return number * number
+
+
+def with_db(function: Any) -> Any:
+    @functools.wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        return function("db", *args, **kwargs)
+
+    return wrapper
+
+
+def traced(function: Any) -> Any:
+    return functools.wraps(function)(lambda *args, **kwargs: function(*args, **kwargs))  # noqa: PLW0108
+
+
+def orders(db: str, user: int = 1, page: int = 2) -> tuple[int, int]:
+    return user, page
+
+
+@pytest.mark.parametrize("kind", [Shop, Keyed, Frozen, Model])
+def test_instances_never_get_the_values_of_others(kind: Any) -> None:
+    """Each instance dies at once, so the next one reuses its address."""
+    assert [kind(factor=n).price(10) for n in range(5)] == [0, 10, 20, 30, 40]
+
+
+@pytest.mark.parametrize("kind", [Keyed, Frozen, Model])
+def test_equal_instances_share_a_key_in_a_shared_cache(kind: Any) -> None:
+    first, same, other = (kind(factor=n).shared.key_for() for n in (1, 1, 2))
+
+    assert first == same != other
+
+
+def test_a_subclass_and_its_attributes_change_the_key_but_a_cached_property_does_not() -> None:
+    used, extended = Frozen(1), Outlet(1)
+    vars(extended)["discount"] = used.double
+
+    assert used.shared.key_for() == Frozen(1).shared.key_for()
+    assert len({shop.shared.key_for() for shop in (used, Outlet(1), extended)}) == 3
+
+
+def test_two_classes_of_one_name_have_different_keys() -> None:
+    first, second = (type("Outlet", (Frozen,), {})(1) for _ in range(2))
+
+    assert first.price.key_for(1) != second.price.key_for(1)
+
+
+def test_a_shared_cache_rejects_an_instance_without_a_key() -> None:
+    with pytest.raises(CodecError, match="__cache_key__"):
+        Shop(1).shared.key_for()
+    with pytest.raises(ConfigError, match="__cache_key__"):
+        cached(SHARED)(Shop(1).plain)
+
+
+def test_a_key_does_not_keep_its_instance_alive() -> None:
+    shop = Shop(1)
+    shop.price(1)
+    reference = weakref.ref(shop)
+
+    del shop
+
+    assert reference() is None
+
+
+def test_a_result_is_not_stored_if_its_model_changed_during_the_load() -> None:
+    assert Model(factor=1).grow() == 2
+    assert not STORE.exists(Model(factor=1).grow.key_for())
+
+
+def test_bound_methods_have_the_keys_of_their_instances() -> None:
+    assert [cached(STORE)(Shop(n).plain)(10) for n in (1, 2)] == [10, 20]
+    assert [cached(STORE)(traced(Keyed(n).plain))(10) for n in (1, 2)] == [10, 20]
+
+
+def test_a_partial_with_a_borrowed_name_needs_a_key() -> None:
+    with pytest.raises(ConfigError, match=r"partial.*key="):
+        cached(STORE)(functools.wraps(orders)(functools.partial(orders, "db")))
+
+
+def test_a_wrapper_that_passes_an_argument_gets_the_right_values() -> None:
+    read = cached(STORE)(with_db(orders))
+
+    assert [read(), read(7), read(7, 1), read(page=7)] == [(1, 2), (7, 2), (7, 1), (1, 7)]
+
+
+def test_a_template_needs_the_signature_of_the_wrapper() -> None:
+    wrapper = with_db(orders)
+    with pytest.raises(ConfigError, match="hides 'user'"):
+        cached(STORE, key="orders:{user}")(wrapper)
+
+    wrapper.__signature__ = inspect.signature(functools.partial(orders, "db"))
+
+    assert cached(STORE, key="orders:{user}")(wrapper).key_for(7) == "orders:7"
+
+
+def test_a_wrapped_method_has_one_key_for_both_spellings_of_a_required_argument() -> None:
+    price, shop = cached(STORE)(traced(Priced.plain)), Shop(1)
+
+    assert price.key_for(shop, 3) == price.key_for(shop, count=3) != price.key_for(Shop(1), 3)
+
+
+def test_scripts_share_keys_only_with_their_own_workers(tmp_path: Path) -> None:
+    def key(file: str, module: str) -> object:
+        (tmp_path / file).write_text("@store.cached()\ndef load(): ...")
+        return runpy.run_path(str(tmp_path / file), {"store": STORE}, module)["load"].key_for()
+
+    assert key("a.py", "__mp_main__") == key("a.py", "__main__") != key("b.py", "__main__")
+
+
+@pytest.mark.parametrize("function", [square, Priced.price, Priced.shared])
+def test_a_function_pickles_and_copies_to_itself(function: object) -> None:
+    assert pickle.loads(pickle.dumps(function)) is copy.deepcopy(function) is function
+
+
+def test_a_bound_method_pickles_with_its_instance() -> None:
+    assert pickle.loads(pickle.dumps(Shop(3).price))(2) == 6

@@ -1,0 +1,121 @@
+"""One caller cannot change or consume the result of another."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import io
+from collections import OrderedDict, defaultdict, deque
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import flask
+import pytest
+from aiohttp import web
+from pydantic import BaseModel
+from starlette.responses import JSONResponse, StreamingResponse
+
+from cache import SyncCache
+from cache.errors import CodecError
+from cache.local import LocalCache
+from tests.unit.decorator.support import UNAVAILABLE, reading, world
+
+
+@dataclass(frozen=True, slots=True)
+class Slotted:
+    rows: list[int]
+
+
+class Model(BaseModel):
+    rows: list[int]
+
+
+class Pair(NamedTuple):
+    rows: list[int]
+
+
+def returning(value: object, **options: Any) -> Any:
+    return SyncCache.open("local://").namespace("n").cached(key="k", **options)(lambda: value)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        [[1]],
+        ([1],),
+        {0: [1]},
+        deque([[1]]),
+        OrderedDict({0: [1]}),
+        defaultdict(list, {0: [1]}),
+        Slotted([1]),
+        Model(rows=[1]),
+        Pair([1]),
+    ],
+)
+def test_a_change_of_a_result_reaches_no_other_caller(value: Any) -> None:
+    read, expected = returning(value), copy.deepcopy(value)
+
+    for result in (read(), read(), value):
+        (result.rows if hasattr(result, "rows") else result[0]).append(2)
+
+    assert (type(expected), expected) == (type(read()), read())
+
+
+async def test_async_callers_get_copies_on_every_path() -> None:
+    async with world() as here:
+        here.source.answer = lambda _: [1]
+        read = reading(here, ttl=10, stale=10)
+        fast = LocalCache().cached(key="k")(lambda: {"a": 1})
+        results = [*await asyncio.gather(read(), read()), await read(), await read()]
+        results += [await fast() for _ in range(3)]
+        await here.pass_time(11)
+        results += [
+            await read(),
+            await read(),
+            *await asyncio.gather(read.refresh(), read.refresh()),
+        ]
+        here.cache.read_error = UNAVAILABLE
+        results += await asyncio.gather(read(), read())
+
+    assert len(results) == len(set(map(id, results)))
+
+
+def test_a_copy_keeps_cycles_and_objects_with_an_identity() -> None:
+    value: list[object] = [object()]
+    value.append(value)
+
+    result = returning(value)()
+
+    assert result[0] is value[0]
+    assert result[1] is result is not value
+    assert returning(value, copy=False)() is value
+
+
+@pytest.mark.parametrize("response", [JSONResponse(1), flask.Response("1"), web.Response(text="1")])
+def test_a_response_never_collects_cookies(response: Any) -> None:
+    response.headers["x-made"] = "once"
+    read = returning(response)
+
+    for user in ("first", "second", "third"):
+        result = read()
+        result.set_cookie(user, "secret")
+
+        assert f"{result.headers!r} {getattr(result, 'cookies', '')}".count("secret") == 1
+        assert result.headers["x-made"] == "once"
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        (n for n in "a"),
+        map(str, "a"),
+        io.BytesIO(),
+        {"rows": [iter("a")]},
+        StreamingResponse(iter("a")),
+        (flask.Response(iter("a")), 200),
+        web.StreamResponse(),
+    ],
+)
+def test_a_result_that_works_once_is_rejected(value: object) -> None:
+    with pytest.raises(CodecError, match=r"lambda.*only once"):
+        returning(value)()

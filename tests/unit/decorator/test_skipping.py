@@ -1,0 +1,72 @@
+"""Calls skip a cache that does not respond, until a probe finds it again."""
+
+from __future__ import annotations
+
+from cache import SyncCache
+from cache.clock import FrozenClock
+from tests.unit.decorator.support import UNAVAILABLE, FlakyCache, reading, turns, world
+
+
+async def test_calls_skip_a_silent_cache_until_it_is_back() -> None:
+    async with world() as here:
+        read = reading(here, clock=here.clock, timeout=None)
+        stored = await read()
+        here.cache.read_error = UNAVAILABLE
+        for _ in range(5):  # The last two calls start probes, which fail.
+            await read()
+            await here.pass_time(1)
+        await read()
+
+        here.cache.read_error = None
+        assert await read() != stored
+        await here.pass_time(1)
+        await read()
+        await turns()
+
+        assert await read() == stored
+
+
+async def test_no_call_waits_for_the_probe_and_a_cancelled_probe_ends_the_skipping() -> None:
+    async with world() as here:
+        read = reading(here, clock=here.clock, timeout=None)
+        stored = await read()
+        here.cache.read_error = UNAVAILABLE
+        for _ in range(3):
+            await read()
+        here.cache.read_error, here.cache.is_silent = None, True
+        await here.pass_time(1)
+
+        assert [await read(), await read()] == ["it#5", "it#6"]
+        await read.close()
+        here.cache.is_silent = False
+        assert await read() == stored
+
+
+async def test_failures_between_hits_do_not_skip_the_cache() -> None:
+    async with world() as here:
+        read = reading(here, clock=here.clock)
+        stored = await read()
+        for _ in range(5):
+            here.cache.read_error = UNAVAILABLE
+            await read()
+            here.cache.read_error = None
+
+            assert await read() == stored
+
+
+def test_blocking_calls_skip_the_cache_until_it_is_back() -> None:
+    clock, flaky = FrozenClock(), FlakyCache()
+    read = SyncCache(flaky).namespace("n").cached(key="k", clock=clock)(lambda: object())  # noqa: PLW0108
+    stored = read()
+    flaky.read_error = UNAVAILABLE
+    for _ in range(3):
+        read()
+    flaky.read_error = None
+
+    assert read() is not stored
+    clock.advance(1)
+    read()
+    for probe in list(read._calls._refreshes.values()):
+        probe.result()
+    assert read() is stored
+    read.close()
