@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Final
@@ -30,6 +31,7 @@ from cache.cluster.raft.messages import (
     ReplicaId,
 )
 from cache.cluster.raft.reports import why_not
+from cache.cluster.raft.sessions import ANSWERS_MAX
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.errors import (
@@ -45,8 +47,11 @@ from cache.errors import (
 
 logger = logging.getLogger(__name__)
 
-COMMANDS_MAX: Final = 512
-"""Limit of one node's commands in progress in a group. It is below the responses that a session stores."""
+COMMANDS_MAX: Final = ANSWERS_MAX // 2
+"""Size of one node's sliding window of commands in a group, counted from the oldest unfinished one.
+
+A command shares a window with fewer than twice as many others, so its session can store all their responses.
+"""
 
 ASKED_MAX: Final = 8
 """Number of members that one search for the leader queries."""
@@ -100,6 +105,8 @@ class GroupCaller(SessionKeeper):
         self._last_group = NO_GROUP
         """The uuid of the group that opened the latest session."""
         self._slots = asyncio.Semaphore(COMMANDS_MAX)
+        self._window: deque[GroupCall] = deque()
+        """The commands that hold a slot, oldest first."""
 
     # -- Group -----------------------------------------------------------------------------------
 
@@ -110,10 +117,14 @@ class GroupCaller(SessionKeeper):
             await self._acquire(self._slots.acquire(), call)
         else:
             await self._slots.acquire()  # A slot is free, so no timer is needed.
+        self._window.append(call)
         try:
             return await self._command(data, call)
         finally:
-            self._slots.release()
+            call.is_finished = True
+            while self._window and self._window[0].is_finished:
+                self._window.popleft()
+                self._slots.release()
 
     async def query(
         self,

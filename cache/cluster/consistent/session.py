@@ -43,6 +43,7 @@ class GroupCall:
     """Whether the outcome of an earlier attempt is unknown."""
     group: bytes = b""
     """The uuid of the Raft group that got the last attempt."""
+    is_finished: bool = False
 
 
 @dataclass(slots=True)

@@ -28,7 +28,7 @@ SESSIONS_MAX: Final = 100_000
 """Limit of open sessions in one group. Further ones are rejected."""
 
 ANSWERS_MAX: Final = 1024
-"""Responses kept for one session; the oldest are discarded. A client has fewer commands in progress."""
+"""Responses kept for one session; the oldest are discarded. A caller's window keeps it below that."""
 
 LIFETIME_MAX: Final = 86_400.0
 """Seconds that a session may live without a command."""
