@@ -245,7 +245,10 @@ def resolve_secret(scheme: str, values: dict[str, Any], name: str = "secret") ->
             values[name] = Path(path).read_text("utf-8").strip()
         except (OSError, ValueError) as error:
             reason = error.strerror if isinstance(error, OSError) else "not UTF-8"
-            raise ConfigError(f"{name}_file={str(path)!r}: cannot be read: {reason}") from None
+            # The value may be the secret itself, and Base64 contains slashes too.
+            folder = Path(path).parent
+            shown = repr(str(path)) if folder.name and os.path.isdir(folder) else "…"  # noqa: PTH112  (never raises)
+            raise ConfigError(f"{name}_file={shown}: cannot be read: {reason}") from None
 
 
 def require_one(scheme: str, values: Mapping[str, Any], *names: str) -> None:

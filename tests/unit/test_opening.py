@@ -123,8 +123,11 @@ def test_a_secret_may_be_kept_elsewhere(tmp_path: Path, monkeypatch: pytest.Monk
     assert SECRET == config_of(CLUSTER, secret=SECRET).secret
     with pytest.raises(ConfigError, match="secret_env='NONE_SUCH'"):
         cache.open(f"{CLUSTER}?secret_env=NONE_SUCH")
-    with pytest.raises(ConfigError, match="secret_file='/none/such'"):
-        cache.open(f"{CLUSTER}?secret_file=/none/such")
+    with pytest.raises(ConfigError, match=r"secret_file='/.*/none'"):
+        cache.open(f"{CLUSTER}?secret_file={tmp_path}/none")
+    for mistaken in (SECRET, f"/{SECRET}", f"a/{SECRET}"):
+        with pytest.raises(ConfigError, match="secret_file=…: cannot be read"):
+            cache.open(f"{CLUSTER}?secret_file={mistaken}")
     with pytest.raises(ConfigError, match="secret and secret_env set the same thing"):
         cache.open(f"{CLUSTER}?secret={SECRET}&secret_env=APP_SECRET")
 

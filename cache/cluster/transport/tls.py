@@ -98,7 +98,7 @@ def _check_readable(config: TlsConfig, field: str) -> None:
             file.read(1)
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
-        raise _bad(config, field, f"cannot be read: {reason}") from error
+        raise _bad(config, field, f"cannot be read: {reason}") from None
 
 
 def _load_authorities(context: ssl.SSLContext, config: TlsConfig, field: str) -> None:
@@ -109,4 +109,6 @@ def _load_authorities(context: ssl.SSLContext, config: TlsConfig, field: str) ->
 
 
 def _bad(config: TlsConfig, field: str, rule: str) -> ConfigError:
-    return ConfigError(f"tls.{field}={str(getattr(config, field))!r}: {rule}")
+    path = str(getattr(config, field))
+    shown = "…" if "PRIVATE KEY" in path else repr(path)
+    return ConfigError(f"tls.{field}={shown}: {rule}")
