@@ -18,7 +18,7 @@ STRANGER_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "strangers: a stream is not authenticated after its handshake",
         "Connection._greet",
-        skip("if stream_keys"),
+        skip("if is_private"),
         f"{SEAL_TESTS}::test_a_stranger_who_relays_a_handshake_gets_nothing_served",
     ),
     Mutation(

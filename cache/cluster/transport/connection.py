@@ -147,6 +147,8 @@ class Connection(asyncio.Protocol):
         self._in_place: InPlace | None = None
         self._is_private = False
         """Whether third parties cannot write to the stream: TLS, or a Unix socket within one user."""
+        self._is_relayed = False
+        """Whether the stream ends at a relay. Its user or certificate then says nothing about the peer."""
         self._sealer: Sealer | None = None
         self._opener: Opener | None = None
         self._had_large = False
@@ -165,7 +167,7 @@ class Connection(asyncio.Protocol):
         """Called once, when the handshake is done."""
 
     @abstractmethod
-    def enter_tunnel(self, to: Address) -> None:
+    def enter_tunnel(self, to: Address, keys: tuple[bytes, bytes] | None) -> None:
         """Called instead of `established` after a handshake that requests a tunnel to `to`."""
 
     @abstractmethod
@@ -188,9 +190,13 @@ class Connection(asyncio.Protocol):
             return
         stream.set_write_buffer_limits(high=self._high_water)
         sock = stream.get_extra_info("socket")
-        is_tls = stream.get_extra_info("ssl_object") is not None
-        self._is_private = is_tls or (sock is not None and is_of_same_user(sock))
-        if sock is not None and not is_tls:
+        if (tls := stream.get_extra_info("ssl_object")) is not None:
+            # This is the caller's Finished message, which covers the whole TLS handshake (RFC 8446 §4.4.4).
+            # The ssl module lacks the binding of RFC 9266.
+            self._handshake.binding = tls.get_channel_binding("tls-unique") or b""
+            self._is_private = bool(self._handshake.binding)
+        elif sock is not None:
+            self._is_private = is_of_same_user(sock)
             self._in_place = InPlace(stream, self._parser, on_progress=self._note_progress)
         self.begin(self._handshake)
 
@@ -213,7 +219,7 @@ class Connection(asyncio.Protocol):
                 self._dispatch = self.receive
             self.handle(self._parser.feed(data))
         except RemoteProtocolError as error:
-            self._break_off(error)
+            self.break_off(error)
         finally:
             if self._batch:
                 self._flush()
@@ -353,6 +359,10 @@ class Connection(asyncio.Protocol):
     # -- handshake ---------------------------------------------------------------------------------
 
     def _greet(self, kind: int, request_id: int, body: bytes) -> None:
+        if kind == frames.RELAYED and self._handshake.is_awaiting_caller and not self._is_relayed:
+            # The mark needs no proof, because it turns tags on. A direct caller keeps its binding.
+            self._is_relayed, self._handshake.binding = True, b""
+            return
         if kind != frames.GREETING:
             raise RemoteProtocolError(f"frame of kind {kind} before the handshake was complete")
         for greeting in self._handshake.receive(body):
@@ -362,14 +372,13 @@ class Connection(asyncio.Protocol):
         elif self._handshake.state is HandshakeState.DONE:
             assert self._handshake.peer is not None
             initiator = self._handshake.initiator
+            keys = self._handshake.stream_keys()
             if initiator.tunnel_to:
-                self.enter_tunnel(Address(initiator.tunnel_to))
+                self.enter_tunnel(Address(initiator.tunnel_to), keys)
                 return
             self._parser.limit = self.context.limits.frame_bytes_max
             self._dispatch = self.receive
-            # Each end of a tunnel sees only one of its streams, and the other may not be private.
-            is_private = self._is_private and not initiator.is_tunnelled
-            if not is_private and (keys := self._handshake.stream_keys()) is not None:
+            if keys is not None and (self._is_relayed or not self._is_private):
                 self._seal(*keys)
             self.established(self._handshake.peer)
 
@@ -377,7 +386,7 @@ class Connection(asyncio.Protocol):
         """Authenticate all further data in both directions."""
         self._flush()  # The last greeting still goes without a seal.
         self._flush_is_due = True  # Restore the flag that the running `data_received` set.
-        self._sealer, self._opener = Sealer(own), Opener(peers)
+        self._sealer, self._opener = Sealer(own, outer=self._sealer), Opener(peers)
         self._in_place = None
         self._dispatch = self._refuse_unsealed  # Until `data_received` is called again.
         if self._parser.held_bytes:
@@ -417,7 +426,8 @@ class Connection(asyncio.Protocol):
         self._parser.body = None
         self.on_end(ending)
 
-    def _break_off(self, error: RemoteProtocolError) -> None:
+    def break_off(self, error: RemoteProtocolError) -> None:
+        """Count and log a violation of the protocol, and end this connection."""
         self.context.malformed.add()
         self.context.warn("rpc.malformed peer=%s error=%s", self.peer_name(), quote(str(error)))
         self.end(Ending(f"the peer broke the protocol: {error}"))

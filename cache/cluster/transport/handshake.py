@@ -101,6 +101,8 @@ class Handshake:
         self.is_full = False
         self.admit: Callable[[Hello], str | None] = lambda hello: None
         """The acceptor calls this with an authenticated hello. Returns the limit that is reached, or None."""
+        self.binding = b""
+        """Identifies the TLS session, if one joins the two sides. A proof is valid only in that session."""
         self._role = role
         self._hello = hello
         self._hello_body = encode_message(hello)
@@ -114,6 +116,11 @@ class Handshake:
         """The initiator's hello, once both hellos are known."""
         assert self.peer is not None
         return self._hello if self._role is Side.INITIATOR else self.peer
+
+    @property
+    def is_awaiting_caller(self) -> bool:
+        """Whether this side is the acceptor and has received no hello yet."""
+        return self._role is Side.ACCEPTOR and self.state is HandshakeState.EXPECT_HELLO
 
     def start(self) -> list[bytes]:
         """Return the greetings to send as soon as the stream is open."""
@@ -205,7 +212,8 @@ class Handshake:
         if not proven:
             return "secret differs: none given, but the refusing member has one"
         ring = "those" if len(self._keys) > 1 else "the one"
-        return f"secret differs from {ring} that the refusing member has"
+        proxy = ", or a proxy terminates TLS" if self.binding else ""
+        return f"secret differs from {ring} that the refusing member has{proxy}"
 
     def _proof(self, author: Side, keys: tuple[bytes, ...]) -> bytes:
         """Return one keyed hash of the transcript per key, one after the other."""
@@ -218,7 +226,8 @@ class Handshake:
         first, second = self._hello_body, self._peer_body
         if self._role is Side.ACCEPTOR:
             first, second = second, first
-        return b"".join((author.value, b"\0", len(first).to_bytes(4, "big"), first, second))
+        binding = bytes([len(self.binding)]) + self.binding
+        return b"".join((author.value, binding, len(first).to_bytes(4, "big"), first, second))
 
     def _refuse(self, reason: str) -> bytes:
         self._end(reason)
@@ -250,6 +259,8 @@ def find_mismatch(own: Hello, peer: Hello) -> str | None:
             raise RemoteProtocolError(f"hello with a bad address: {error}") from error
     if peer.cluster_name != own.cluster_name:
         return _differs("cluster name", peer.cluster_name, own.cluster_name)
+    if peer.tunnel_to and peer.relay != own.address:
+        return _differs("relay address", peer.relay, own.address)
     # A client (member "") holds no partitions, so their number does not concern it.
     if own.member and peer.member and peer.partition_count != own.partition_count:
         return _differs("partition count", peer.partition_count, own.partition_count)

@@ -109,8 +109,10 @@ class InboundConnection(Connection):
         """The caller's `Hello.series`, once the handshake is complete."""
         self.on_first_use: Callable[[], None] = lambda: None
         """Called before the first frame after the handshake is handled."""
-        self.on_tunnel: Callable[[Address], None] = lambda to: self.end(Ending("not a relay"))
-        """Called with the paused stream's destination if the caller requests a tunnel."""
+        self.on_tunnel: Callable[[Address, bytes | None], None] = lambda to, key: self.end(
+            Ending("not a relay")
+        )
+        """Called with the paused stream's destination and key if the caller requests a tunnel."""
         self._is_unused = False
         self._silent_count = 0
         self._waiting_count = 0
@@ -141,12 +143,12 @@ class InboundConnection(Connection):
             self._reply_bytes_max = min(self._reply_bytes_max, CLIENT_HIGH_WATER)
             self.stream.set_write_buffer_limits(high=self._reply_bytes_max)
 
-    def enter_tunnel(self, to: Address) -> None:
+    def enter_tunnel(self, to: Address, keys: tuple[bytes, bytes] | None) -> None:
         """Stop reading, because the rest of the stream is for another member."""
         assert self.stream is not None
         self._stop_timer()
         self.stream.pause_reading()
-        self.on_tunnel(to)
+        self.on_tunnel(to, None if keys is None else keys[1])
 
     def receive(self, kind: int, request_id: int, body: bytes) -> None:
         """Handle a request, a one-way message or a ping."""
@@ -286,7 +288,7 @@ class InboundConnection(Connection):
         try:
             self.handle(held)
         except RemoteProtocolError as error:
-            self._break_off(error)
+            self.break_off(error)
         self._regulate()
 
     def _regulate(self) -> None:

@@ -22,6 +22,7 @@ from cache.cluster.transport.connection import Connection, ConnectionContext, En
 from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.transport.handshake import Handshake
 from cache.cluster.transport.messages import Hello
+from cache.cluster.transport.seals import Sealer
 from cache.cluster.wire import frames
 from cache.cluster.wire.detached import DETACHED_BYTES, Detached, bytes_of
 from cache.cluster.wire.encoding import decode_reply, encode_message
@@ -244,8 +245,10 @@ class Link(Connection):
             self._heard_at = now
             self._pinged_at = None
 
-    def enter_tunnel(self, to: Address) -> None:
+    def enter_tunnel(self, to: Address, keys: tuple[bytes, bytes] | None) -> None:
         """Start the handshake with the peer, now that the relay passes it on."""
+        self._is_relayed = True
+        self._sealer = None if keys is None else Sealer(keys[0])
         self.begin(self._peer_handshake)
 
     def established(self, peer: Hello) -> None:

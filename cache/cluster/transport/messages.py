@@ -21,8 +21,8 @@ class Hello(WireMessage, frozen=True, tag=1):
     """Common to all links of one caller to one address. The acceptor serves one of them at a time."""
     tunnel_to: str = ""
     """Address of a member. The acceptor is to relay the rest of the stream to it."""
-    is_tunnelled: bool = False
-    """Whether this handshake passes through a relay."""
+    relay: str = ""
+    """Address that the caller dialled for `tunnel_to`. A member at any other address rejects the hello."""
 
 
 class Proof(WireMessage, frozen=True, tag=2):

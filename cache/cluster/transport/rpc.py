@@ -188,12 +188,14 @@ class RpcEndpoint:
             if other.series == connection.series and other is not connection:
                 other.end(Ending("the caller uses another connection"))
 
-    def _relay(self, connection: InboundConnection, to: Address) -> None:
+    def _relay(self, connection: InboundConnection, to: Address, key: bytes | None) -> None:
         if to not in self.detours.members():
             connection.end(Ending("tunnels lead only to members"))
             return
         self._relayed[connection] = None
-        self._context.scope.spawn_if_open(relay(connection, self._transport, to), name="rpc.relay")
+        self._context.scope.spawn_if_open(
+            relay(connection, self._transport, to, key=key), name="rpc.relay"
+        )
 
     # -- calling -----------------------------------------------------------------------------------
 
@@ -315,8 +317,8 @@ class RpcEndpoint:
         if self._closed:
             raise ClosedError("this endpoint was closed")
         side = Side.INITIATOR
-        handshake = self._handshake(side, series=self._series + to, is_tunnelled=via is not None)
-        tunnel = None if via is None else (via, self._handshake(side, tunnel_to=to))
+        handshake = self._handshake(side, series=self._series + to)
+        tunnel = None if via is None else (via, self._handshake(side, tunnel_to=to, relay=via))
         link = Link(self._context, handshake, to, self._forget_link, tunnel)
         try:
             link.start(self._transport)
@@ -325,7 +327,7 @@ class RpcEndpoint:
         self._arm_keepalive()
         return link
 
-    def _handshake(self, role: Side, **route: str | bool) -> Handshake:
+    def _handshake(self, role: Side, **route: str) -> Handshake:
         hello = new_hello(
             cluster_name=self._config.cluster_name,
             partition_count=self._config.partition_count,

@@ -53,17 +53,22 @@ class Sealer:
 
     Args:
         key: this direction's key, at most 64 bytes.
+        outer: wraps these records in records of its own, which a relay verifies and removes.
     """
 
-    __slots__ = ("_hash",)
+    __slots__ = ("_hash", "_outer")
 
-    def __init__(self, key: bytes) -> None:
+    def __init__(self, key: bytes, outer: Sealer | None = None) -> None:
+        self._outer = outer
         self._hash = hashlib.blake2b(key=key, digest_size=TAG_BYTES)
 
     def seal(self, payload: bytes | memoryview) -> bytes:
         """Return the record header to send before `payload`."""
         self._hash.update(payload)
-        return len(payload).to_bytes(LENGTH_BYTES, "big") + self._hash.digest()
+        header = len(payload).to_bytes(LENGTH_BYTES, "big") + self._hash.digest()
+        if self._outer is None:
+            return header
+        return self._outer.seal(header) + header + self._outer.seal(payload)
 
     def seal_large(self, pieces: Iterable[bytes]) -> Iterator[bytes | memoryview]:
         """Yield the records of pieces of any size. Large payloads are yielded as views, not copied."""

@@ -2,6 +2,11 @@
 
 The caller names the member in its handshake with the relay. It then makes a second handshake through the
 tunnel, so the two ends authenticate each other and every byte. TLS covers each of the two streams separately.
+
+The onward stream carries the relay's user or certificate. Two rules keep others from borrowing them:
+
+1. The relay passes on only bytes that the caller has tagged for it, if the cluster has a secret.
+2. The relay begins the onward stream with a RELAYED frame, so the member never treats it as private.
 """
 
 from __future__ import annotations
@@ -13,6 +18,9 @@ from cache.cluster.ids import Address
 from cache.cluster.transport.base import Transport
 from cache.cluster.transport.connection import Connection
 from cache.cluster.transport.link import CONNECT_TIMEOUT
+from cache.cluster.transport.seals import Opener
+from cache.cluster.wire import frames
+from cache.errors import RemoteProtocolError
 
 HIGH_WATER: Final = 64 * 1024
 """Unwritten bytes of one stream above which the relay stops reading the other."""
@@ -33,7 +41,7 @@ class _End(asyncio.Protocol):
         self.stream.set_write_buffer_limits(high=HIGH_WATER)
 
     def data_received(self, data: bytes) -> None:
-        if not self.other.stream.is_closing():
+        if data and not self.other.stream.is_closing():
             self.other.stream.write(data)
 
     def pause_writing(self) -> None:
@@ -50,16 +58,35 @@ class _End(asyncio.Protocol):
             self.other.stream.close()
 
 
-async def relay(caller: Connection, transport: Transport, to: Address) -> None:
+class _SealedEnd(_End):
+    """The relay's end of the caller's stream in a cluster with a secret."""
+
+    def __init__(self, caller: Connection, key: bytes) -> None:
+        super().__init__()
+        self._caller = caller
+        self._opener = Opener(key)
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            super().data_received(self._opener.open(data))
+        except RemoteProtocolError as error:
+            self._caller.break_off(error)
+
+
+async def relay(
+    caller: Connection, transport: Transport, to: Address, *, key: bytes | None
+) -> None:
     """Join the paused stream of `caller` with a new stream to `to`, until the caller's stream is closed."""
     assert caller.stream is not None, "the handshake is complete"
-    near, far = _End(), _End()
+    near = _End() if key is None else _SealedEnd(caller, key)
+    far = _End()
     near.other, far.other = far, near
     near.stream, onward = caller.stream, None
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT):
             onward = await transport.connect(to, lambda: far)
-        if not near.stream.is_closing():
+        if not near.stream.is_closing() and not onward.is_closing():
+            onward.write(frames.encode_frame(frames.RELAYED, 0, b""))
             near.connection_made(near.stream)
             near.stream.set_protocol(near)
             near.stream.resume_reading()

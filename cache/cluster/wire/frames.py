@@ -3,7 +3,7 @@
     length  4 bytes, big endian: bytes that follow it (9 + body)
     kind    1 byte: one of the constants below
     id      8 bytes, big endian: chosen by the caller, repeated in the reply; 0 for GREETING and NOTICE
-    body    MessagePack, see `messages.py`; empty for PING and PONG; a raw value for DETACHED
+    body    MessagePack, see `messages.py`; empty for PING, PONG and RELAYED; a raw value for DETACHED
 
 The parser checks a length as soon as its four bytes have arrived, before it allocates anything. For a large
 body it allocates at most `ROOM_FIRST`, or twice the bytes received so far.
@@ -26,6 +26,8 @@ NOTICE: Final = 6
 """A one-way message from the calling side."""
 DETACHED: Final = 7
 """An out-of-band value of the next message, see `detached.py`. The id is the value's index."""
+RELAYED: Final = 8
+"""A relay's first frame on its onward stream. Everything after it comes from the relay's caller."""
 
 HEADER: Final = struct.Struct(">IBQ")
 HEADER_BYTES: Final = HEADER.size

@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 from random import Random
-from typing import Any
+from typing import Any, Self
 
 from cache.clock import SystemClock
-from cache.cluster.config import ClusterConfig, LimitsConfig
+from cache.cluster.config import ClusterConfig, LimitsConfig, TlsConfig
 from cache.cluster.ids import Address, MemberId, parse_address
 from cache.cluster.maps.messages import Get
 from cache.cluster.scope import Scope
@@ -17,6 +17,7 @@ from cache.cluster.transport.handshake import Handshake, HandshakeState, Side, d
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.transport.seals import Sealer
 from cache.cluster.transport.sockets import SocketTransport
+from cache.cluster.transport.tls import TlsContexts
 from cache.cluster.wire import frames
 from cache.cluster.wire.frames import FrameParser, encode_frame
 from cache.metrics import Metrics
@@ -153,6 +154,60 @@ class RawPeer(asyncio.Protocol):
             for body in handshake.receive(self.frames()[index][2]):
                 self.write(encode_frame(frames.GREETING, 0, body) + added)
         assert handshake.state is HandshakeState.DONE
+
+
+class Relay:
+    """A stranger between a caller and a member, who passes on the handshake and then does as it likes."""
+
+    def __init__(self, member: Address, tls: TlsConfig | None = None) -> None:
+        self._tls = None if tls is None else TlsContexts(tls, Metrics().counter("tls.refused"))
+        self._member = member
+        self._tasks: list[asyncio.Task[None]] = []
+        self._writers: list[asyncio.StreamWriter] = []
+        self._server: asyncio.Server | None = None
+        self.address = Address("")
+        self.to_member: asyncio.StreamWriter | None = None
+        self.requests: list[bytes] = []
+        """Chunks that the caller sent after its two greetings."""
+
+    async def __aenter__(self) -> Self:
+        self._server = await asyncio.start_server(
+            self._accept, "127.0.0.1", 0, ssl=self._tls.server if self._tls else None
+        )
+        host, port = self._server.sockets[0].getsockname()
+        self.address = Address(f"{host}:{port}")
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        assert self._server is not None
+        self._server.close()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        for writer in self._writers:
+            writer.transport.abort()
+        await asyncio.gather(*(w.wait_closed() for w in self._writers), return_exceptions=True)
+
+    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        from_member, self.to_member = await asyncio.open_connection(
+            *parse_address(self._member), ssl=self._tls.client if self._tls else None
+        )
+        self._writers += [writer, self.to_member]
+        back = asyncio.create_task(self._pass_on(from_member, writer, []))
+        there = asyncio.create_task(self._pass_on(reader, self.to_member, self.requests))
+        self._tasks += [back, there]
+
+    @staticmethod
+    async def _pass_on(
+        reader: asyncio.StreamReader, writer: asyncio.StreamWriter, seen: list[bytes]
+    ) -> None:
+        greetings = 2
+        while data := await reader.read(1 << 20):
+            if greetings:
+                greetings -= 1
+            else:
+                seen.append(data)
+            writer.write(data)
 
 
 async def connect_raw(to: Address) -> RawPeer:

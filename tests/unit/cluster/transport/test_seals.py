@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from itertools import pairwise
-from typing import Self
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cache.cluster.ids import Address, parse_address
 from cache.cluster.maps.messages import Get, Value
 from cache.cluster.transport.handshake import Side
 from cache.cluster.transport.inbound import Peer
@@ -20,7 +17,7 @@ from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.frames import encode_frame
 from cache.errors import CacheError, RemoteProtocolError
-from tests.unit.cluster.transport.support import GET, Endpoint, Endpoints, eventually
+from tests.unit.cluster.transport.support import GET, Endpoint, Endpoints, Relay, eventually
 
 KEY = b"k" * 32
 SECRET = "a secret of these tests"
@@ -78,55 +75,6 @@ def test_anything_else_breaks_the_protocol(change: Callable[..., list[bytes]]) -
 
 
 # -- streams -----------------------------------------------------------------------------------------
-
-
-class Relay:
-    """A stranger between a caller and a member, who passes on the handshake and then does as it likes."""
-
-    def __init__(self, member: Address) -> None:
-        self._member = member
-        self._tasks: list[asyncio.Task[None]] = []
-        self._writers: list[asyncio.StreamWriter] = []
-        self._server: asyncio.Server | None = None
-        self.address = Address("")
-        self.to_member: asyncio.StreamWriter | None = None
-        self.requests: list[bytes] = []
-        """Chunks that the caller sent after its two greetings."""
-
-    async def __aenter__(self) -> Self:
-        self._server = await asyncio.start_server(self._accept, "127.0.0.1", 0)
-        host, port = self._server.sockets[0].getsockname()
-        self.address = Address(f"{host}:{port}")
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        assert self._server is not None
-        self._server.close()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-        for writer in self._writers:
-            writer.transport.abort()
-        await asyncio.gather(*(w.wait_closed() for w in self._writers), return_exceptions=True)
-
-    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        from_member, self.to_member = await asyncio.open_connection(*parse_address(self._member))
-        self._writers += [writer, self.to_member]
-        back = asyncio.create_task(self._pass_on(from_member, writer, []))
-        there = asyncio.create_task(self._pass_on(reader, self.to_member, self.requests))
-        self._tasks += [back, there]
-
-    @staticmethod
-    async def _pass_on(
-        reader: asyncio.StreamReader, writer: asyncio.StreamWriter, seen: list[bytes]
-    ) -> None:
-        greetings = 2
-        while data := await reader.read(1 << 20):
-            if greetings:
-                greetings -= 1
-            else:
-                seen.append(data)
-            writer.write(data)
 
 
 async def _serving(endpoints: Endpoints) -> tuple[Endpoint, Endpoint, list[bytes]]:

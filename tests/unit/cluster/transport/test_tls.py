@@ -15,10 +15,18 @@ import trustme
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.config import LimitsConfig, TlsConfig
 from cache.cluster.ids import Address
+from cache.cluster.maps.messages import Get, Value
 from cache.cluster.transport.sockets import SocketTransport
-from cache.errors import ConfigError, UnavailableError
+from cache.errors import ConfigError, JoinRefusedError, UnavailableError
 from cache.metrics import Metrics
-from tests.unit.cluster.transport.support import RawPeer, connect_raw, eventually
+from tests.unit.cluster.transport.support import (
+    GET,
+    Endpoints,
+    RawPeer,
+    Relay,
+    connect_raw,
+    eventually,
+)
 
 LOOPBACK = Address("127.0.0.1:0")
 Issue = Callable[..., TlsConfig]
@@ -308,3 +316,28 @@ async def test_a_member_whose_seed_accepts_and_stays_silent_does_not_serve_alone
         with pytest.raises(UnavailableError, match="none admitted this one"):
             async with Node(config):
                 pass
+
+
+async def test_a_certificate_without_the_secret_cannot_relay_a_handshake(
+    endpoints: Endpoints, issue: Issue
+) -> None:
+    """TLS streams carry no tags, so the holder could otherwise send its own requests afterwards."""
+    tls = issue()
+    caller, server = [await endpoints.member(tls=tls, secret="a long secret") for _ in range(2)]
+    server.rpc.register(Get, lambda request, peer: Value(b"v"))
+    assert Value(b"v") == await caller.rpc.call(server.address, GET, timeout=5)
+    assert caller.rpc._links[server.address]._sealer is None
+
+    async with Relay(server.address, tls) as stranger:
+        with pytest.raises(JoinRefusedError, match="a proxy terminates TLS"):
+            await caller.rpc.call(stranger.address, GET, timeout=5, anybody=True)
+
+
+def test_a_key_in_the_place_of_its_path_is_not_shown(issue: Issue) -> None:
+    tls = issue()
+    mistaken = replace(tls, key=Path(tls.key).read_text())
+
+    with pytest.raises(ConfigError, match=r"^tls\.key=…: cannot be read") as raised:
+        SocketTransport(LOOPBACK, tls=mistaken).load_tls()
+
+    assert raised.value.__cause__ is None

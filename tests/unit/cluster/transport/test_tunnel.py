@@ -8,9 +8,12 @@ from typing import Any
 import pytest
 
 from cache.cluster.maps.messages import Get, Value
+from cache.cluster.transport.handshake import Side
 from cache.cluster.transport.link import Link, ReroutedError
+from cache.cluster.transport.seals import Sealer
+from cache.cluster.wire import frames
 from cache.errors import UnavailableError
-from tests.unit.cluster.transport.support import GET, Endpoint, Endpoints, eventually
+from tests.unit.cluster.transport.support import GET, Endpoint, Endpoints, Relay, eventually
 
 LARGE = Value(b"x" * 300_000)
 
@@ -35,7 +38,61 @@ async def test_a_tunnel_is_sealed_even_if_one_of_its_streams_is_private(
     )
 
     assert LARGE == await caller.rpc.call(link.address, GET, timeout=5)
-    assert link._is_private
+    assert link._opener is not None
+
+
+async def test_a_relayed_stream_is_not_private_whatever_its_hello_says(
+    endpoints: Endpoints, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The handshake of a direct link passes through a sibling, and a request without a tag follows."""
+    monkeypatch.setattr("cache.cluster.transport.connection.is_of_same_user", lambda sock: True)
+    caller, _, link = await _tunnel(endpoints, secret="a long secret")
+    link._peer_handshake = caller.rpc._handshake(Side.INITIATOR)
+    monkeypatch.setattr(link, "_seal", lambda *keys: None)
+
+    with pytest.raises(ReroutedError):
+        await caller.rpc.call(link.address, Get("m", 1, b"k" * 99, False), timeout=5)
+
+
+async def test_a_relay_rejects_a_caller_that_dialled_another_address(endpoints: Endpoints) -> None:
+    caller, relay, link = await _tunnel(endpoints, secret="a long secret")
+
+    async with Relay(relay.address) as stranger:
+        diverted = caller.rpc._dial(link.address, stranger.address)
+        await eventually(lambda: diverted.ended or diverted.is_open)
+
+    assert 1 == relay.count("refused_handshakes")
+
+
+async def test_a_relay_passes_on_only_the_bytes_of_its_caller(endpoints: Endpoints) -> None:
+    """Somebody on the path lets the handshakes pass, and then writes to the stream."""
+    _, relay, link = await _tunnel(endpoints, secret="a long secret")
+    await eventually(lambda: link.is_open)
+    assert link.stream is not None
+
+    link.stream.write(Sealer(b"a guess").seal(b"forged") + b"forged")
+
+    await eventually(lambda: link.ended)
+    assert 1 == relay.count("malformed")
+
+
+async def test_a_caller_rejects_the_mark_of_a_relay(endpoints: Endpoints) -> None:
+    """Somebody in the middle could otherwise make both ends drop their TLS bindings."""
+    caller, server = await endpoints.member(), await endpoints.member()
+
+    caller.rpc._dial(server.address, None).data_received(
+        frames.encode_frame(frames.RELAYED, 0, b"")
+    )
+
+    assert 1 == caller.count("malformed")
+
+
+async def test_a_large_request_passes_a_sealed_tunnel(endpoints: Endpoints) -> None:
+    caller, _, link = await _tunnel(endpoints, secret="a long secret")
+
+    assert LARGE == await caller.rpc.call(
+        link.address, Get("m", 1, bytes(300_000), False), timeout=5
+    )
 
 
 async def test_a_tunnel_leads_only_to_a_member(endpoints: Endpoints) -> None:
