@@ -48,7 +48,6 @@ class FrozenClock:
     def __init__(self, wall: float = 1_700_000_000.0) -> None:
         self._elapsed = 0.0
         self._wall = wall
-        self._listeners: list[Callable[[], None]] = []
 
     def monotonic(self) -> float:
         """Return the total seconds advanced."""
@@ -67,9 +66,3 @@ class FrozenClock:
         if seconds < 0:
             raise ValueError(f"seconds={seconds}: a monotonic clock does not go back")
         self._elapsed += seconds
-        for listener in self._listeners:
-            listener()
-
-    def on_advance(self, listener: Callable[[], None]) -> None:
-        """Call `listener` after every `advance`."""
-        self._listeners.append(listener)

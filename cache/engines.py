@@ -15,9 +15,7 @@ import queue
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine
 from copy import deepcopy
-from functools import cache as once
 from typing import Any, Final, Protocol, TypeVar, runtime_checkable
-from weakref import WeakKeyDictionary
 
 from cache.background import check_may_wait, loop_thread, submit, wait_for
 from cache.coroutines import run_at_once
@@ -29,6 +27,7 @@ from cache.forks import watch
 from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache, NamespacedCache
 from cache.keys import Key, Ttl, check_plain_key, check_tags
 from cache.local import LocalCache, NullCache
+from cache.waits import CURRENT, Waits
 
 logger = logging.getLogger(__name__)
 
@@ -130,53 +129,30 @@ def run_factory(factory: SyncFactory) -> Loaded[Any]:  # Any: values of every ty
 class ThreadFlight(Flight[Any]):
     """A load that one thread runs and other threads wait for."""
 
-    __slots__ = ("done", "error", "thread", "value")
+    __slots__ = ("done", "error", "value")
 
-    def __init__(self, tags: tuple[str, ...]) -> None:
-        super().__init__(tags)
+    def __init__(self, key: Key, tags: tuple[str, ...]) -> None:
+        super().__init__(key, tags)
         self.waiter_count = 1
-        self.thread = threading.get_ident()
         self.done = threading.Event()
         self.value: Any = MISSING
         self.error: Exception | None = None
         """With neither a value nor an error, the thread was interrupted and another one has to load."""
 
 
-@once
-def _locks() -> WeakKeyDictionary[Cache[Any], threading.RLock]:  # Any: values of every type
-    return WeakKeyDictionary()
-
-
 class LocalEngine:
     """Calls an in-process cache under a lock, in the calling thread.
 
     No other code may use the cache. Its methods are coroutines that never wait, so one `send` completes them.
-    The engine hides the thread's event loop from them, because timers on that loop would not take the lock.
+    The engine hides the thread's event loop from them, because blocking code may never yield to it.
 
-    The lock is reentrant, because a value's finalizer or a signal handler may call the cache. It is held
-    during a fork, so that the child inherits a consistent state.
+    The lock is reentrant, because a value's finalizer or a signal handler may call the cache.
     """
 
     def __init__(self, root: LocalCache[Any] | NullCache[Any]) -> None:
         self.root = root
-        self.lock = _locks().setdefault(root, threading.RLock())
+        self.lock = root.flights.lock
         self._flights = root.flights
-        watch(
-            self,
-            LocalEngine._in_child,
-            before=LocalEngine._before_fork,
-            in_parent=LocalEngine._in_parent,
-        )
-
-    def _before_fork(self) -> None:
-        self.lock.acquire()
-
-    def _in_parent(self) -> None:
-        self.lock.release()
-
-    def _in_child(self) -> None:
-        self._flights.loading.clear()  # The loading threads do not exist in the child.
-        self.lock.release()
 
     def run(self, method: Method[R], *args: object, **kwargs: object) -> R:
         """Call an async method and return its result."""
@@ -191,7 +167,7 @@ class LocalEngine:
                 asyncio._set_running_loop(loop)
 
     def reader(self, cache: Cache[Any]) -> Reader:
-        """Return a blocking `get`. A hit of a text key costs the lock, two lookups and a clock reading."""
+        """Return a blocking `get`. A hit of a text key costs a lookup and a clock reading."""
 
         def get(key: Key, default: object = None) -> Any:
             return self.run(cache.get, key, default)
@@ -199,7 +175,7 @@ class LocalEngine:
         root = self.root
         if cache is not root or not isinstance(root, LocalCache):
             return get
-        return root.locked_reader(self.lock, get)
+        return root.get_nowait
 
     def load(
         self,
@@ -222,19 +198,17 @@ class LocalEngine:
                 if isinstance(flight, ThreadFlight):
                     flight.waiter_count += 1
                 else:
-                    own = self._flights.loading[outer] = ThreadFlight(tags)
+                    own = self._flights.loading[outer] = ThreadFlight(outer, tags)
                     break
-            if flight.thread == threading.get_ident():
-                raise CacheError(
-                    f"get_or_set of {key!r} inside its own factory would wait for itself"
-                )
-            flight.done.wait()
+            with flight.waits.awaited():
+                flight.done.wait()
             if flight.error is not None:
                 raise flight.error
             if flight.value is not MISSING:
                 return self._out(flight.value)
         try:
-            loaded = run_factory(factory)
+            with own.waits.awaited(), own.waits.running():
+                loaded = run_factory(factory)
             with self.lock:
                 self._detach(outer, own)
                 self._keep(cache, key, loaded, own, ttl=ttl, tags=tags)
@@ -304,12 +278,14 @@ class FactoryRelay:
         self._factory = factory
         self._requests: queue.SimpleQueue[asyncio.Future[Loaded[Any]] | None] = queue.SimpleQueue()
         self._waiting: asyncio.Future[Loaded[Any]] | None = None  # Used only on the loop.
+        self._waits: Waits  # `request` sets it before it wakes the thread.
         self._left = False  # Used only on the loop.
 
     async def request(self) -> Loaded[Any]:
         """Have the waiting thread run the factory, and return the result. Runs on the loop."""
         if self._left:
             raise CacheError("the loading thread was interrupted; nothing stored")
+        self._waits = CURRENT.get() or Waits("")  # A custom cache may load without a flight.
         self._waiting = self._loop.create_future()
         self._requests.put(self._waiting)
         return await self._waiting
@@ -324,7 +300,8 @@ class FactoryRelay:
             loaded: Loaded[Any] | None = None
             error: Exception | None = None
             try:
-                loaded = run_factory(self._factory)
+                with self._waits.running():
+                    loaded = run_factory(self._factory)
             except Exception as raised:  # noqa: BLE001  # it reaches the caller through the cache
                 error = raised
             self._loop.call_soon_threadsafe(_settle, request, loaded, error)
@@ -358,7 +335,6 @@ class LoopEngine:
         self._is_member = isinstance(root, ConnectedCache) and root.is_member
         self._connected = root if isinstance(root, ConnectedCache) else None
         self._read_here = root.read_here if isinstance(root, ReadsHere) else None
-        self._loading = threading.local()  # keys whose factories run in this thread
         self._has_warned = False
         watch(self, LoopEngine._in_child)
         if loop is None:  # The first call may come from a thread that cannot set a handler.
@@ -369,7 +345,6 @@ class LoopEngine:
 
     def _in_child(self) -> None:
         self._given_loop = None  # That loop belongs to the parent.
-        self._loading = threading.local()
 
     def _own_loop(self) -> asyncio.AbstractEventLoop | None:
         return None if self._connected is None else self._connected.loop
@@ -430,15 +405,10 @@ class LoopEngine:
             value = read_here(root_of(cache, key)[1], MISSING)
             if value is not MISSING:
                 return value
-        loading: dict[Key, None] = self._loading.__dict__.setdefault("keys", {})
-        _, outer = root_of(cache, key)
-        if outer in loading:
-            raise CacheError(f"get_or_set of {key!r} inside its own factory would wait for itself")
         loop = self._loop()
         check_may_wait(loop)
         relay = FactoryRelay(loop, factory)
         options = {"ttl": ttl, "tags": tags, "min_ttl": min_ttl}
-        loading[outer] = None
         future = submit(loop, cache.get_or_set, key, relay.request, **options)
         try:
             future.add_done_callback(relay.finished)
@@ -447,8 +417,6 @@ class LoopEngine:
             future.cancel()
             loop.call_soon_threadsafe(relay.leave)
             raise
-        finally:
-            del loading[outer]
         return wait_for(future)
 
     def stats(self, cache: Cache[Any]) -> CacheStats:

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import threading
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Generic, TypeVar, cast
 
 from cache.durations import DEFAULT
-from cache.errors import CacheError, ClosedError, WrongLoopError
+from cache.errors import CacheError, ClosedError
+from cache.forks import watch
 from cache.keys import Key, Ttl, has_prefix
 from cache.tasks import cancel_and_wait
+from cache.waits import CURRENT, Waits
 
 F = TypeVar("F")
 V = TypeVar("V")
@@ -37,9 +41,12 @@ Factory = Callable[[], Awaitable[V | Loaded[V]] | V | Loaded[V]]
 class Flight(Generic[V]):
     """One running load, with its number of waiters and the invalidations since it started."""
 
-    __slots__ = ("invalidated", "is_outdated", "tags", "task", "waiter_count")
+    __slots__ = ("invalidated", "is_outdated", "tags", "task", "twins", "waiter_count", "waits")
 
-    def __init__(self, tags: Iterable[str]) -> None:
+    def __init__(self, key: Key, tags: Iterable[str]) -> None:
+        self.waits = Waits(key)
+        self.twins: dict[asyncio.AbstractEventLoop, Flight[V]] = {}
+        """Loads of the same key on other event loops. Their values are not stored."""
         self.tags = dict.fromkeys(tags)
         self.task: asyncio.Task[V]  # The creator sets it before sharing the flight.
         self.waiter_count = 0
@@ -57,12 +64,31 @@ class SingleFlight(Generic[V]):
     """Lets concurrent callers of the same key share one load.
 
     Each load runs in its own task. The task is cancelled when its last waiter leaves, or by `close`.
+    Callers on different event loops do not wait for each other, because a loop may stop at any time.
     """
 
     def __init__(self) -> None:
         self.loading: dict[Key, Flight[V]] = {}  # Loads that a caller may still join.
         self._tasks: dict[asyncio.Task[V], None] = {}  # Includes outdated loads.
+        self.lock = threading.RLock()
+        """Guards `loading`, and is held during `keep`. A local cache guards its entries with it, too."""
         self.is_closed = False
+
+    def survive_forks(self) -> None:
+        """Hold the lock during each fork, so that the child inherits a consistent state without loads."""
+        watch(
+            self,
+            SingleFlight._in_child,
+            before=SingleFlight._before_fork,
+            in_parent=lambda flights: flights.lock.release(),
+        )
+
+    def _before_fork(self) -> None:
+        self.lock.acquire()
+
+    def _in_child(self) -> None:
+        self.loading.clear()  # The loading threads and loops do not run in the child.
+        self.lock.release()
 
     async def run(
         self,
@@ -76,16 +102,42 @@ class SingleFlight(Generic[V]):
         `keep` receives the result first and decides whether to store it. `tags` are the value's tags, as far
         as they are known before the load.
 
+        If a load fails after the caller that began it has left, the others load with their own factory. The
+        first one may have used a database session that its caller has closed.
+
         Raises:
             ClosedError: `close` was called during the load.
-            WrongLoopError: the key is being loaded on another loop.
-            CacheError: the load cancelled itself.
+            CacheError: the load cancelled itself, or would wait for itself.
         """
-        flight = self.loading.get(key)
-        if flight is not None and not self._is_shareable(flight):
-            flight = None
-        if flight is None:
-            flight = self.loading[key] = self._start(key, factory, keep, tags)
+        loop = asyncio.get_running_loop()
+        while True:
+            with self.lock:
+                flight = first = self.loading.get(key)
+                if first is not None and first.task.get_loop() is not loop:
+                    flight = first.twins.get(loop)
+                    if not first.task.get_loop().is_running():
+                        self.outdate(key)
+                        self._discard_dead()
+                        flight = first = None
+                is_new = flight is None or flight.task.done() or not flight.waiter_count
+                if flight is None or is_new:
+                    flight = Flight(key, tags)
+                    if first is None or first.task.get_loop() is loop:
+                        self.loading[key] = flight
+                    else:
+                        first.twins[loop], flight.is_outdated = flight, True
+                    self._start(key, factory, keep, flight)
+            try:
+                with flight.waits.awaited():
+                    return await self._wait(key, flight)
+            except Exception:
+                if self.is_closed or not (flight.waits.is_abandoned and flight.task.done()):
+                    raise
+            finally:
+                if is_new and not flight.task.done():
+                    flight.waits.is_abandoned = True
+
+    async def _wait(self, key: Key, flight: Flight[V]) -> V:
         flight.waiter_count += 1
         try:
             return await asyncio.shield(flight.task)
@@ -103,38 +155,29 @@ class SingleFlight(Generic[V]):
                 if not flight.task.get_loop().is_closed():
                     flight.task.cancel()
 
-    def _is_shareable(self, flight: Flight[V]) -> bool:
-        """Return whether this loop can wait for a load. Discards a load whose loop was closed.
-
-        Raises:
-            WrongLoopError: the load runs on another thread's loop.
-        """
-        loop = flight.task.get_loop()
-        if loop is asyncio.get_running_loop():
-            return True
-        if loop.is_closed():
-            self._tasks.pop(flight.task, None)
-            return False
-        raise WrongLoopError(
-            "this key is being loaded in another event loop; use a cache from one loop at a time, "
-            "or `cache.SyncCache` from several threads"
-        )
+    def _discard_dead(self) -> None:
+        """Discard the loads of closed loops, because they never end."""
+        for task in self._tasks.copy():
+            if task.get_loop().is_closed():
+                self._tasks.pop(task, None)
 
     def _start(
         self,
         key: Key,
         factory: Factory[V],
         keep: Callable[[Loaded[V], Flight[V]], object],
-        tags: Iterable[str],
-    ) -> Flight[V]:
-        flight: Flight[V] = Flight(tags)
-
+        flight: Flight[V],
+    ) -> None:
         async def load() -> V:
+            CURRENT.set(flight.waits)
             try:
+                if not hasattr(flight, "task"):  # An eager task must not load under the lock.
+                    await asyncio.sleep(0)
                 loaded = await load_value(factory)
-                if not self.is_closed:
-                    self._detach(key, flight)  # The write in `keep` must not outdate this load.
-                    keep(loaded, flight)
+                with self.lock:
+                    if not self.is_closed:
+                        self._detach(key, flight)  # The write in `keep` must not outdate this load.
+                        keep(loaded, flight)
                 return loaded.value
             finally:
                 self._detach(key, flight)
@@ -142,14 +185,14 @@ class SingleFlight(Generic[V]):
         flight.task = asyncio.get_running_loop().create_task(load(), name="cache.load")
         self._tasks[flight.task] = None
         flight.task.add_done_callback(self._ended)
-        return flight
 
     def _detach(self, key: Key, flight: Flight[V]) -> None:
-        if self.loading.get(key) is flight:
-            del self.loading[key]
+        with self.lock:
+            if self.loading.get(key) is flight:
+                self.loading.pop(key, None)
 
     def _ended(self, task: asyncio.Task[V]) -> None:
-        del self._tasks[task]
+        self._tasks.pop(task, None)
 
     def outdate(self, key: Key) -> None:
         """Record a write of `key`. Its running load still serves its waiters, but is not stored."""
@@ -172,11 +215,13 @@ class SingleFlight(Generic[V]):
                 flight.invalidated.update(gone)  # The load may still add one of them.
 
     async def close(self) -> None:
-        """Cancel every load and wait until all have ended; idempotent."""
+        """Cancel every load and wait until those of this loop have ended; idempotent."""
         self.is_closed = True
-        for task in tuple(self._tasks):
-            if task.get_loop().is_closed():
-                del self._tasks[task]  # It never ends.
+        for task in self._tasks.copy():
+            if (loop := task.get_loop()) is not asyncio._get_running_loop():
+                self._tasks.pop(task, None)
+                with suppress(RuntimeError):  # The loop is closed.
+                    loop.call_soon_threadsafe(task.cancel)
         if self._tasks:  # Without a load to wait for, no loop is needed either.
             await cancel_and_wait(self._tasks)
 

@@ -138,6 +138,8 @@ class Cache(ABC, Generic[V]):
         Concurrent callers share one load, which runs in its own task. The load is cancelled only when all of
         its callers are. An error reaches every waiting caller and is not stored. If the key is written or
         one of its tags is invalidated during the load, the callers get the loaded value but it is not stored.
+        If a load fails after the caller that began it was cancelled, another caller's factory runs. A load
+        that needs its own key, even through other loads, raises `CacheError`.
 
         Args:
             key: the key to look up.

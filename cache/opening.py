@@ -16,7 +16,6 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from cache.errors import ConfigError
-from cache.forks import watch
 from cache.interface import Cache
 from cache.options import (
     FLAG,
@@ -91,9 +90,7 @@ def _open_local(parts: SplitResult, options: Mapping[str, Any]) -> Cache[Any]:
 
     _require_no_place(parts)
     values = read_options("local", parts.query, options, LOCAL_OPTIONS)
-    cache: LocalCache[Any] = LocalCache(**values)
-    watch(cache, LocalCache.discard_clock_reading)  # The parent's loop does not run in a child.
-    return cache
+    return LocalCache(**values)
 
 
 def _open_null(parts: SplitResult, options: Mapping[str, Any]) -> Cache[Any]:

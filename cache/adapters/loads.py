@@ -28,6 +28,7 @@ from cache.adapters.state import LoopState
 from cache.cluster.owner.remote_errors import pack_error, unpack_error
 from cache.errors import CacheError, LoaderError
 from cache.flights import Factory, Loaded, load_value
+from cache.waits import current_waits
 
 logger = logging.getLogger(__name__)
 
@@ -46,8 +47,8 @@ STORED, PASSED, FAILED, NOTHING = "S", "P", "E", "N"
 class Busy(Exception):  # noqa: N818  # It is a signal, not an error.
     """Another caller holds the lease."""
 
-    def __init__(self, holder: bytes) -> None:
-        self.holder = holder
+    def __init__(self, lease: bytes) -> None:
+        self.holder, self.marks = lease[: 2 * TOKEN_BYTES], lease[2 * TOKEN_BYTES :]
 
 
 class Load:
@@ -88,6 +89,7 @@ class Load:
             try:
                 return await self._begin(min_ttl, seen)
             except Busy as busy:
+                current_waits().wait_for_lease(self.token, busy.marks)
                 if busy.holder != seen:
                     seen, pause = busy.holder, WAIT_MIN
             await asyncio.sleep(pause * self._rng.uniform(0.8, 1.2))
@@ -117,6 +119,7 @@ class Load:
 
         Calls `on_outdated` if the lease is lost, for example because another process wrote the key.
         """
+        current_waits().got_lease()
         failure: BaseException | None = None
         async with asyncio.TaskGroup() as group:
             renewing = group.create_task(self._renew(on_outdated), name="load.renew")
@@ -127,7 +130,7 @@ class Load:
             finally:
                 renewing.cancel()
         assert failure is not None, "either a value or a failure"
-        if isinstance(failure, Exception):
+        if isinstance(failure, Exception) and not current_waits().is_abandoned:
             self._release_soon(FAILED, pack_error(failure))
         else:
             self.give_up()
@@ -146,7 +149,7 @@ class Load:
 
     async def _extend(self) -> bool:
         """Renew the lease; return whether this attempt still held it."""
-        return bool(await self._run_script(RENEW_LOAD, LEASE_MS))
+        return bool(await self._run_script(RENEW_LOAD, LEASE_MS, current_waits().marks()))
 
     async def keep(
         self, encoded: bytes, ttl_ms: int | None, tags: Sequence[str], *, store: bool

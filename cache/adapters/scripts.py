@@ -200,7 +200,7 @@ end
 local holder = redis.call('HGET', lease, 't')
 if holder and holder ~= token then
   redis.call('HSET', lease, 'w', 1)
-  return {'B', holder}
+  return {'B', holder .. (redis.call('HGET', lease, 'm') or '')}
 end
 redis.call('HSET', lease, 't', token)
 for place = 6, #ARGV do redis.call('HSET', lease, 'k' .. ARGV[place], 1) end
@@ -213,10 +213,11 @@ return {'Y', ''}
 """)
 
 RENEW_LOAD: Final = _script(r"""
--- KEYS: data, lease  ARGV: base, token, lease ms
+-- KEYS: data, lease  ARGV: base, token, lease ms, marks (see cache.waits)
 local register = base .. '\0r'
 if redis.call('HGET', KEYS[2], 't') ~= ARGV[2] then return 0 end
 if not redis.call('ZSCORE', register, name_of(KEYS[1])) then return 0 end
+redis.call('HSET', KEYS[2], 'm', ARGV[4])
 redis.call('PEXPIRE', KEYS[2], ARGV[3])
 redis.call('ZADD', register, now + ARGV[3], name_of(KEYS[1]))
 redis.call('PEXPIRE', register, ARGV[3] * 2)

@@ -6,6 +6,7 @@ import asyncio
 import inspect
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Final, Protocol, runtime_checkable
 
@@ -16,6 +17,7 @@ from cache.entries import CacheEntry
 from cache.flights import Flight, Loaded, SingleFlight
 from cache.keys import Key, Ttl
 from cache.sharing import IMMUTABLE, private_copy
+from cache.waits import CURRENT
 
 TASK_NAME: Final = "cache.refresh"
 
@@ -54,7 +56,7 @@ class AsyncCache(Protocol):
 class AsyncCalls(Decisions[asyncio.Task[Any]]):
     """Serves the calls of one function from an async cache.
 
-    It needs no event loop before the first call. On a new loop it discards the reloads of the previous one.
+    It needs no event loop before the first call. Each loop runs its own reloads.
     """
 
     def __init__(self, cache: AsyncCache, plan: Plan, *, is_async: bool) -> None:
@@ -72,8 +74,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
         self._run: Callable[..., Any] = (
             function if is_async else partial(asyncio.to_thread, _run_blocking, function)
         )
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._refreshes: dict[Key | None, asyncio.Task[Any]] = {}
+        self._refreshes: dict[asyncio.AbstractEventLoop, dict[Key | None, asyncio.Task[Any]]] = {}
         self._flights: SingleFlight[Any] = SingleFlight()
 
     async def value(self, call: Call) -> Any:
@@ -141,37 +142,32 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
 
     async def _call_without_cache(self, call: Call) -> Any:
         """Call the function once for all callers in this process that wait for the key."""
-        self._enter_loop()
         return await self._flights.run(call.key, partial(self._load, Load(call)), _keep_nothing)
 
     # -- in the background -------------------------------------------------------------------
 
     def _run_soon(self, key: Key | None, work: Work) -> asyncio.Task[Any] | None:
-        self._enter_loop()
-        task = self._refreshes.get(key)
-        if task is None and len(self._refreshes) < REFRESHES_MAX:
-            task = asyncio.get_running_loop().create_task(work(), name=TASK_NAME)
-            self._refreshes[key] = task
-            task.add_done_callback(partial(_forget, self._refreshes, key))
+        loop = asyncio.get_running_loop()
+        for other in self._refreshes.copy():
+            if other.is_closed():
+                self._refreshes.pop(other, None)
+        refreshes = self._refreshes.setdefault(loop, {})
+        task = refreshes.get(key)
+        if task is None and len(refreshes) < REFRESHES_MAX:
+            context = copy_context()
+            context.run(CURRENT.set, None)  # A load that causes a reload does not depend on it.
+            task = refreshes[key] = loop.create_task(work(), name=TASK_NAME, context=context)
+            task.add_done_callback(partial(_forget, refreshes, key))
         return task
 
     async def _wait_for(self, refresh: asyncio.Task[Any], seconds: float) -> Any:
         await asyncio.wait([refresh], timeout=seconds)
         return refresh.result() if refresh.done() and not refresh.cancelled() else MISSING
 
-    def _enter_loop(self) -> None:
-        loop = asyncio.get_running_loop()
-        if self._loop is not loop:
-            self._loop = loop
-            self._refreshes = {}
-            self._flights = SingleFlight()
-
     async def close(self) -> None:
         """Cancel background reloads and wait until they have stopped. The function stays usable."""
-        if self._loop is not asyncio.get_running_loop():
-            return
         flights, self._flights = self._flights, SingleFlight()
-        tasks = list(self._refreshes.values())
+        tasks = list(self._refreshes.pop(asyncio.get_running_loop(), {}).values())
         for task in tasks:
             task.cancel()
         if tasks:

@@ -1,7 +1,7 @@
 """`LocalCache`: an in-process cache, the asyncio shell around `Store`.
 
-It adds the clock, timers and shared loads. It reads the clock once per iteration of the event loop, or on
-every call outside a loop. It has no locks, so only one loop or thread may use it at a time.
+It adds the clock, timers and shared loads. Any number of event loops and threads may use it. Every change
+holds the lock of its flights. A hit needs no lock, because entries are immutable tuples.
 """
 
 from __future__ import annotations
@@ -9,17 +9,20 @@ from __future__ import annotations
 import asyncio
 import math
 import sys
+import threading
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import suppress
+from contextvars import Context
 from copy import deepcopy
 from random import Random
 from typing import Any, Final, Literal, TypeVar, cast, overload
 
-from cache.clock import Clock, FrozenClock, SystemClock
+from cache.clock import Clock, SystemClock
 from cache.durations import DEFAULT, Default, parse_ttl
 from cache.errors import ClosedError, ConfigError
 from cache.flights import Factory, Flight, Loaded, SingleFlight
+from cache.forks import watch
 from cache.interface import Cache, CacheEntry, CacheStats, V
 from cache.keys import (
     K,
@@ -33,10 +36,13 @@ from cache.keys import (
 )
 from cache.local.eviction import POLICIES, USES_MAX, Entry
 from cache.local.store import Store
+from cache.sharing import REUSABLE, check_reusable
 
 D = TypeVar("D")
 
 PolicyName = Literal["s3fifo", "lru", "wtinylfu"]
+
+NEVER: Final = math.inf
 
 SWEEP_INTERVAL: Final = 1.0
 """Seconds between two sweeps of an idle cache. Equals the width of the timing wheel's buckets."""
@@ -46,7 +52,7 @@ class LocalCache(Cache[V]):
     """A bounded cache of Python objects in this process.
 
     Values are stored by reference, so changing a stored list changes what other callers get. Any object is
-    accepted, even one that `DistributedMap` cannot encode.
+    accepted, even one that `DistributedMap` cannot encode, unless it works only once like an iterator.
 
     Guarantees:
         Bounds: after every call, the cache holds at most `max_entries` keys and `max_bytes` bytes (`store.py`
@@ -106,17 +112,16 @@ class LocalCache(Cache[V]):
         self.copies_values = copy
         self.flights: SingleFlight[V] = SingleFlight()
         self._closed = False
-        self._reading: float | None = None  # The time of this iteration of the loop.
-        self._timer: asyncio.TimerHandle | None = None
-        self._loop: asyncio.AbstractEventLoop | None = None
-        if isinstance(self._clock, FrozenClock):
-            self._clock.on_advance(self.discard_clock_reading)
-        # The fast path of reads. `_fast_now` is the clock reading while the path may be used. Otherwise it
-        # is infinity, so every entry looks expired and the read takes the slow path.
-        self._is_fast = idle is None and not copy
-        self._fast_now = math.inf
+        self.flights.survive_forks()
+        self._lock = self.flights.lock
+        self._monotonic = self._clock.monotonic
+        self._sweep_at = -math.inf
+        self._timer: asyncio.TimerHandle | threading.Timer | None = None
+        self._timer_loop: asyncio.AbstractEventLoop | None = None
+        watch(self, LocalCache._in_child)
         self._fast_hits = 0
-        self._lookup = self._store.entries.get
+        # The fast path of reads finds nothing if a read has more to do than to return the value.
+        self._lookup = (self._store.entries if idle is None and not copy else {}).get
         self._record = chosen.record
 
     def __repr__(self) -> str:
@@ -126,45 +131,45 @@ class LocalCache(Cache[V]):
     # -- time --------------------------------------------------------------------------------
 
     def _now(self) -> float:
-        """Return the time of this loop iteration. The first call in each removes some expired keys.
+        """Return the time, and remove some expired keys. The caller holds the lock.
 
         Raises:
             ClosedError: the cache was closed.
         """
-        if self._reading is not None:
-            assert self._loop is not None, "a reading belongs to an iteration of a loop"
-            if not self._loop.is_closed():
-                return self._reading
-            self.discard_clock_reading()  # The loop closed before it ran this callback.
         if self._closed:
             raise ClosedError("this cache was closed")
-        now = self._clock.monotonic()
-        self._store.sweep(now)
-        loop = asyncio._get_running_loop()  # `get_running_loop` raises: 0.5 µs for sync code
-        if loop is None:
-            return now  # Without a loop, no callback could discard the reading.
-        if self._loop is not loop:
-            self._loop, self._timer = loop, None
-        self._reading = now
-        if self._is_fast:
-            self._fast_now = now
-        loop.call_soon(self.discard_clock_reading)
-        if self._timer is None and self._store.is_expiring:
-            delay = 0.0 if self._store.is_due(now) else SWEEP_INTERVAL
-            # The reference is weak, so that the timer does not keep an unclosed cache alive.
-            self._timer = loop.call_later(delay, _sweep, weakref.ref(self))
+        now = self._monotonic()
+        if now >= self._sweep_at:
+            self._store.sweep(now)
+            self._sweep_at = now if self._store.is_due(now) else math.floor(now) + 1
+            if self._timer_loop is not None and not self._timer_loop.is_running():
+                self._timer = self._timer_loop = None
+            self._schedule_sweep(now)
         return now
 
-    def discard_clock_reading(self) -> None:
-        """Make the next operation read the clock again."""
-        self._reading = None
-        self._fast_now = math.inf
+    def _schedule_sweep(self, now: float) -> None:
+        """Start the timer if keys will expire: on the caller's event loop, or else in a thread."""
+        if self._timer is not None or not self._store.is_expiring:
+            return
+        delay = 0.0 if self._store.is_due(now) else SWEEP_INTERVAL
+        reference = weakref.ref(self)  # The timer must not keep an unclosed cache alive.
+        loop = self._timer_loop = asyncio._get_running_loop()
+        if loop is not None:
+            self._timer = loop.call_later(delay, _sweep, reference, context=Context())
+        elif isinstance(self._clock, SystemClock):
+            timer = self._timer = threading.Timer(delay, _sweep, [reference])
+            timer.name, timer.daemon = "cache.sweep", True
+            with suppress(RuntimeError):  # No thread can start, so only calls sweep.
+                timer.start()
 
     def _on_timer(self) -> None:
-        self._timer = None
-        if not self._closed:
-            self.discard_clock_reading()
-            self._now()
+        with self._lock:
+            if not self._closed and self._timer_loop is asyncio._get_running_loop():
+                self._timer, self._sweep_at = None, -math.inf
+                self._now()
+
+    def _in_child(self) -> None:
+        self._timer = self._timer_loop = None
 
     # -- one key, read -----------------------------------------------------------------------
 
@@ -176,40 +181,24 @@ class LocalCache(Cache[V]):
         """Return the value of `key`, or `default`. The same as `get`, without a coroutine."""
         entry = self._lookup(key)
         # Only text takes the fast path: 1.0 and True would find the entry of 1, but are invalid keys.
-        if entry is None or entry[1] <= self._fast_now or type(key) is not str:
+        if (
+            entry is None
+            or type(key) is not str
+            or (entry[1] != NEVER and entry[1] <= self._monotonic())
+        ):
             return self._get(key, default)
         if entry[3] != USES_MAX:
-            self._record(key)
+            with self._lock:
+                if self._lookup(key) is not None:
+                    self._record(key)
         self._fast_hits += 1
         return entry[0]
 
-    def locked_reader(
-        self, lock: AbstractContextManager[object], slow: Callable[..., object]
-    ) -> Callable[..., object]:
-        """Return a `get` for the threads of a `SyncCache`.
-
-        It serves hits of text keys under `lock`, and calls `slow(key, default)` for everything else.
-        """
-        if not self._is_fast:
-            return slow
-        lookup, record, monotonic = self._lookup, self._record, self._clock.monotonic
-
-        def get(key: Key, default: object = None) -> object:
-            with lock:
-                entry = lookup(key)
-                if entry is None or type(key) is not str or entry[1] <= monotonic():
-                    return slow(key, default)
-                if entry[3] != USES_MAX:
-                    record(key)
-                self._fast_hits += 1
-                return entry[0]
-
-        return get
-
     def _get(self, key: Key, default: object) -> object:
-        now = self._now()
-        entry = self._store.get(check_plain_key(key), now)
-        return default if entry is None else self._out(entry)
+        with self._lock:
+            now = self._now()
+            entry = self._store.get(check_plain_key(key), now)
+            return default if entry is None else self._out(entry)
 
     def _out(self, entry: Entry[V]) -> V:
         return deepcopy(entry[0]) if self.copies_values else entry[0]
@@ -224,23 +213,26 @@ class LocalCache(Cache[V]):
 
     def get_entry_nowait(self, key: Key) -> CacheEntry[V] | None:
         """Return the value of `key` with the seconds it has left, without a coroutine."""
-        now = self._fast_now
+        now = self._monotonic()
         entry = self._lookup(key)
         if entry is None or entry[1] <= now or type(key) is not str:
             return self._get_entry(key)
         if entry[3] != USES_MAX:
-            self._record(key)
+            with self._lock:
+                if self._lookup(key) is not None:
+                    self._record(key)
         self._fast_hits += 1
         return CacheEntry(entry[0], entry[1] - now)
 
     def _get_entry(self, key: Key) -> CacheEntry[V] | None:
-        now = self._now()
-        key = check_plain_key(key)
-        ends_at = self._store.ends_at(key, now)  # Before `get` resets the idle time.
-        entry = self._store.get(key, now)
-        if entry is None or ends_at is None:
-            return None
-        return CacheEntry(self._out(entry), ends_at - now)
+        with self._lock:
+            now = self._now()
+            key = check_plain_key(key)
+            ends_at = self._store.ends_at(key, now)  # Before `get` resets the idle time.
+            entry = self._store.get(key, now)
+            if entry is None or ends_at is None:
+                return None
+            return CacheEntry(self._out(entry), ends_at - now)
 
     async def get_entry(self, key: Key) -> CacheEntry[V] | None:
         """Return the value of `key` with the seconds it has left. Counts as a use of the key."""
@@ -248,14 +240,16 @@ class LocalCache(Cache[V]):
 
     async def exists(self, key: Key) -> bool:
         """Return whether `key` is present. Does not count as a use of the key."""
-        now = self._now()
-        return self._store.peek(check_plain_key(key), now) is not None
+        with self._lock:
+            now = self._now()
+            return self._store.peek(check_plain_key(key), now) is not None
 
     async def ttl(self, key: Key) -> float | None:
         """Return the seconds until `key` expires, by its time to live or by `max_idle`."""
-        now = self._now()
-        ends_at = self._store.ends_at(check_plain_key(key), now)
-        return None if ends_at is None else ends_at - now
+        with self._lock:
+            now = self._now()
+            ends_at = self._store.ends_at(check_plain_key(key), now)
+            return None if ends_at is None else ends_at - now
 
     # -- one key, write ----------------------------------------------------------------------
 
@@ -267,19 +261,24 @@ class LocalCache(Cache[V]):
         self, key: Key, value: V, expires_at: float, now: float, tags: tuple[str, ...] = ()
     ) -> None:
         """Store a value under a validated key. Every write uses this method."""
+        if type(value) not in REUSABLE:
+            check_reusable(value)
         if self.flights.loading:
             self.flights.outdate(key)
         kept = deepcopy(value) if self.copies_values else value
         self._store.put(key, kept, expires_at=expires_at, now=now, tags=tags)
+        if self._timer is None:
+            self._schedule_sweep(now)
 
     async def set(
         self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
     ) -> bool:
         """Store `value` and return True. Replaces the previous value, time to live and tags."""
-        now = self._now()
-        checked_tags = check_tags(tags) if tags else ()
-        self._put(check_plain_key(key), value, self._expires_at(ttl, now), now, checked_tags)
-        return True
+        with self._lock:
+            now = self._now()
+            checked_tags = check_tags(tags) if tags else ()
+            self._put(check_plain_key(key), value, self._expires_at(ttl, now), now, checked_tags)
+            return True
 
     async def add(
         self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
@@ -294,14 +293,15 @@ class LocalCache(Cache[V]):
         return self._put_if(key, value, ttl, tags, present=True)
 
     def _put_if(self, key: Key, value: V, ttl: Ttl, tags: Iterable[str], *, present: bool) -> bool:
-        now = self._now()
-        checked_tags = check_tags(tags)
-        key = check_plain_key(key)
-        expires_at = self._expires_at(ttl, now)
-        if (self._store.peek(key, now) is not None) is not present:
-            return False
-        self._put(key, value, expires_at, now, checked_tags)
-        return True
+        with self._lock:
+            now = self._now()
+            checked_tags = check_tags(tags)
+            key = check_plain_key(key)
+            expires_at = self._expires_at(ttl, now)
+            if (self._store.peek(key, now) is not None) is not present:
+                return False
+            self._put(key, value, expires_at, now, checked_tags)
+            return True
 
     async def delete(self, key: Key) -> bool:
         """Remove `key`; return whether it was present."""
@@ -317,16 +317,20 @@ class LocalCache(Cache[V]):
         return default if entry is None else entry[0]
 
     def _delete(self, key: Key) -> Entry[V] | None:
-        now = self._now()
-        key = check_plain_key(key)
-        self.flights.outdate(key)
-        return self._store.delete(key, now)
+        with self._lock:
+            now = self._now()
+            key = check_plain_key(key)
+            self.flights.outdate(key)
+            return self._store.delete(key, now)
 
     async def touch(self, key: Key, ttl: Ttl = DEFAULT) -> bool:
         """Give `key` a new time to live; return whether it is present."""
-        now = self._now()
-        expires_at = self._expires_at(ttl, now)
-        return self._store.touch(check_plain_key(key), expires_at=expires_at, now=now)
+        with self._lock:
+            now = self._now()
+            expires_at = self._expires_at(ttl, now)
+            is_present = self._store.touch(check_plain_key(key), expires_at=expires_at, now=now)
+            self._schedule_sweep(now)
+            return is_present
 
     async def persist(self, key: Key) -> bool:
         """Remove the time to live of `key`; return whether it is present. `max_idle` still applies."""
@@ -334,15 +338,16 @@ class LocalCache(Cache[V]):
 
     async def incr(self, key: Key, delta: int = 1, *, initial: int = 0, ttl: Ttl = DEFAULT) -> int:
         """Add `delta` to an integer and return the sum. An absent key starts at `initial`."""
-        now = self._now()
-        key = check_plain_key(key)
-        fresh_expires_at = self._expires_at(ttl, now)
-        entry = self._store.peek(key, now)
-        total = add_whole(initial if entry is None else entry[0], delta)
-        expires_at = fresh_expires_at if entry is None else entry[1]
-        # In a cache of counters, V includes int.
-        self._put(key, cast(V, total), expires_at, now, self._store.tags(key))
-        return total
+        with self._lock:
+            now = self._now()
+            key = check_plain_key(key)
+            fresh_expires_at = self._expires_at(ttl, now)
+            entry = self._store.peek(key, now)
+            total = add_whole(initial if entry is None else entry[0], delta)
+            expires_at = fresh_expires_at if entry is None else entry[1]
+            # In a cache of counters, V includes int.
+            self._put(key, cast(V, total), expires_at, now, self._store.tags(key))
+            return total
 
     async def get_or_set(
         self,
@@ -354,14 +359,15 @@ class LocalCache(Cache[V]):
         min_ttl: float = 0.0,
     ) -> V:
         """Return the value of `key`. If it is absent, call `factory` and store the result."""
-        now = self._now()
         key = check_plain_key(key)
         checked_tags = check_tags(tags)
         seconds = self._ttl if isinstance(ttl, Default) else parse_ttl(ttl)
-        if min_ttl <= 0 or self._lasts(key, min_ttl, now):
-            entry = self._store.get(key, now)
-            if entry is not None:
-                return self._out(entry)
+        with self._lock:
+            now = self._now()
+            if min_ttl <= 0 or self._lasts(key, min_ttl, now):
+                entry = self._store.get(key, now)
+                if entry is not None:
+                    return self._out(entry)
 
         def keep(loaded: Loaded[V], flight: Flight[V]) -> None:
             now = self._now()  # The load took a while.
@@ -390,12 +396,13 @@ class LocalCache(Cache[V]):
         self, items: Mapping[K, V], *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
     ) -> None:
         """Store all `items`, or none of them if a key or the time to live is invalid."""
-        now = self._now()
-        plain = [(check_plain_key(key), value) for key, value in items.items()]
-        seconds = self._ttl if isinstance(ttl, Default) else parse_ttl(ttl)
-        checked_tags = check_tags(tags)
-        for key, value in plain:
-            self._put(key, value, self._store.expires_at(seconds, now), now, checked_tags)
+        with self._lock:
+            now = self._now()
+            plain = [(check_plain_key(key), value) for key, value in items.items()]
+            seconds = self._ttl if isinstance(ttl, Default) else parse_ttl(ttl)
+            checked_tags = check_tags(tags)
+            for key, value in plain:
+                self._put(key, value, self._store.expires_at(seconds, now), now, checked_tags)
 
     async def delete_many(self, keys: Iterable[K]) -> int:
         """Remove `keys`; return how many were present."""
@@ -405,32 +412,38 @@ class LocalCache(Cache[V]):
 
     async def scan(self, prefix: str = "") -> AsyncIterator[Key]:
         """Yield the keys with `prefix` that were present at the start of the scan and still are."""
-        self._now()
-        for key in self._store.snapshot():
-            if has_prefix(key, prefix) and self._store.peek(key, self._now()) is not None:
+        with self._lock:
+            self._now()
+            keys = self._store.snapshot()
+        for key in keys:
+            if has_prefix(key, prefix) and await self.exists(key):
                 yield key
 
     async def size(self) -> int:
         """Return the number of keys that have not expired."""
-        self._store.purge(self._now())
-        return len(self._store.entries)
+        with self._lock:
+            self._store.purge(self._now())
+            return len(self._store.entries)
 
     async def clear(self) -> int:
         """Remove every key that is present now; return how many."""
-        now = self._now()
-        self.flights.outdate_all()
-        return self._store.clear(now)
+        with self._lock:
+            now = self._now()
+            self.flights.outdate_all()
+            return self._store.clear(now)
 
     async def invalidate_tags(self, *tags: str) -> int:
         """Remove every key that has one of `tags`; return how many."""
-        now = self._now()
-        checked_tags = check_tags(tags)
-        self.flights.invalidate(checked_tags)
-        keys = [key for tag in checked_tags for key in self._store.tagged(tag)]
-        return sum([self._store.delete(key, now) is not None for key in keys])
+        with self._lock:
+            now = self._now()
+            checked_tags = check_tags(tags)
+            self.flights.invalidate(checked_tags)
+            keys = [key for tag in checked_tags for key in self._store.tagged(tag)]
+            return sum([self._store.delete(key, now) is not None for key in keys])
 
     def _outdate_loads(self, prefix: str) -> None:
-        self.flights.outdate_all(prefix)
+        with self._lock:
+            self.flights.outdate_all(prefix)
 
     def stats(self) -> CacheStats:
         """Return the operation counts since the cache was created, and its current size."""
@@ -448,12 +461,12 @@ class LocalCache(Cache[V]):
 
     async def close(self) -> None:
         """Cancel loads and discard all entries. Idempotent. Later calls raise `ClosedError`."""
-        if not self._closed:
-            self._store.clear(self._now())
-        self._closed = True
-        self.discard_clock_reading()
-        if self._timer is not None:
-            self._timer.cancel()
+        with self._lock:
+            if not self._closed:
+                self._store.clear(self._monotonic())
+            self._closed = True
+            if self._timer is not None and self._timer_loop in (None, asyncio._get_running_loop()):
+                self._timer.cancel()
             self._timer = None
         await self.flights.close()
 

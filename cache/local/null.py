@@ -24,6 +24,7 @@ class NullCache(Cache[V]):
     def __init__(self) -> None:
         self.copies_values = False
         self.flights: SingleFlight[V] = SingleFlight()
+        self.flights.survive_forks()
         self._misses = 0
         self._sets = 0
         self._closed = False

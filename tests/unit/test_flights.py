@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from cache.errors import ClosedError, WrongLoopError
+from cache.errors import ClosedError
 from cache.local import LocalCache
 from cache.testing.sim import World, run_simulation
 
@@ -65,12 +65,11 @@ def test_a_load_of_a_loop_that_is_gone_does_not_hold_up_the_end() -> None:
 
 
 async def test_a_load_of_a_loop_that_runs_is_not_joined_from_another() -> None:
-    """Two threads with a loop each cannot share a `LocalCache`; the message says what can."""
+    """The other loop runs a load of its own."""
     cache: LocalCache[str] = LocalCache()
     waiting = await begin(cache)
 
-    with pytest.raises(WrongLoopError, match="SyncCache"):
-        await asyncio.to_thread(asyncio.run, cache.get_or_set("k", lambda: "new"))
+    assert "new" == await asyncio.to_thread(asyncio.run, cache.get_or_set("k", lambda: "new"))
 
     await cache.close()
     with pytest.raises(ClosedError):

@@ -166,10 +166,10 @@ def test_a_thread_that_is_interrupted_hands_the_load_on(
     assert 1 == len(second.threads)
 
 
-def test_in_a_cluster_an_interrupted_load_is_an_error_for_the_others(
+def test_in_a_cluster_another_thread_repeats_an_interrupted_load(
     cluster: SyncCache[Any],
 ) -> None:
-    """No caller hangs, and the key can be loaded again."""
+    """No caller hangs or fails."""
     factory = Factory(KeyboardInterrupt())
     with ThreadPoolExecutor(2) as threads:
         leader = threads.submit(outcome, lambda: cluster.get_or_set("k", factory))
@@ -179,8 +179,8 @@ def test_in_a_cluster_an_interrupted_load_is_an_error_for_the_others(
         factory.release.set()
 
         assert isinstance(leader.result(PATIENCE), KeyboardInterrupt)
-        assert isinstance(other.result(PATIENCE), CacheError)
-    assert 3 == cluster.get_or_set("k", lambda: 3)
+        assert 2 == other.result(PATIENCE)
+    assert 2 == cluster.get_or_set("k", lambda: 3)
 
 
 def test_a_factory_may_use_the_cache(cache: SyncCache[Any]) -> None:
@@ -519,8 +519,7 @@ async def test_on_a_thread_with_a_loop_a_local_cache_works(local: SyncCache[Any]
 
     assert (1, 2) == (local.get("k"), local.get_or_set("x", lambda: 2))
     assert isinstance(local.cache, LocalCache)
-    assert local.cache._timer is None
-    assert local.cache._reading is None
+    assert local.cache._timer_loop is None
 
 
 async def test_on_a_thread_with_a_loop_a_cluster_gives_hits_and_refuses_the_rest() -> None:

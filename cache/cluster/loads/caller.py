@@ -41,6 +41,7 @@ from cache.errors import (
 )
 from cache.flights import Factory, Flight, Loaded, load_value
 from cache.keys import Key, check_tags
+from cache.waits import current_waits
 
 logger = logging.getLogger(__name__)
 
@@ -80,8 +81,10 @@ class Loader:
                     return self._access.decode(raw)
             if self._access.is_loaded:
                 until = self._patience_ends()  # The read may have waited for the store.
+        patience = until - self._access.now()
 
         async def load() -> object:
+            until = self._access.now() + patience  # This call may have waited for another's load.
             return await self._load(key, factory, ttl, tags, min_ttl, until)
 
         return await self._flights.run(key, load, _nothing, tags)
@@ -207,6 +210,7 @@ class Load:
             if reply.turn in (LOAD_PRESENT, LOAD_YOURS):
                 self._epoch = reply.epoch
                 return reply
+            current_waits().wait_for_lease(self._token, reply.value)
             until = self._router.clock.monotonic() + LOAD_PATIENCE
 
     async def run(self, factory: Factory[Any], on_outdated: Callable[[], None]) -> Loaded[Any]:
@@ -214,6 +218,7 @@ class Load:
 
         `on_outdated` is called if the lease is lost, for example because another caller wrote the key.
         """
+        current_waits().got_lease()
         failure: BaseException | None = None
         async with asyncio.TaskGroup() as group:
             renewing = group.create_task(self._renew(on_outdated), name="loader.renew")
@@ -224,16 +229,17 @@ class Load:
             finally:
                 renewing.cancel()
         assert failure is not None, "either a value or a failure"
-        if isinstance(failure, Exception):
+        if isinstance(failure, Exception) and not current_waits().is_abandoned:
             self._report(LoadOutcome.ERROR, pack_error(failure))
         else:
             self._report(LoadOutcome.NOTHING)
         raise failure
 
     async def _renew(self, on_outdated: Callable[[], None]) -> None:
-        request = RenewLoad(self._map, self._partition, self._key, self._token)
         while True:
             await asyncio.sleep(RENEW_SECONDS)
+            marks = current_waits().marks()
+            request = RenewLoad(self._map, self._partition, self._key, self._token, marks)
             try:
                 reply = await self._router.call_owner(self._partition, request)
             except CacheError:

@@ -41,6 +41,8 @@ class Lease:
     renewed_at: float
     ttl: float = NEVER
     """See `BeginLoad.ttl`."""
+    marks: bytes = b""
+    """See `RenewLoad.marks`."""
     invalidated: dict[str, None] = field(default_factory=dict)
     waiters: dict[Callable[[int, bytes], None], None] = field(default_factory=dict)
     """Called with a `LOAD_…` turn and its value when the lease ends."""

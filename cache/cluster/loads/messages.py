@@ -31,7 +31,7 @@ class LoadTurn(WireMessage, frozen=True, tag=86):
 
     turn: int
     value: bytes
-    """The value, or for `LOAD_FAILED` the loader's error; empty for the others."""
+    """The value, for `LOAD_FAILED` the loader's error, or for `LOAD_BUSY` the lease's `RenewLoad.marks`."""
     epoch: int = 0
     """For `LOAD_YOURS`, the partition's epoch in which the lease was granted."""
 
@@ -53,6 +53,8 @@ class RenewLoad(WireMessage, frozen=True, tag=87):
     partition: int
     key: bytes
     token: bytes
+    marks: bytes = b""
+    """Identifies the loads that this load waits for, see `cache.waits`."""
 
 
 class EndLoad(WireMessage, frozen=True, tag=88):

@@ -29,6 +29,7 @@ from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
 from cache.codec import tags_of
 from cache.metrics import Metrics
+from cache.waits import MARK_BYTES, MARKS_MAX
 
 WAIT_SECONDS: Final = 1.0
 """Seconds of one long poll. The caller then repeats its request, which shows that it is alive."""
@@ -93,6 +94,7 @@ class LoadService:
         lease = self._held(message, self._replication.serve(message.partition))
         if lease is None:
             return LoadTurn(LOAD_BUSY, b"")
+        lease.marks = message.marks[: MARK_BYTES * MARKS_MAX]
         lease.renewed_at = self._clock.monotonic()
         return LoadTurn(LOAD_YOURS, b"")
 
@@ -164,7 +166,7 @@ def _wait(lease: Lease) -> Awaitable[Reply]:
 
     poll = LongPoll(
         WAIT_SECONDS,
-        reply=lambda: LoadTurn(LOAD_BUSY, b""),
+        reply=lambda: LoadTurn(LOAD_BUSY, lease.marks),
         on_end=lambda _: lease.waiters.pop(wake, None),
     )
     lease.waiters[wake] = None

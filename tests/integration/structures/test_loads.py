@@ -16,7 +16,7 @@ from cache.cluster.loads.caller import LOAD_PATIENCE
 from cache.cluster.loads.leases import LEASE_SECONDS
 from cache.cluster.replication.entries import Entry
 from cache.codec import encode_key, encode_value
-from cache.errors import LoaderError
+from cache.errors import CacheError, LoaderError
 from cache.flights import Loaded
 from cache.testing import TestCluster, cluster_test
 from tests.integration.inside import halfway, node_of, run_on
@@ -393,3 +393,46 @@ async def test_an_owner_that_hangs_during_a_load_delays_it_briefly(cluster: Test
     assert "loaded" == await caller
     assert cluster.now() - began_at <= LOAD_PATIENCE + 0.01
     await cluster.resume(owner)
+
+
+@cluster_test("simulated", size=3, partition_count=8)
+async def test_a_cycle_of_loads_across_members_raises_but_a_chain_does_not(
+    cluster: TestCluster,
+) -> None:
+    async def call(name: str, index: int) -> object:
+        users = node_of(cluster, index).map(name)
+
+        async def load() -> object:
+            await asyncio.wait([asyncio.Future[None]()], timeout=1)  # All loads have begun.
+            if (name, index) == ("chain", 2):
+                await released.wait()
+                return "end"
+            return await users.get_or_set((index + 1) % 3, lambda: "second load")
+
+        return await run_on(cluster, index, lambda: users.get_or_set(index, load))
+
+    released = asyncio.Event()
+    chain = asyncio.gather(*(call("chain", index) for index in range(3)))
+    async with asyncio.timeout(15):
+        errors = await asyncio.gather(*(call("cycle", n) for n in range(3)), return_exceptions=True)
+    released.set()
+
+    assert all(isinstance(e, CacheError) and "wait for itself" in str(e) for e in errors)
+    assert await chain == ["end"] * 3
+
+
+@cluster_test("simulated", size=3, partition_count=8)
+async def test_the_error_of_an_abandoned_load_reaches_no_member(cluster: TestCluster) -> None:
+    _, owner, (other, _) = await _placed(cluster)
+    closed, working = Loads(RuntimeError("session closed"), released=False), Loads()
+    first = _get(cluster, other, closed)
+    await _begun(cluster, closed)
+    waiters = [_get(cluster, index, working) for index in (owner, other)]
+    await asyncio.wait(waiters, timeout=2 * LOAD_PATIENCE)
+
+    first.cancel()
+    await asyncio.wait(waiters, timeout=0.1)
+    closed.released.set()
+
+    assert await asyncio.gather(*waiters) == ["loaded"] * 2
+    assert len(working.started) == 1

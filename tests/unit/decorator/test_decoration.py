@@ -133,8 +133,7 @@ def test_a_reload_of_a_loop_that_was_torn_down_is_not_waited_for() -> None:
         calls._enter_loop()
         return len(calls._refreshes)
 
-    lost.run_until_complete(enter())
-    calls._refreshes["read:it"] = lost.create_future()  # type: ignore[assignment]  # as a task
+    calls._refreshes[lost] = {"read:it": lost.create_future()}  # type: ignore[dict-item]  # as a task
     assert lost.run_until_complete(enter()) == 1
     lost.close()
 

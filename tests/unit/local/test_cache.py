@@ -21,20 +21,6 @@ from tests.contract.conftest import ManualClock
 POLICY_NAMES: list[PolicyName] = ["s3fifo", "lru", "wtinylfu"]
 
 
-async def test_the_clock_is_read_once_per_turn() -> None:
-    """All operations in one iteration of the event loop see the same time."""
-    clock = ManualClock()
-    async with LocalCache[int](clock=clock) as cache:
-        await cache.set("k", 1, ttl=5)
-
-        clock.now += 10
-        same_turn = cache.get_nowait("k")
-        await asyncio.sleep(0)
-
-        assert same_turn == 1
-        assert cache.get_nowait("k") is None
-
-
 def test_outside_a_loop_the_clock_is_read_at_every_call() -> None:
     """There are no turns; also after a loop was torn down."""
     clock = ManualClock()
