@@ -10,12 +10,16 @@ import enum
 from collections import deque
 from collections.abc import AsyncIterator, Coroutine, Iterator
 from copy import copy, deepcopy
+from decimal import Decimal
 from io import IOBase
 from typing import Any, Final
+from uuid import UUID
 
 from cache.errors import CodecError
 
-IMMUTABLE: Final = frozenset({str, bytes, int, float, bool, type(None), dt.date, dt.datetime})
+IMMUTABLE: Final = frozenset(
+    {str, bytes, int, float, bool, type(None), dt.date, dt.datetime, Decimal, UUID}
+)
 REUSABLE: Final = IMMUTABLE | {dict, list, tuple, set}
 """Frequent types that need no call of `check_reusable`."""
 
@@ -87,7 +91,8 @@ def _copy_object(value: Any, copies: Copies) -> Any:
     check_reusable(value)
     if issubclass(kind, enum.Enum) or hasattr(kind, "_sa_class_manager"):
         return value  # SQLAlchemy tracks its rows by identity, even if they are dataclasses.
-    if _is_response(kind) or any(hasattr(kind, mark) for mark in RECORD_MARKS):
+    is_record = any(hasattr(kind, mark) for mark in RECORD_MARKS)
+    if _is_response(kind) or (is_record and kind.__eq__ is not object.__eq__):
         return _copy_attributes(value, copies)
     if issubclass(kind, (dict, list, deque, set, bytearray)) or hasattr(kind, "__array__"):
         try:

@@ -6,7 +6,7 @@ import asyncio
 import copy
 import io
 from collections import OrderedDict, defaultdict, deque
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from typing import Any, NamedTuple
 
 import flask
@@ -81,7 +81,7 @@ async def test_async_callers_get_copies_on_every_path() -> None:
 
 
 def test_a_copy_keeps_cycles_and_objects_with_an_identity() -> None:
-    value: list[object] = [object()]
+    value: list[object] = [make_dataclass("Pool", [], eq=False)()]
     value.append(value)
 
     result = returning(value)()
