@@ -35,6 +35,10 @@ class CacheStats:
     """Keys held, including expired ones that have not been removed yet."""
     bytes: int
     """Bytes held, as the cache weighs them."""
+    unreadable: int = 0
+    """Reads that treated a value as absent because this process cannot decode it."""
+    unstorable: int = 0
+    """Loaded values that were returned but not stored, because they cannot be encoded or are too large."""
 
 
 class CacheEntry(NamedTuple, Generic[V]):

@@ -141,6 +141,9 @@ class Cache(ABC, Generic[V]):
         If a load fails after the caller that began it was cancelled, another caller's factory runs. A load
         that needs its own key, even through other loads, raises `CacheError`.
 
+        A cache that encodes values gives every caller the decoded value. It replaces a value that it cannot
+        decode, and returns a value that it cannot store unchanged. `stats` counts both.
+
         Args:
             key: the key to look up.
             factory: a sync or async function that returns the value, or `Loaded` to control its storage.
@@ -205,6 +208,10 @@ class Cache(ABC, Generic[V]):
     async def _peek_entry(self, key: Key) -> CacheEntry[V] | None:
         """Like `get_entry`, but load nothing from a store."""
         return await self.get_entry(key)
+
+    def _as_read(self, value: object) -> object:
+        """Return `value` as a read would return it, without I/O. Raises `CodecError` like a write."""
+        return value
 
     def _root(self) -> Cache[V]:
         """Return the cache behind any namespaces."""

@@ -22,7 +22,8 @@ KEY_BYTES_MAX: Final = 64
 class Serializer(Protocol):
     """Turns values into bytes and back; `context` is the name of the map.
 
-    Tags, floats and 64-bit integers bypass the serializer. Its exceptions reach the caller as `CodecError`.
+    Tags, floats and 64-bit integers bypass the serializer. Its exceptions become `CodecError`, which
+    reads of a key treat as a miss.
     """
 
     def encode(self, value: object, context: str) -> bytes:

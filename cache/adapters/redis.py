@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeVar, cast, overload
@@ -51,6 +52,7 @@ from cache.forks import watch
 from cache.interface import CacheEntry, CacheStats, ConnectedCache
 from cache.keys import INT64_MAX, INT64_MIN, K, Key, Ttl, check_keys, check_tags, has_prefix
 from cache.serializers import Serializer
+from cache.unusable import ABSENT, LoadResult, Unusable
 
 logger = logging.getLogger(__name__)
 
@@ -102,6 +104,7 @@ class RedisCache(ConnectedCache[V]):
         self.target = target
         self.name = prefix
         self._values = Values(serializer, prefix)
+        self._unusable = Unusable(prefix)
         self._ttl = _default_ttl(ttl)
         self._state: LoopState | None = None
         self._closed = False
@@ -267,12 +270,12 @@ class RedisCache(ConnectedCache[V]):
     async def get(self, key: Key, default: D) -> V | D: ...
     async def get(self, key: Key, default: object = None) -> object:
         """Return the value of `key`, or `default`. A stored None is a value: see `exists`."""
-        raw = await self._get(key)
-        if raw is None:
+        value = self._unusable.read(self._values.decode, await self._get(key))
+        if value is ABSENT:
             self._misses += 1
             return default
         self._hits += 1
-        return self._values.decode(raw)
+        return value
 
     async def _entry(self, key: Key, *, with_value: bool) -> tuple[bytes, float] | None:
         state = await self._begun(self._here())
@@ -284,11 +287,11 @@ class RedisCache(ConnectedCache[V]):
     async def get_entry(self, key: Key) -> CacheEntry[V] | None:
         """Return the value of `key` with the seconds it has left, None if it is absent."""
         found = await self._entry(key, with_value=True)
-        if found is None:
+        if found is None or (value := self._unusable.read(self._values.decode, found[0])) is ABSENT:
             self._misses += 1
             return None
         self._hits += 1
-        return CacheEntry(cast(V, self._values.decode(found[0])), found[1])
+        return CacheEntry(value, found[1])
 
     async def exists(self, key: Key) -> bool:
         """Return whether `key` is present (also when its value is None)."""
@@ -353,7 +356,7 @@ class RedisCache(ConnectedCache[V]):
         if raw is None:
             return default
         self._deletes += 1
-        return self._values.decode(raw)
+        return self._unusable.read(self._values.decode, raw, default)
 
     async def touch(self, key: Key, ttl: Ttl = DEFAULT) -> bool:
         """Give `key` a new time to live; return whether it is present."""
@@ -401,42 +404,54 @@ class RedisCache(ConnectedCache[V]):
 
         Raises:
             RejectedError, IndeterminateError: the server does not respond, and `factory` did not run.
-            CodecError: the value cannot be stored.
+            CodecError: the value works only once, or `min_ttl` is infinite and the value cannot be stored.
         """
         check_factory(factory)
-        if min_ttl <= 0 and (raw := await self._get(key)) is not None:
+        raw = await self._get(key) if min_ttl <= 0 else None
+        if (value := self._unusable.read(self._values.decode, raw)) is not ABSENT:
             self._hits += 1
-            return cast(V, self._values.decode(raw))
+            return cast(V, value)
         checked_tags, state = check_tags(tags), self._here()
         milliseconds(ttl, self._ttl)  # Reject an invalid `ttl` before the factory runs.
 
-        async def load() -> V:
+        async def load() -> LoadResult:
             await self._begun(state)
             return await self._load(
                 self._new_load(state, key, checked_tags), key, factory, ttl, min_ttl
             )
 
-        return cast(V, await state.flights.run(key, load, _keep_nothing, checked_tags))
+        result: LoadResult = await state.flights.run(key, load, _keep_nothing, checked_tags)
+        return cast(V, result.take(self._values.decode))
 
-    async def _load(self, load: Load, key: Key, factory: Factory[V], ttl: Ttl, min_ttl: float) -> V:
+    async def _load(
+        self, load: Load, key: Key, factory: Factory[V], ttl: Ttl, min_ttl: float
+    ) -> LoadResult:
         found = await load.wait_for_value_or_lease(min_ttl)
-        if found is not None:
-            self._hits += 1
-            return cast(V, self._values.decode(found))
+        while found is not None:
+            if (value := self._unusable.read(self._values.decode, found)) is not ABSENT:
+                self._hits += 1
+                return LoadResult(value, found)
+            found = await load.wait_for_value_or_lease(math.inf)
         self._misses += 1
         loaded = await load.run(factory, lambda: load.state.flights.outdate(key))
         try:
             checked_tags = check_tags((*load.tags, *loaded.tags))
-            encoded = self._values.encode(loaded.value, checked_tags)
+            result = self._unusable.loaded(self._values, loaded.value, checked_tags, min_ttl)
             left = milliseconds(ttl if loaded.ttl is DEFAULT else loaded.ttl, self._ttl)
         except ValueError:
             load.give_up()
             raise
+        if result.raw is None:
+            load.give_up()
+            return result
         try:
-            self._sets += await load.keep(encoded, left, checked_tags, store=loaded.store)
+            self._sets += await load.keep(result.raw, left, checked_tags, store=loaded.store)
         except CacheError as error:
             logger.warning("adapters.loaded_not_stored cache=%s error=%s", self.name, error)
-        return cast(V, loaded.value)
+        return result
+
+    def _as_read(self, value: object) -> object:
+        return self._values.decode(self._values.encode(value))
 
     def _outdate_loads(self, prefix: str) -> None:
         if self._state is not None:
@@ -463,11 +478,7 @@ class RedisCache(ConnectedCache[V]):
                     raws[index] = raw
         if self._last.may_evict:
             await self._verify(state, asked, raws)
-        found = {
-            key: cast(V, self._values.decode(raw))
-            for key, raw in zip(asked, raws, strict=True)
-            if raw is not None
-        }
+        found = self._unusable.read_items(self._values.decode, zip(asked, raws, strict=True))
         self._hits += len(found)
         self._misses += len(asked) - len(found)
         return found
@@ -640,6 +651,8 @@ class RedisCache(ConnectedCache[V]):
             deletes=self._deletes,
             evictions=max(0, self._last.evicted - first.evicted),
             expired=max(0, self._last.expired - first.expired),
+            unreadable=self._unusable.unreadable,
+            unstorable=self._unusable.unstorable,
             entries=self._entries,
             bytes=self._last.data_bytes,
         )

@@ -35,6 +35,7 @@ from cache.forks import watch
 from cache.interface import Cache, CacheStats, ConnectedCache
 from cache.keys import Key, Ttl
 from cache.serializers import Serializer
+from cache.values import ValueCodec
 
 V = TypeVar("V")
 F = TypeVar("F", bound=Callable[..., object])
@@ -157,6 +158,10 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
     @abstractmethod
     async def _start(self) -> L:
         """Start a node or client and return it."""
+
+    def _as_read(self, value: object) -> object:
+        codec = ValueCodec(self._serializer, self.name)
+        return codec.decode(codec.encode(value))
 
     # -- opening and closing ---------------------------------------------------------------------
 

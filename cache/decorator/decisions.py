@@ -16,7 +16,7 @@ from __future__ import annotations
 import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Generic, TypeVar
@@ -234,7 +234,10 @@ class Decisions(ABC, Generic[Refresh]):
         return self._unstored(await self._call_without_cache(call))
 
     def _unstored(self, value: Any) -> Any:
-        """Return a result that did not pass through the cache."""
+        """Return a result that did not pass through the cache, with the type that a hit has."""
+        if self.plan.root is not None:
+            with suppress(CodecError):
+                value = self.plan.root._as_read(value)
         return self.plan.for_caller(value)
 
     async def _probe(self, key: Key) -> None:

@@ -7,13 +7,14 @@ import json
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from cache import open as open_cache
 from cache.cluster import ClusterClient, ClusterConfig, EntryEvent, NearCache, Node
 from cache.cluster.config.stores import MapStore, StoreConfig
-from cache.errors import CodecError, SignatureError, WrongTypeError
+from cache.errors import CodecError, SignatureError, UnavailableError, WrongTypeError
 from cache.flights import Loaded
 from cache.interface import Cache
 from cache.keys import Key
@@ -112,12 +113,11 @@ async def test_a_failure_to_encode_is_a_codec_error(cache: Cache[Any]) -> None:
         await cache.set("k", object())
 
 
-async def test_a_failure_to_decode_is_a_codec_error(node: Node) -> None:
+async def test_the_value_of_another_serializer_is_a_miss(node: Node) -> None:
     await node.map("m", serializer=Text()).set("k", "\0text")
 
     for other in (Json(), None):
-        with pytest.raises(CodecError, match="serializer"):
-            await node.map("m", serializer=other).get("k")
+        assert await node.map("m", serializer=other).get("k") is None
 
 
 async def test_fractions_can_be_added(node: Node, serializer: Serializer) -> None:
@@ -185,3 +185,61 @@ async def test_a_wrong_signature_keeps_its_own_error(node: Node) -> None:
 
     with pytest.raises(SignatureError):
         await node.map("m", serializer=SignedPickle(b"b" * 32)).get("k")
+
+
+class Versioned(Json):
+    """Cannot read the value of an earlier release."""
+
+    def decode(self, encoded: bytes, context: str) -> object:
+        assert encoded != b'"old"'
+        return super().decode(encoded, context)
+
+
+@pytest.mark.parametrize("serializer", [Versioned()])
+async def test_an_unreadable_value_is_a_miss(
+    cache: Cache[Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    await cache.set_many({"a": "old", "b": "old", "c": "fine"})
+
+    assert [0, None, 0] == [
+        await cache.get("a", 0),
+        await cache.get_entry("a"),
+        await cache.pop("b", 0),
+    ]
+    assert {"c": "fine"} == await cache.get_many(["a", "c"])
+    assert 4 == cache.stats().unreadable
+    assert "new" == await cache.cached(key="a")(lambda: "new")() == await cache.get("a")
+    assert 1 == caplog.text.count("cache.value_unreadable")
+
+
+@pytest.mark.parametrize("serializer", [Json()])
+async def test_an_unstorable_result_is_returned(
+    cache: Cache[Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    read = cache.cached(key="unstorable")(lambda: 1j)
+
+    assert [1j, 1j] == [await read(), await read()]
+    assert (2, 1) == (cache.stats().unstorable, caplog.text.count("cache.value_unstorable"))
+    with pytest.raises(CodecError):
+        await read.refresh()
+    with pytest.raises(CodecError, match="only once"):
+        await cache.get_or_set("unstorable", lambda: iter("a"))
+
+
+@pytest.mark.parametrize("serializer", [Json()])
+async def test_all_callers_of_a_load_get_their_own_decoded_value(cache: Cache[Any]) -> None:
+    first, second = await asyncio.gather(*(cache.get_or_set("pair", lambda: (1, 2)) for _ in "ab"))
+
+    assert [1, 2] == first == second == await cache.get("pair")
+    assert first is not second
+
+
+async def test_a_result_has_the_decoded_type_while_the_cache_fails(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    away = open_cache(URL, serializer=Json())
+    monkeypatch.setattr(away, "open", Mock(side_effect=UnavailableError("nobody there")))
+
+    result: object = await away.cached(key="k")(lambda: (1, 2))()
+
+    assert [1, 2] == result

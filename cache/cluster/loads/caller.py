@@ -41,6 +41,7 @@ from cache.errors import (
 )
 from cache.flights import Factory, Flight, Loaded, load_value
 from cache.keys import Key, check_tags
+from cache.unusable import ABSENT, LoadResult
 from cache.waits import current_waits
 
 logger = logging.getLogger(__name__)
@@ -65,6 +66,7 @@ class Loader:
         self._access = access
         self._flights = state.flights
         self._counts = state.counts
+        self._unusable = state.unusable
 
     async def get_or_set(
         self, key: Key, factory: Factory[Any], ttl: float, tags: tuple[str, ...], min_ttl: float
@@ -76,9 +78,12 @@ class Loader:
             read = self._access.peek if tags or ttl != NEVER else self._access.read
             with suppress(*NO_RESPONSE):
                 raw = await read(key, until)
-                if raw is not None and min_ttl <= 0:
+                if (
+                    min_ttl <= 0
+                    and (value := self._unusable.read(self._access.decode, raw)) is not ABSENT
+                ):
                     self._counts.hits += 1
-                    return self._access.decode(raw)
+                    return value
             if self._access.is_loaded:
                 until = self._patience_ends()  # The read may have waited for the store.
         patience = until - self._access.now()
@@ -87,7 +92,8 @@ class Loader:
             until = self._access.now() + patience  # This call may have waited for another's load.
             return await self._load(key, factory, ttl, tags, min_ttl, until)
 
-        return await self._flights.run(key, load, _nothing, tags)
+        result: LoadResult = await self._flights.run(key, load, _nothing, tags)
+        return result.take(self._access.decode)
 
     def _patience_ends(self) -> float:
         """Return the deadline for the owner's response. After it, the caller goes on without the owner."""
@@ -101,48 +107,58 @@ class Loader:
         tags: tuple[str, ...],
         min_ttl: float,
         until: float,
-    ) -> object:
+    ) -> LoadResult:
         """Load a key, and reload it if the partition's ownership changed during the load.
 
         Only the owner that granted a lease knows whether the key was written or invalidated during the load.
         The next owner therefore does not store the result, and without a reload an old value would stay.
         """
         access = self._access
-        loaded: Loaded[Any] | None = None  # Any: a value of the map
+        result: LoadResult | None = None
+        needed_ttl = max(0.0, min_ttl)
+        reason: CacheError | str = "the key's owner changed during the load"
         for _ in range(LOADS_MAX):
             load = self._attempt(key, tags)
             try:
-                turn = await load.turn(max(0.0, min_ttl), seconds, until)
+                turn = await load.turn(needed_ttl, seconds, until)
             except asyncio.CancelledError:
                 load.give_up()  # The owner may hold the lease for this attempt while it queries a store.
                 raise
             except CacheError as error:
-                if loaded is None:
-                    if not isinstance(error, NO_RESPONSE):
-                        raise
-                    self._counts.misses += 1
-                    loaded = await load_value(factory)
-                return self._not_stored(loaded, error)
+                if result is None and not isinstance(error, NO_RESPONSE):
+                    raise
+                reason = error
+                break
             if turn.turn == LOAD_PRESENT:
-                self._counts.hits += 1
-                return access.decode(turn.value)
+                if (value := self._unusable.read(access.decode, turn.value)) is not ABSENT:
+                    self._counts.hits += 1
+                    return LoadResult(value, turn.value)
+                needed_ttl, until = math.inf, self._patience_ends()
+                reason = "other callers load values that are unreadable here"
+                continue
             self._counts.misses += 1
             loaded = await load.run(factory, lambda: self._flights.outdate(key))
             try:
-                raw = access.encode(loaded.value, check_tags((*tags, *loaded.tags)))
+                all_tags = check_tags((*tags, *loaded.tags))
                 ttl = wire_ttl(loaded.ttl, seconds)
+                result = self._unusable.loaded(access, loaded.value, all_tags, min_ttl)
             except ValueError:
                 load.give_up()
                 raise
+            if result.raw is None:
+                load.give_up()
+                return result
             try:
-                if await load.keep(raw, ttl, store=loaded.store, until=self._patience_ends()):
+                if await load.keep(
+                    result.raw, ttl, store=loaded.store, until=self._patience_ends()
+                ):
                     self._counts.sets += loaded.store
-                    return loaded.value
+                    return result
             except CacheError as error:
-                return self._not_stored(loaded, error)
+                reason = error
+                break
             until = self._patience_ends()
-        assert loaded is not None
-        return self._not_stored(loaded, "the key's owner changed during the load")
+        return await self._not_stored(result, factory, reason)
 
     def _attempt(self, key: Key, tags: tuple[str, ...]) -> Load:
         access = self._access
@@ -156,12 +172,17 @@ class Loader:
             tags=tags,
         )
 
-    def _not_stored(self, loaded: Loaded[Any], reason: CacheError | str) -> object:
-        """Log why a loaded value was not stored, and return the value."""
+    async def _not_stored(
+        self, result: LoadResult | None, factory: Factory[Any], reason: CacheError | str
+    ) -> LoadResult:
+        """Log why a value is not stored, and return it. Load it without a lease if there is none yet."""
+        if result is None:
+            self._counts.misses += 1
+            result = self._unusable.loaded(self._access, (await load_value(factory)).value, ())
         if isinstance(reason, CacheError):
             reason = str(reason.__cause__ or reason)  # The error of the last attempt.
         logger.warning("map.loaded_not_stored map=%s error=%s", self._access.name, reason)
-        return loaded.value
+        return result
 
 
 def _nothing(loaded: Loaded[Any], flight: Flight[Any]) -> None:  # Any: values of the map

@@ -26,6 +26,7 @@ from cache.durations import DEFAULT
 from cache.flights import Factory
 from cache.interface import CacheEntry
 from cache.keys import Key, Ttl, check_tags
+from cache.unusable import ABSENT
 
 V = TypeVar("V")
 D = TypeVar("D")
@@ -35,7 +36,8 @@ class KeyOperations(OwnedReads[V]):
     """The methods of `DistributedMap` that read or write one key. Pipelines run the same methods."""
 
     def __init__(self, access: MapAccess, state: MapState) -> None:
-        OwnedReads.__init__(self, access, state.counts)
+        OwnedReads.__init__(self, access, state.counts, state.unusable.count_unreadable)
+        self._unusable = state.unusable
         self._access = access
         self._flights = state.flights
         self._loader = Loader(access, state)
@@ -55,11 +57,12 @@ class KeyOperations(OwnedReads[V]):
 
     async def _get_without_load(self, key: Key, default: object) -> object:
         access = self._access
-        if (raw := await access.peek(key, access.router.deadline())) is None:
+        raw = await access.peek(key, access.router.deadline())
+        if (value := self._unusable.read(access.decode, raw)) is ABSENT:
             self._counts.misses += 1
             return default
         self._counts.hits += 1
-        return access.decode(raw)
+        return value
 
     def _peek_entry(self, key: Key) -> Coroutine[None, None, CacheEntry[V] | None]:
         return self._entry(key, loads=False)
@@ -70,12 +73,13 @@ class KeyOperations(OwnedReads[V]):
             partition, GetEntry(self._access.name, partition, encoded, loads)
         )
         assert isinstance(reply, Found)
-        if reply.value is None:
+        value = self._unusable.read(self._access.decode, reply.value)
+        if reply.value is None or value is ABSENT:
             self._counts.misses += 1
             return None
         self._counts.hits += 1
         return CacheEntry(
-            cast(V, self._access.decode(reply.value)),
+            value,
             math.inf if reply.ttl == NEVER else reply.ttl,
             format_version(reply.hlc, reply.origin),
             max(0.0, self._access.router.clock.wall() - made_at(reply.hlc, reply.origin)),
@@ -185,7 +189,7 @@ class KeyOperations(OwnedReads[V]):
         self._flights.outdate(key)
         before = await self._updates.exchange(key, raw, seconds, keep_ttl=keep_ttl)
         self._counts.sets += 1
-        return None if before is None else cast(V, self._access.decode(before))
+        return cast("V | None", self._unusable.read(self._access.decode, before, None))
 
     async def execute(self, key: Key, function: str, *arguments: Any) -> Any:
         """Run an entry processor on the member that owns `key`; return its result.
@@ -239,7 +243,7 @@ class KeyOperations(OwnedReads[V]):
         if raw is None:
             return default
         self._counts.deletes += 1
-        return self._access.decode(raw)
+        return self._unusable.read(self._access.decode, raw, default)
 
     async def touch(self, key: Key, ttl: Ttl = DEFAULT) -> bool:
         """Give `key` a new time to live; return whether it is present."""
@@ -312,7 +316,7 @@ class KeyOperations(OwnedReads[V]):
 
         Raises:
             RejectedError: the call was rejected, for example by `member_quorum`; `factory` did not run.
-            CodecError: the value cannot be stored.
+            CodecError: the value works only once, or `min_ttl` is infinite and the value cannot be stored.
         """
         made = await self._loader.get_or_set(
             key, factory, self._access.seconds(ttl), check_tags(tags), min_ttl

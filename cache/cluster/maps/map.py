@@ -26,6 +26,7 @@ from cache.cluster.routing.router import READ_PATIENCE
 from cache.cluster.routing.state import CLOSED, MapState
 from cache.cluster.routing.updates import Updates
 from cache.durations import DEFAULT
+from cache.errors import CodecError
 from cache.interface import Cache
 from cache.keys import K, Key, Ttl, check_keys, check_tags
 
@@ -108,7 +109,10 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
         """Return the values of those `keys` that are present: one request per member, in parallel."""
         columns = self._access.columns(check_keys(keys))
         found = await self._read_many(columns)
-        values = self._access.decode_items(found)
+        try:
+            values = self._access.decode_items(found)
+        except CodecError:
+            values = self._unusable.read_items(self._access.decode, found.items())
         self._counts.hits += len(values)
         self._counts.misses += len(found) - len(values)
         return cast("dict[K, V]", values)
@@ -210,6 +214,9 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
     def _outdate_loads(self, prefix: str) -> None:
         self._flights.outdate_all(prefix)
 
+    def _as_read(self, value: object) -> object:
+        return self._access.decode(self._access.encode(value))
+
     def stats(self) -> MapStats:
         """Return this member's operation counts and the size of its replicas. Visits every local key.
 
@@ -224,6 +231,8 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
             misses=self._counts.misses,
             sets=self._counts.sets,
             deletes=self._counts.deletes,
+            unreadable=self._unusable.unreadable,
+            unstorable=self._unusable.unstorable,
             evictions=usage.evicted,
             expired=usage.expired,
             entries=sum(count for count, _ in held),

@@ -58,7 +58,7 @@ class OpenMaps:
         """Return the state that the handles of a map share, and discard that of unused maps."""
         state = self._states.get(name)
         if state is None:
-            state = self._states[name] = MapState()
+            state = self._states[name] = MapState(name)
         self._recent[name] = state
         self._recent.move_to_end(name)
         if len(self._recent) > RECENT_MAX:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast, overloa
 
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.recent import SHARED
+from cache.errors import CodecError
 
 if TYPE_CHECKING:
     from cache.keys import Key
@@ -75,7 +76,10 @@ class ReadSource(Protocol):
 class OwnedReads(Generic[V]):
     """Implements `get` of a map, and its synchronous counterpart for local keys."""
 
-    def __init__(self, access: ReadSource, counts: Counts) -> None:
+    def __init__(
+        self, access: ReadSource, counts: Counts, on_unreadable: Callable[[CodecError], None]
+    ) -> None:
+        self._on_unreadable = on_unreadable
         self._counts = counts
         self._recent: dict[str, Any] = access.recent  # Any: see `ReadSource`.
         self._recent_bytes_max = access.recent_bytes_max
@@ -107,15 +111,23 @@ class OwnedReads(Generic[V]):
                     return value[0]
         source = self._reads_from
         found = source.look_up(key)  # type: ignore[arg-type]
-        if type(found) is Entry:
-            self._counts.hits += 1
-            return self._value_of(key, found)
-        raw = None if found is None else await source.fetch(found, max_staleness)  # type: ignore[arg-type]
-        if raw is None:
+        raw = None
+        if found is not None and type(found) is not Entry:
+            raw = await source.fetch(found, max_staleness)  # type: ignore[arg-type]
+        try:
+            if type(found) is Entry:
+                value = self._value_of(key, found)
+            elif raw is not None:
+                value = source.decode(raw)
+            else:
+                self._counts.misses += 1
+                return default
+        except CodecError as error:
+            self._on_unreadable(error)
             self._counts.misses += 1
             return default
         self._counts.hits += 1
-        return source.decode(raw)
+        return value
 
     @overload
     def read_here(self, key: Key, missing: None) -> V | None: ...
@@ -135,8 +147,12 @@ class OwnedReads(Generic[V]):
         found = self._reads_from.read_here(cast("Key", key))
         if found is None:
             return missing
+        try:
+            value = self._value_of(key, found)
+        except CodecError:
+            return missing  # The caller goes on to `get`, which counts it.
         self._counts.hits += 1
-        return self._value_of(key, found)
+        return value
 
     def _value_of(self, key: object, found: Entry | bytes) -> object:
         """Decode an owned entry and cache its value, or decode the bytes of a near cache entry."""

@@ -7,14 +7,16 @@ from typing import Any, Final, NoReturn
 from cache.cluster.replication.owned import Counts
 from cache.errors import ClosedError
 from cache.flights import SingleFlight
+from cache.unusable import Unusable
 
 
 class MapState:
     """The running loads and statistics that all handles of one map share on one member."""
 
-    __slots__ = ("__weakref__", "counts", "flights")
+    __slots__ = ("__weakref__", "counts", "flights", "unusable")
 
-    def __init__(self) -> None:
+    def __init__(self, name: str) -> None:
+        self.unusable = Unusable(name)
         self.flights: SingleFlight[Any] = SingleFlight()  # Any: values of the map
         self.counts = Counts()
 

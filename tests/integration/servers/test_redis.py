@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
@@ -329,8 +330,7 @@ async def test_what_others_put_there_is_not_overwritten(
             await call("list")
     with pytest.raises(WrongTypeError):
         await cache.set("list", 1)
-    with pytest.raises(library.CodecError, match="did not store"):
-        await cache.get("text")
+    assert (await cache.get("text"), cache.stats().unreadable) == (None, 1)
     await cache.set("text", 1)
     assert server.execute("GET", "cache:text") == b"1"
     assert server.execute("LRANGE", "cache:list", 0, -1) == [b"a"]
@@ -818,3 +818,23 @@ def test_the_buckets_lie_evenly() -> None:
 
     assert len(set(slots)) == BUCKETS
     assert max(b - a for a, b in zip(sorted(slots), sorted(slots)[1:], strict=False)) < 256
+
+
+async def test_a_cycle_of_loads_between_two_users_of_redis_raises(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cache.adapters.loads.RENEW_SECONDS", 0.01)
+    url, both = request.getfixturevalue("redis_servers").single().url, asyncio.Barrier(2)
+
+    async def call(own: str, other: str) -> object:
+        async def load() -> object:
+            await both.wait()
+            return await store.get_or_set(other, lambda: None)
+
+        store = await stack.enter_async_context(library.open(url))
+        return await store.get_or_set(own, load)
+
+    async with AsyncExitStack() as stack:
+        errors = await asyncio.gather(call("x", "y"), call("y", "x"), return_exceptions=True)
+
+    assert all("wait for itself" in str(error) for error in errors)

@@ -50,7 +50,9 @@ class Scene:
         """Results of the underlying reads: an entry, bytes, None, an awaitable or an exception."""
         self.journal: list[tuple[object, ...]] = []
         self.counts = twin.Counts()
-        self.reads = twin.OwnedReads(self, self.counts)
+        self.reads = twin.OwnedReads(
+            self, self.counts, lambda error: self.journal.append(error.args)
+        )
 
     def now(self) -> float:
         return self.time

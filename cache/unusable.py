@@ -1,0 +1,96 @@
+"""Keeps values that a remote cache cannot decode or encode from failing its reads and loads."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any, Final, Protocol
+
+from cache.errors import CodecError
+from cache.keys import K
+from cache.sharing import IMMUTABLE, check_reusable
+
+logger = logging.getLogger(__name__)
+
+ABSENT: Final = object()
+
+Decode = Callable[[bytes], object]
+
+
+class Codec(Protocol):
+    """Encodes and decodes the values of one cache."""
+
+    def encode(self, value: object, tags: tuple[str, ...]) -> bytes:
+        """Encode a value with its tags."""
+
+    @property
+    def decode(self) -> Decode:
+        """The inverse of `encode`."""
+
+
+class LoadResult:
+    """The decoded result of a shared load. `raw` is its encoding, or None if it has none."""
+
+    def __init__(self, value: object, raw: bytes | None) -> None:
+        self.raw = raw
+        self._value = value
+        self._is_taken = False
+
+    def take(self, decode: Decode) -> object:
+        """Return the value for one caller, as an object of its own if possible."""
+        if self._is_taken and self.raw is not None and type(self._value) not in IMMUTABLE:
+            with suppress(CodecError):  # The caller's handle may have another serializer.
+                return decode(self.raw)
+        self._is_taken = True
+        return self._value
+
+
+class Unusable:
+    """Counts the unreadable and unstorable values of the cache `name`, and logs the first of each."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self.unreadable = self.unstorable = 0
+
+    def count_unreadable(self, error: CodecError) -> None:
+        """Count a value that could not be decoded."""
+        self.unreadable += 1
+        if self.unreadable == 1:
+            logger.warning("cache.value_unreadable cache=%s error=%s", self._name, error)
+
+    def read(
+        self, decode: Decode, raw: bytes | None, default: object = ABSENT
+    ) -> Any:  # Any: a value
+        """Decode a value. Return `default` if it is absent or unreadable."""
+        try:
+            return default if raw is None else decode(raw)
+        except CodecError as error:
+            self.count_unreadable(error)
+            return default
+
+    def read_items(self, decode: Decode, items: Iterable[tuple[K, bytes | None]]) -> dict[K, Any]:
+        """Decode the values of many keys, without the absent and unreadable ones."""
+        return {key: value for key, raw in items if (value := self.read(decode, raw)) is not ABSENT}
+
+    def loaded(
+        self, codec: Codec, value: object, tags: tuple[str, ...], min_ttl: float = 0
+    ) -> LoadResult:
+        """Return a loaded value as later reads return it, or unchanged if it cannot be stored.
+
+        Raises:
+            CodecError: the value works only once. Or it cannot be stored, and an infinite `min_ttl` demands
+                that it replaces the old one.
+        """
+        check_reusable(value)
+        try:
+            raw = codec.encode(value, tags)
+            return LoadResult(codec.decode(raw), raw)
+        except CodecError as error:
+            if min_ttl == math.inf:
+                raise
+            self.unstorable += 1
+            if self.unstorable == 1:
+                logger.warning("cache.value_unstorable cache=%s error=%s", self._name, error)
+            return LoadResult(value, None)
