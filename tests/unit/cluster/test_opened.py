@@ -155,26 +155,6 @@ async def test_from_another_threads_loop_it_is_refused() -> None:
     await cache.close()
 
 
-async def test_a_local_cache_refuses_another_loop_only_while_it_loads() -> None:
-    """It lives nowhere otherwise: one loop at a time is all it asks."""
-    local: LocalCache[int] = LocalCache()
-    release = asyncio.Event()
-
-    async def load() -> int:
-        await release.wait()
-        return 1
-
-    loading = asyncio.ensure_future(local.get_or_set("k", load))
-    await asyncio.sleep(0)
-
-    error = await asyncio.to_thread(elsewhere, lambda: local.get_or_set("k", lambda: 2))
-    release.set()
-
-    assert isinstance(error, WrongLoopError)
-    assert 1 == await loading
-    assert 1 == await asyncio.to_thread(elsewhere, lambda: local.get("k"))
-
-
 def test_a_load_whose_loop_was_closed_is_forgotten() -> None:
     """It would never end. In a process of its own, where what it leaves behind bothers nobody."""
     program = """

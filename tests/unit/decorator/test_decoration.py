@@ -129,15 +129,16 @@ def test_a_reload_of_a_loop_that_was_torn_down_is_not_waited_for() -> None:
     calls = AsyncCalls(here.cache, reading(here)._calls.plan, is_async=True)
     lost = asyncio.new_event_loop()
 
-    async def enter(_: object = None) -> int:
-        calls._enter_loop()
-        return len(calls._refreshes)
+    async def reload() -> object:
+        task = calls._run_soon("read:it", here.source.read)
+        assert task is not None
+        return await task
 
     calls._refreshes[lost] = {"read:it": lost.create_future()}  # type: ignore[dict-item]  # as a task
-    assert lost.run_until_complete(enter()) == 1
     lost.close()
 
-    assert asyncio.run(enter()) == 0
+    assert asyncio.run(reload()) == "it#1"
+    assert lost not in calls._refreshes
 
 
 async def test_the_fast_path_of_a_local_cache_is_the_clear_one(here: World) -> None:
