@@ -86,7 +86,9 @@ class Template:
             for literal, name, parameter in zip(literals, names, parameters, strict=False)
         )
         self._end = literals[-1]
-        self._is_single = len(names) == 1
+        is_plain = len(names) == 1 and names == parameters
+        self._only_place = arguments.names.index(names[0]) if is_plain else None
+        self._start = literals[0]
 
     def _checked(self, name: str, form: str | None, arguments: Arguments) -> str:
         if form or not all(part.isidentifier() for part in name.split(".")):
@@ -127,7 +129,10 @@ class Template:
             CodecError: a value has no exact text.
         """
         try:
-            if self._is_single:
+            if self._only_place is not None:  # Inlines `Field.text` for the usual template.
+                value = values[self._only_place]
+                return f"{self._start}{value if type(value) is str else canonical_text(value)}{self._end}"
+            if len(self._fields) == 1:
                 return self._fields[0].text(values) + self._end
             return "".join([field.text(values) for field in self._fields]) + self._end
         except (CodecError, ValueError):  # ValueError: a number of over 4,300 digits

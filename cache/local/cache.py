@@ -115,6 +115,7 @@ class LocalCache(Cache[V]):
         self.flights.survive_forks()
         self._lock = self.flights.lock
         self._monotonic = self._clock.monotonic
+        self._has_max_idle = idle is not None
         self._sweep_at = -math.inf
         self._timer: asyncio.TimerHandle | threading.Timer | None = None
         self._timer_loop: asyncio.AbstractEventLoop | None = None
@@ -267,7 +268,7 @@ class LocalCache(Cache[V]):
             self.flights.outdate(key)
         kept = deepcopy(value) if self.copies_values else value
         self._store.put(key, kept, expires_at=expires_at, now=now, tags=tags)
-        if self._timer is None:
+        if self._timer is None and (expires_at != NEVER or self._has_max_idle):
             self._schedule_sweep(now)
 
     async def set(
@@ -277,7 +278,11 @@ class LocalCache(Cache[V]):
         with self._lock:
             now = self._now()
             checked_tags = check_tags(tags) if tags else ()
-            self._put(check_plain_key(key), value, self._expires_at(ttl, now), now, checked_tags)
+            # The usual key and time to live need no calls, because this is a hot path.
+            key = key if type(key) is str else check_plain_key(key)
+            seconds = self._ttl if ttl is DEFAULT else parse_ttl(ttl)
+            expires_at = NEVER if seconds is None else self._store.expires_at(seconds, now)
+            self._put(key, value, expires_at, now, checked_tags)
             return True
 
     async def add(
