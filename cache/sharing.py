@@ -87,7 +87,7 @@ def _copy_items(value: Any, made: Any, copies: Copies) -> Any:
 
 
 def _copy_object(value: Any, copies: Copies) -> Any:
-    kind = type(value)
+    kind: Any = type(value)
     check_reusable(value)
     if issubclass(kind, enum.Enum) or hasattr(kind, "_sa_class_manager"):
         return value  # SQLAlchemy tracks its rows by identity, even if they are dataclasses.

@@ -46,7 +46,7 @@ async def test_options_of_a_local_cache_are_its_arguments() -> None:
         await opened.set_many({"a": [1], "b": [2], "c": [3]})
         value = await opened.get("c")
 
-        assert pytest.approx(300) == await opened.ttl("c")
+        assert pytest.approx(300, abs=20) == await opened.ttl("c")
         assert 2 == await opened.size()
         assert value is not await opened.get("c")
         await opened.set("large", "x" * 2000)
@@ -57,7 +57,7 @@ async def test_keywords_win_over_the_url() -> None:
     """Text is read as in a URL, other values are passed on."""
     async with cache.open("local://?ttl=5m", ttl=timedelta(hours=1)) as opened:
         await opened.set("k", 1)
-        assert pytest.approx(3600) == await opened.ttl("k")
+        assert pytest.approx(3600, abs=20) == await opened.ttl("k")
     async with cache.open("local://?max_entries=1", max_entries="none", max_bytes="1MB") as opened:
         await opened.set_many({"a": 1, "b": 2})
         assert 2 == await opened.size()

@@ -17,7 +17,6 @@ from cache.cluster.ids import format_address
 from cache.cluster.opened import BOUND, ClusterCache
 from cache.errors import CacheError, ClosedError, WrongLoopError
 from cache.interface import Cache
-from cache.local import LocalCache
 
 
 def make(**overrides: Any) -> ClusterCache[Any]:  # Any: fields, and values of every type
