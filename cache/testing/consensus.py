@@ -65,7 +65,7 @@ class GroupView:
         found: list[int] = []
 
         async def leads() -> bool:
-            leader = await self.leader()
+            leader = _serving_leader(await self.infos())
             found[:] = [] if leader is None else [leader]
             return leader is not None
 
@@ -170,9 +170,16 @@ def _leader(infos: Infos) -> int | None:
     return max(leading)[1] if leading else None
 
 
+def _serving_leader(infos: Infos) -> int | None:
+    """Return `_leader`, unless its group is so new that it still needs more members than a majority."""
+    leader = _leader(infos)
+    info = None if leader is None else infos[leader]
+    return leader if info and not info.waits_for else None
+
+
 def _agreed(infos: Infos) -> list[int]:
     """Return a list with the leader's index if all replicas agree on it, or else an empty list."""
-    leader = _leader(infos)
+    leader = _serving_leader(infos)
     if leader is None or None in infos.values():
         return []
     replicas = [info for info in infos.values() if info is not None and info.role is not None]
@@ -190,7 +197,8 @@ def _settled(infos: Infos, count: int) -> list[str]:
         return []
     logs = {info.replica for info in there if not info.halted}
     voters = leading[0].voters
-    return sorted(map(replica_member, voters)) if logs.issuperset(voters) else []
+    is_ready = logs.issuperset(voters) and not leading[0].waits_for
+    return sorted(map(replica_member, voters)) if is_ready else []
 
 
 def _line(index: int, info: GroupInfo | None) -> str:

@@ -9,6 +9,14 @@ of its v voters, and a second one needs `expected_size` other members. So the gr
 instances start before every member knows the first group: five, if three members are expected. A restart
 counts as a new instance unless the member has a disk. The leader announces the group to all (`KnowGroup`).
 
+**With disks** the rule is a quorum intersection. A group serves no call until `expected_size` members have
+stored its uuid, whether or not they vote (`Keeper._establish`). A founder needs `expected_size` members that
+know no group. So at most one group ever serves, in any order of starts and stops, while
+
+    members that may vote < members that stored the uuid + expected_size
+
+That always holds if `expected_size` is a majority. A member that lost its disk counts as another member.
+
 The live member with the lowest id is the *founder*:
 
 1. It queries all live members that may vote, at least `expected_size`. Each must respond, know no group and
@@ -30,7 +38,7 @@ from random import Random
 from typing import Final
 
 from cache.cluster.ids import MemberId
-from cache.cluster.raft.messages import ReplicaId
+from cache.cluster.raft.messages import GroupId, ReplicaId
 
 CLOCK_BYTES: Final = 8
 RANDOM_BYTES: Final = 8
@@ -39,6 +47,18 @@ GIVEN_UP_MAX: Final = 16
 
 NO_GROUP: Final = b""
 """The uuid that stands for "no known group"."""
+
+
+def group_names(count: int) -> list[GroupId]:
+    """Return the names of `count` groups. Counts place objects differently, so they share no name."""
+    if count == 1:
+        return [GroupId("main")]
+    return [GroupId(f"main-{number}-of-{count}") for number in range(count)]
+
+
+def group_count(name: str) -> int:
+    """Return the count for which `group_names` gives `name`."""
+    return int(name.partition("-of-")[2] or 1)
 
 
 def new_uuid(wall: float, rng: Random) -> bytes:

@@ -194,6 +194,11 @@ class GroupReplica:
         return self.replica is not None and self.replica.has_state
 
     @property
+    def is_established(self) -> bool:
+        """Whether the local replica may serve calls; see `Keeper._establish`."""
+        return not self._context.has_disk or self.has_state
+
+    @property
     def is_unborn(self) -> bool:
         """Whether the group may never have had a leader."""
         status = self.status()
@@ -378,7 +383,7 @@ class GroupReplica:
     # -- calls -----------------------------------------------------------------------------------
 
     def _refusal(self, uuid: bytes) -> GroupAnswer | None:
-        """Return the rejection of a call to the group `uuid`; None if this node leads it."""
+        """Return the rejection of a call to the group `uuid`; None if this node serves it."""
         replica = self.replica
         if uuid != self.witness.known:
             return GroupAnswer(Outcome.NO_GROUP)
@@ -386,7 +391,7 @@ class GroupReplica:
             return GroupAnswer(Outcome.NO_GROUP, leader=self.leader or "")
         if replica.leader != self.me:
             return GroupAnswer(Outcome.NOT_LEADER, leader=replica.leader or "")
-        return None
+        return None if self.is_established else GroupAnswer(Outcome.NOT_LEADER)
 
     async def call(self, message: CallGroup) -> GroupAnswer:
         """Propose an entry as the leader; return its outcome.

@@ -28,7 +28,7 @@ from cache.cluster.raft.calls import QueryMachine
 from cache.cluster.raft.changes import everyone, is_voter
 from cache.cluster.raft.directory import MemberDirectory, replica_member, replica_store
 from cache.cluster.raft.founder import Founder
-from cache.cluster.raft.founding import NO_GROUP, Birth, Reply
+from cache.cluster.raft.founding import NO_GROUP, Birth, Reply, group_count, group_names
 from cache.cluster.raft.group_replica import GroupReplica, HostContext
 from cache.cluster.raft.keeper import Keeper
 from cache.cluster.raft.messages import (
@@ -53,11 +53,10 @@ from cache.cluster.raft.messages import (
 )
 from cache.cluster.raft.outputs import Persisted
 from cache.cluster.raft.status import bootstrap
-from cache.cluster.raft.voters import target_size
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.registry import Reply as WireReply
-from cache.errors import ClosedError, CorruptStorageError, RemoteProtocolError
+from cache.errors import ClosedError, CorruptStorageError, RemoteProtocolError, StorageMismatchError
 from cache.metrics import Metrics
 
 if TYPE_CHECKING:
@@ -71,14 +70,10 @@ STRAY_AFTER: Final = 2.0
 NAMESAKES_MAX: Final = 256
 """Number of stores of same-named members that a member remembers; the oldest are discarded."""
 
+EMPTY_STORE: Final = "an empty data_dir (siblings without one: remove <name>.consistent)"
+"""The remedy for a store that a member cannot use."""
+
 M = TypeVar("M")
-
-SINGLE: Final = GroupId("main")
-
-
-def group_names(count: int) -> list[GroupId]:
-    """Return the names of `count` groups."""
-    return [SINGLE] if count == 1 else [GroupId(f"{SINGLE}-{number}") for number in range(count)]
 
 
 def group_of(name: str, groups: list[GroupId]) -> GroupId:
@@ -155,27 +150,34 @@ class RaftHost:
 
         Raises:
             CorruptStorageError: a log is damaged, and may be the only one of its group.
+            StorageMismatchError: the store was used with another number of groups.
             StorageError: the store cannot be read at all, or a newer version of this library wrote it.
         """
         if self._logs is None:
             return
+        if (latest := await self._logs.latest_group()) and latest not in self.groups:
+            raise StorageMismatchError(
+                f"this member's Raft logs were written with groups={group_count(latest)}, and their state is"
+                f" not carried over to groups={self.config.groups}: counters and ids would restart. Undo the"
+                f" change, or stop all members and give each {EMPTY_STORE}"
+            )
         for group in self.groups.values():
             try:
                 kept = await self._logs.load(group.name)
             except CorruptStorageError as error:
-                began_alone = target_size(self.config.expected_size, self.config.voters) == 1
+                may_be_alone = 1 in (self.config.expected_size, self.config.voters)
                 sole_voter = await self._logs.sole_voter(group.name)
-                if began_alone or replica_member(sole_voter) == self.directory.my_name:
+                if may_be_alone or replica_member(sole_voter) == self.directory.my_name:
                     raise CorruptStorageError(
                         f"{error}. It may be the only log of group {group.name}, so it is kept. To start"
-                        " without it, give this member an empty data_dir",
+                        f" without it, give this member {EMPTY_STORE}",
                         error.record,
                     ) from error
                 logger.error("raft.log_damaged group=%s error=%s", group.name, error)
                 await self._logs.keep_uuid(group.name)
                 await self._logs.forget(group.name)
                 kept = None
-            if kept is None:  # Former voters that start first must not create a second group.
+            if kept is None:  # Members without a log must not create a second group.
                 group.witness.learn(await self._logs.former_uuid(group.name))
             else:
                 group.resume(kept, self._logs)
@@ -258,11 +260,17 @@ class RaftHost:
             group.want()
         return group.view()
 
-    def _on_know(self, message: KnowGroup, peer: Peer) -> GroupView:
+    def _on_know(self, message: KnowGroup, peer: Peer) -> Awaitable[WireReply]:
         _require_member(peer)
+        return self._answer(self._know, message)
+
+    async def _know(self, message: KnowGroup) -> GroupView:
         group = self.group(message.group)
-        group.know(message.uuid)
-        return group.view()
+        async with group.changing:
+            is_without_log = group.know(message.uuid) and group.replica is None
+            if is_without_log and message.has_disk and self._logs is not None:
+                await self._logs.remember(group.name, message.uuid)
+            return group.view()
 
     def _on_reserve(self, message: ReserveMember, peer: Peer) -> Enlisted:
         _require_member(peer)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 from cache.clock import Clock
@@ -19,6 +20,7 @@ from cache.cluster.raft.messages import (
     Enlisted,
     EnlistReplica,
     GroupView,
+    Kind,
     KnowGroup,
     Members,
     ReplicaId,
@@ -51,8 +53,8 @@ class Keeper:
         self._clock = clock
         self._dead_since: dict[str, float] = {}
         self._declined: dict[str, float] = {}
-        self._told: dict[MemberId, None] = {}
-        """Members that know the group."""
+        self._told: dict[MemberId, bool] = {}
+        """Members that answered the announcement, and whether each accepted this group."""
 
     def forget(self) -> None:
         """Reset all observations, because this replica does not lead."""
@@ -63,6 +65,8 @@ class Keeper:
     async def step(self) -> bool:
         """Take the next step; return whether nothing remains to do until something changes."""
         group = self._group
+        if not group.is_established:
+            await self._establish()
         status, replica = group.status(), group.replica
         if status is None or replica is None or not group.leads:
             return True
@@ -81,7 +85,7 @@ class Keeper:
                 return False
             all_know = await self._tell_all()
             is_missing = any(voter.fate is Fate.MISSING for voter in voters)
-            return all_know and not is_missing and not plan.add
+            return all_know and group.is_established and not is_missing and not plan.add
         try:
             await replica.change_members(*wanted, timeout=self._directory.timeout)
         except CacheError as error:
@@ -109,18 +113,32 @@ class Keeper:
         self._group.prune_gone(known)
         self._dead_since = {one: at for one, at in self._dead_since.items() if one in known}
 
+    async def _establish(self) -> None:
+        """Open a group on disks for calls, once `expected_size` members have stored it; see `founding`.
+
+        A keep-alive of no session records that in the log. It sets `has_state` on every replica, so later
+        leaders need only a majority of the voters.
+        """
+        group, replica = self._group, self._group.replica
+        self._told.clear()  # A member that restarted has two ids, and must count once.
+        await self._tell_all()
+        is_stored = 1 + sum(self._told.values()) >= self._config.expected_size
+        if is_stored and replica is not None and not group.is_established:
+            with suppress(CacheError):  # The next step tries again.
+                await replica.propose(b"", kind=Kind.KEEP_SESSION, timeout=self._directory.timeout)
+
     async def _tell_all(self) -> bool:
         """Announce the group so that no member creates another; return whether all members know it."""
         group = self._group
         live = {member.id: member for member in self._directory.stayers()}
-        self._told = {one: None for one in self._told if one in live}
-        request = KnowGroup(group.name, group.witness.known)
+        self._told = {one: knows for one, knows in self._told.items() if one in live}
+        request = KnowGroup(group.name, group.witness.known, self._has_disk)
         untold = {one: member for one, member in live.items() if one not in self._told}
         untold.pop(self._directory.me, None)
         answers = await self._directory.ask_all(untold.values(), request, GroupView)
         for one, view in answers.items():
             group.learn(view)  # This records a second group of the same name, if any.
-            self._told[one] = None
+            self._told[one] = view.uuid == request.uuid
         return len(answers) == len(untold)
 
     # -- liveness --------------------------------------------------------------------------------

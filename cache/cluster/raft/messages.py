@@ -227,6 +227,8 @@ class KnowGroup(WireMessage, frozen=True, tag=187):
 
     group: str
     uuid: bytes
+    has_disk: bool = False
+    """Whether the group outlives its processes. The receiver then stores `uuid` before it answers."""
 
 
 class ForgetGroup(WireMessage, frozen=True, tag=188):

@@ -29,6 +29,8 @@ def why_not(host: RaftHost, name: str) -> str:
         return (
             f"no leader was found among {voting}; more than half of the voters have to run{remedy}"
         )
+    if status.leader and not group.is_established:
+        return f"it is new, and serves once {host.config.expected_size} members have stored it"
     voters = status.members.voters
     gone = [voter for voter in voters if voter in group.gone]
     dead = [one for one in voters if one not in gone and host.directory.member_of(one) is None]
@@ -57,6 +59,7 @@ def info(host: RaftHost) -> dict[str, GroupInfo]:
 def _info(host: RaftHost, group: GroupReplica) -> GroupInfo:
     status, replica = group.status(), group.replica
     view = group.view()
+    is_created = view.uuid and (group.is_established or not group.leads)
     return GroupInfo(
         group=group.name,
         uuid=view.uuid.hex(),
@@ -74,7 +77,7 @@ def _info(host: RaftHost, group: GroupReplica) -> GroupInfo:
         last_index=0 if status is None else status.last_index,
         snapshot_index=0 if status is None else status.snapshot_index,
         lag={} if status is None else dict(status.lag),
-        waits_for="" if view.uuid else why_not(host, group.name),
+        waits_for="" if is_created else why_not(host, group.name),
         other_groups=[uuid.hex() for uuid in group.foreign],
     )
 

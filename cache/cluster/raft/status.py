@@ -69,7 +69,7 @@ class GroupInfo:
     lag: dict[str, int]
     """On the leader, by replica: entries of its log that the replica is not known to hold."""
     waits_for: str
-    """The reason why the group does not exist yet."""
+    """The reason why the group does not exist yet; on its leader, also why it serves no calls yet."""
     other_groups: list[str]
     """The uuids of other groups of this name, created by members that started separately."""
     shared_log: str = ""

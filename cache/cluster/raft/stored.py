@@ -35,7 +35,9 @@ T = TypeVar("T")
 
 NAMESPACE: Final = "raft.logs"
 FORMER: Final = "raft.former"
-"""Namespace of the uuids of groups whose logs were here."""
+"""Namespace of the uuids of groups whose logs are elsewhere."""
+LATEST: Final = ("raft.groups", b"latest")
+"""Namespace and key of the name of the group that was stored last. The name shows the number of groups."""
 SOLE_VOTERS: Final = "raft.sole"
 """Namespace of the groups with one voter. It is apart from the logs, so that it outlasts their damage."""
 FORMAT: Final = 1
@@ -118,21 +120,36 @@ class StoredLogs:
             entries=persisted.entries,
         )
         which = msgspec.msgpack.encode((FORMAT, log_id, uuid))
-        await self._persist(group, whole, [store.Put(NAMESPACE, group.encode(), which)])
+        name = group.encode()
+        await self._persist(
+            group, whole, [store.Put(NAMESPACE, name, which), store.Put(*LATEST, name)]
+        )
         self._known.add(group)
 
     async def keep_uuid(self, group: GroupId) -> None:
         """Record the uuid of a log that is about to be removed, unless damage has made it unreadable."""
         with suppress(CorruptStorageError):
             if (kept := await self._storage.get(NAMESPACE, group.encode())) is not None:
-                await self._commit(store.Put(FORMER, group.encode(), _read_kept(kept, group)[1]))
+                await self.remember(group, _read_kept(kept, group)[1])
+
+    async def remember(self, group: GroupId, uuid: bytes) -> None:
+        """Record that the group `uuid` exists; return when that is durable."""
+        if await self.former_uuid(group) != uuid:
+            name = group.encode()
+            await self._commit(store.Put(FORMER, name, uuid), store.Put(*LATEST, name))
+
+    async def latest_group(self) -> str:
+        """Return the name of the group that was created or remembered last; empty if there is none."""
+        with suppress(CorruptStorageError):
+            return (await self._storage.get(*LATEST) or b"").decode()
+        return ""
 
     async def forget_uuid(self, group: GroupId) -> None:
-        """Remove the uuid that `keep_uuid` recorded."""
+        """Remove the uuid that `remember` recorded."""
         await self._commit(store.Delete(FORMER, group.encode()))
 
     async def former_uuid(self, group: GroupId) -> bytes:
-        """Return the uuid that `keep_uuid` recorded; empty if there is none."""
+        """Return the uuid that `remember` recorded; empty if there is none."""
         with suppress(CorruptStorageError):
             return await self._storage.get(FORMER, group.encode()) or b""
         return b""

@@ -519,3 +519,20 @@ async def test_a_former_last_voter_replaces_its_damaged_log(cluster: TestCluster
     await cluster.restart(0)
 
     assert 12 == await Counter(cluster, 0).get()
+
+
+@pytest.mark.slow
+@consensus_test(
+    "simulated", size=3, data_dir="kept", consistent=ConsistentConfig.local(expected_size=2)
+)
+async def test_a_voter_replaces_its_damaged_log_if_two_were_expected(cluster: TestCluster) -> None:
+    """Siblings on three hosts have these settings."""
+    await add_many([Counter(cluster, 0)], 10)
+    await voters_of(cluster, 3)
+    await cluster.wait_for_equal_states()
+    await cluster.kill(0)
+    cluster.rot(0, "entry 7")
+
+    await cluster.restart(0)
+
+    assert 10 == await Counter(cluster, 0).get()

@@ -6,7 +6,8 @@ import pytest
 
 from cache.cluster import ConsistentConfig
 from cache.cluster.node import Node
-from cache.cluster.raft.host import RaftHost, group_names, group_of
+from cache.cluster.raft.founding import group_names
+from cache.cluster.raft.host import RaftHost, group_of
 from cache.errors import NoQuorumError
 from cache.testing import TestCluster, cluster_test
 from tests.integration.counting import consensus_test, uuids

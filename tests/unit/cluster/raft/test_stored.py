@@ -330,7 +330,10 @@ async def _kept() -> SortedRecords:
 
 
 def _positions() -> list[bytes]:
-    return [position for position in asyncio.run(_kept()).content if position != b"i"]
+    """Return the records of the log. The store's identity and its latest group are not among them."""
+    return [
+        one for one in asyncio.run(_kept()).content if one != b"i" and b"raft.groups" not in one
+    ]
 
 
 @pytest.mark.parametrize("position", _positions(), ids=records.describe)
