@@ -1,4 +1,4 @@
-"""Detects the state that siblings leave behind when `peers` is added or removed.
+"""Detects the state that siblings leave behind when `peers` is added or removed, or `groups` changes.
 
 Siblings use a shared log without `peers`, and Raft with them. Neither reads the other's state, so counters
 and ids would restart unnoticed.
@@ -6,14 +6,28 @@ and ids would restart unnoticed.
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from cache.cluster.raft.founding import group_count
 from cache.errors import UnavailableError
 
 RAFT_USED: Final = "raft.used"
 """Marks a host that has used Raft. Its store proves nothing, because it exists even if it is never used."""
+
+
+def reject_other_groups(folder: Path, name: str) -> None:
+    """Raise `UnavailableError` if `folder` has a shared log for another number of groups than `name`."""
+    for path in folder.iterdir():
+        found = re.fullmatch(r"(main(-\d+-of-\d+)?)\.\d+", path.name)
+        if found and (count := group_count(found[1])) != group_count(name):
+            raise UnavailableError(
+                f"this host has used consistent structures with groups={count}, and their state is not"
+                " carried over: counters and ids would restart. Undo the change of `groups`, or stop all"
+                f" processes and remove {folder} to accept that"
+            )
 
 
 def reject_earlier_log(folder: Path, *, has_peers: bool) -> None:

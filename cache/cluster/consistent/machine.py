@@ -144,6 +144,10 @@ class ConsistentMachine:
         """Expire the leases that are due at `time`."""
         self._grants.advance(time, index)
 
+    def note_loss(self, index: int) -> None:
+        """Record that entries before `index` were lost. Logs reuse offsets, so subscribers start over."""
+        self._logs.renew(index)
+
     # -- queries ---------------------------------------------------------------------------------
 
     def query(self, data: bytes) -> bytes | None:

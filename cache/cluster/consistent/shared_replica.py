@@ -29,6 +29,7 @@ from typing import Final, NoReturn
 import msgspec
 
 from cache.clock import Clock
+from cache.cluster.consistent.earlier_log import reject_other_groups
 from cache.cluster.consistent.shared_log import (
     MOUNTS,
     NOT_LOCAL,
@@ -183,6 +184,8 @@ class SharedReplica:
         """Position at which the file is rotated."""
         self._unreadable: set[int] = set()
         """Files whose beginning did not reach the disk, or is damaged."""
+        self._damaged = 0, b""
+        """The result of `_latest_file` when the damage was found."""
         self._is_prepared = False
         self._touched_at = -TOUCH_INTERVAL
         self._moving: asyncio.Future[CacheError | None] | None = None
@@ -246,6 +249,7 @@ class SharedReplica:
 
         Raises:
             RejectedError: the log is not damaged, or `uuid` identifies another file.
+            UnavailableError: the next file cannot be written.
         """
         with suppress(UnavailableError):
             await self.catch_up()
@@ -259,7 +263,13 @@ class SharedReplica:
             )
         logger.warning("shared_log.given_up %s: kept to %d", self.path, self.state.index)
         self._leaps = True
-        self._log.make(self._top + 1, self._head(), self.state.snapshot())
+        try:
+            self._prepare_folder()
+            head = self._head()
+            self.state.machine.note_loss(_HEADS.decode(head).index)
+            self._log.make(self._top + 1, head, self.state.snapshot())
+        except OSError as error:
+            raise self._error_of(error) from error
         await self.catch_up()
 
     # -- writing ---------------------------------------------------------------------------------
@@ -363,7 +373,7 @@ class SharedReplica:
             case _Phase.OPEN:
                 return self._read()
             case _Phase.DAMAGED if self._log.latest() <= self._top:
-                self._refuse()
+                self._leave_damaged_log()
             case _Phase.ENDED if self._log.latest() <= self._top:
                 with self._halting_on_bug():
                     self._make_next()
@@ -438,9 +448,23 @@ class SharedReplica:
             "node.consistent.give_up continues without the missing entries"
         )
         logger.error("shared_log.damaged %s", self.damage)
-        self._phase = _Phase.DAMAGED
+        self._phase, self._damaged = _Phase.DAMAGED, self._latest_file()
         self._fail(UnavailableError(self.damage))
         self._refuse()
+
+    def _latest_file(self) -> tuple[int, bytes]:
+        number = self._log.latest()
+        return number, self._log.mark(number)
+
+    def _leave_damaged_log(self) -> None:
+        """Start over if another log has replaced the damaged one; raise otherwise."""
+        latest = self._latest_file()
+        if latest == self._damaged and latest[0]:
+            self._refuse()
+        if not self._log.path(latest[0]).exists():
+            raise UnavailableError(self.damage)
+        self._unreadable.clear()
+        self._top, self._phase, self._leaps = 0, _Phase.OPENING, True
 
     def _refuse(self) -> NoReturn:
         """Report the damage and raise. Each call reports it, because the disk may have been full before."""
@@ -461,6 +485,8 @@ class SharedReplica:
     def _open(self) -> None:
         """Open the latest readable file; create the first one if there is none."""
         self._prepare_folder()
+        if not self.mark:
+            reject_other_groups(self._folder, self._name)
         numbers = self._log.numbers()
         readable = [number for number in numbers if number not in self._unreadable]
         beginning = self._log.open(readable[-1]) if readable else None

@@ -71,11 +71,15 @@ class DamagedError(Exception):
 
 
 class SizedMachine(QueryMachine, Protocol):
-    """A `QueryMachine` that knows its size."""
+    """A `QueryMachine` that knows its size, and can continue after a loss."""
 
     @property
     def used_bytes(self) -> int:
         """The approximate size of a snapshot."""
+        ...
+
+    def note_loss(self, index: int) -> None:
+        """Record that entries before `index` were lost."""
         ...
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cache.cluster import ClusterConfig, Node, Siblings
+from cache.cluster import ClusterConfig, ConsistentConfig, Node, Siblings
 from cache.errors import RejectedError, UnavailableError
 from tests.integration.waiting import free_port
 
@@ -25,7 +25,7 @@ def folder() -> Iterator[Path]:
         yield Path(made)
 
 
-def worker(folder: Path, host: int, peers: list[str]) -> Node:
+def worker(folder: Path, host: int, peers: list[str], *, groups: int = 1) -> Node:
     """Return a sibling on the host with the given number."""
     config = ClusterConfig.local(
         discovery=Siblings("shop", folder / f"{host}"),
@@ -34,6 +34,7 @@ def worker(folder: Path, host: int, peers: list[str]) -> Node:
         peers=peers,
         secret="a shared secret",
         dump_lifetime=None,
+        consistent=ConsistentConfig.local(groups=groups),
     )
     return Node(config)
 
@@ -52,6 +53,20 @@ async def test_a_change_of_peers_restarts_no_counter_unnoticed(folder: Path, gro
             path.unlink()
 
         assert 1 == await node.consistent.counter("c").add(1)
+
+
+@pytest.mark.parametrize(("before", "after"), [(1, 2), (2, 1), (2, 3)])
+async def test_a_reload_with_other_groups_is_rejected(
+    folder: Path, before: int, after: int
+) -> None:
+    async with worker(folder, 1, [], groups=before) as old:
+        await old.consistent.counter("c").add(5)
+
+        async with worker(folder, 1, [], groups=after) as new:
+            with pytest.raises(UnavailableError, match=f"groups={before}"):
+                await new.consistent.counter("c").add(1)
+
+        assert 6 == await old.consistent.counter("c").add(1)
 
 
 async def test_a_sole_voter_is_given_up_only_once_it_is_back_without_its_log(folder: Path) -> None:

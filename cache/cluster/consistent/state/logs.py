@@ -101,6 +101,11 @@ class Logs:
         self._budget.changed(StructureKind.LOG, name)
         return True
 
+    def renew(self, generation: int) -> None:
+        """Give all logs a new generation."""
+        for log in self._logs.values():
+            log.generation = generation
+
     def state(self) -> State:
         """Return all logs, sorted by name."""
         return [

@@ -246,3 +246,55 @@ def test_a_process_that_opens_a_replaced_file_late_does_not_use_it(
         assert (6, "main.2") == (await counter.get(), machine.file.name)
 
     play(tmp_path, scene)
+
+
+def test_a_subscriber_misses_no_record_that_follows_a_recovery(tmp_path: Path) -> None:
+    async def scene(machine: Machine) -> None:
+        log = machine.process().log("l")
+        for value in ("kept", "lost"):
+            await log.append(value)
+        last = (await log.read(1)).records[0]
+        await machine.stop_all()
+        machine.change(machine.file.read_bytes().index(b"lost"))
+        grid = machine.process()
+        with pytest.raises(UnavailableError):
+            await grid.log("l").read()
+
+        await grid.give_up("main", machine.groups[0].info().uuid)
+
+        await grid.log("l").append_many(["new", "newer", "newest"])
+        records = grid.log("l").subscribe(last.offset + 1, generation=last.generation)
+        assert ["kept", "new"] == [(await anext(records)).value for _ in range(2)]
+
+    play(tmp_path, scene)
+
+
+@pytest.mark.parametrize("is_rotated", [False, True])
+@pytest.mark.parametrize("at", [30, -1])
+@pytest.mark.parametrize("gives_up", [False, True])
+def test_the_damage_of_a_removed_folder_does_not_reach_the_next_log(
+    tmp_path: Path, at: int, *, is_rotated: bool, gives_up: bool
+) -> None:
+    async def scene(machine: Machine) -> None:
+        counter = machine.process().counter("other")
+        await counter.add()
+        if is_rotated:
+            machine.groups[0]._replica._end_file()
+        await counter.add()
+        await machine.stop_all()
+        machine.change(at)
+        old = machine.process()
+        with pytest.raises(UnavailableError):
+            await old.counter("n").get()
+        shutil.rmtree(machine.folder)
+
+        if gives_up:
+            await old.give_up("main", machine.groups[0].info().uuid)
+        await machine.process().counter("n").add(1000)
+        await pause(3.0)
+
+        assert 1001 == await old.counter("n").add()
+        await machine.stop_all()
+        assert 1001 == await machine.process().counter("n").get()
+
+    play(tmp_path, scene)
