@@ -10,7 +10,7 @@ from cache.cluster.consensus import ConsensusService
 from cache.cluster.ids import Address, MemberId, member_name
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.service import PartitionService
-from cache.cluster.partitions.table import map_seed, partition_of
+from cache.cluster.partitions.table import key_hasher, map_seed, partition_of
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.wire.messages import PROTOCOL_VERSION
@@ -209,7 +209,8 @@ class Inspection:
         return {name: asdict(group) for name, group in self._consensus.info().items()}
 
     def _copy(self, map_name: str, key: bytes) -> dict[str, Any]:  # Any: MessagePack values
-        partition = partition_of(key, map_seed(map_name), self._config.partition_count)
+        count = self._config.partition_count
+        partition = partition_of(key, map_seed(map_name), count, key_hasher(map_name))
         replica = self._replication.copies.get(partition)
         now = self._replication.clock.monotonic()
         entry = None if replica is None else replica.entry(map_name, key)

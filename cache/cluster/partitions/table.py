@@ -7,7 +7,7 @@ split. `assignment.py` chooses the holders, and `coordinator.py` decides when th
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -19,6 +19,9 @@ from cache.errors import RemoteProtocolError
 
 ANCESTORS_MAX: Final = 64
 """Maximum number of ancestors in a table. Each stands for all earlier tables of its coordinator."""
+
+KeyHasher = Callable[[bytes, int], int]
+"""Hashes an encoded key with the seed of its map."""
 
 EPOCH_BITS: Final = 20
 """Low bits of an epoch: a hash of the coordinator that began it."""
@@ -223,14 +226,30 @@ def map_seed(name: str) -> int:
     return xxh3_64_intdigest(name.encode())
 
 
-def partition_of(key: bytes, seed: int, partition_count: int) -> int:
+def key_hasher(map_name: str) -> KeyHasher:
+    """Return the function that places a map's keys. Only the maps of Redis clients have hash tags."""
+    return _hash_by_tag if map_name.startswith("resp:") else xxh3_64_intdigest
+
+
+def _hash_by_tag(key: bytes, seed: int) -> int:
+    """Hash `a{tag}b` like the key `tag`. Source: Redis cluster specification, hash tags."""
+    if (start := key.find(b"{") + 1) and (end := key.find(b"}", start)) > start:
+        key = b"s" + key[start:end]
+    return xxh3_64_intdigest(key, seed)
+
+
+def partition_of(
+    key: bytes, seed: int, partition_count: int, hasher: KeyHasher = xxh3_64_intdigest
+) -> int:
     """Return the partition of an encoded key; `seed` is the `map_seed` of its map."""
-    return xxh3_64_intdigest(key, seed) % partition_count
+    return hasher(key, seed) % partition_count
 
 
-def partitions_of(keys: Iterable[bytes], seed: int, partition_count: int) -> list[int]:
+def partitions_of(
+    keys: Iterable[bytes], seed: int, partition_count: int, hasher: KeyHasher = xxh3_64_intdigest
+) -> list[int]:
     """Return the partition of each key, as `partition_of` would, without a call for each."""
-    return [xxh3_64_intdigest(key, seed) % partition_count for key in keys]
+    return [hasher(key, seed) % partition_count for key in keys]
 
 
 def _version_to_record(version: TableVersion) -> TableId:

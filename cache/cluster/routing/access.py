@@ -6,12 +6,10 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from copy import copy
 from typing import Any, Protocol
 
-from xxhash import xxh3_64_intdigest
-
 from cache.cluster.ids import MemberId
 from cache.cluster.maps.messages import Get, Modification, Modify, Value
 from cache.cluster.owner.operations import wire_ttl
-from cache.cluster.partitions.table import map_seed, partition_of
+from cache.cluster.partitions.table import key_hasher, map_seed, partition_of
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.recent import OVERHEAD_BYTES, VALUE_BYTES_MAX
 from cache.cluster.replication.replica import PartitionReplica
@@ -92,6 +90,7 @@ class MapAccess:
         codec = ValueCodec(serializer, name)
         self._encode_value, self.decode = codec.encode, codec.decode
         self._seed = map_seed(name)
+        self._hasher = key_hasher(name)
         self.default_ttl = NEVER if ttl is DEFAULT else wire_ttl(ttl, NEVER)
         self.now = router.clock.monotonic
         self.site = router.site
@@ -124,7 +123,8 @@ class MapAccess:
             encoded = encode_key(key)  # Raises a descriptive error.
         if len(encoded) > self._key_limit:
             check_key(encoded, self._key_limit)
-        return encoded, xxh3_64_intdigest(encoded, self._seed) % self.partition_count
+        hasher = self._hasher  # Calling the attribute directly would be a slower method lookup.
+        return encoded, hasher(encoded, self._seed) % self.partition_count
 
     def columns(self, keys: Iterable[K]) -> Columns[K]:
         """Return `keys` with their encodings and partitions.
@@ -132,7 +132,7 @@ class MapAccess:
         Raises:
             CodecError: a key is invalid or too long.
         """
-        columns = Columns.of(keys, self._seed, self.partition_count)
+        columns = Columns.of(keys, self._seed, self.partition_count, self._hasher)
         limit = self._key_limit
         if columns.encoded and max(map(len, columns.encoded)) > limit:
             for encoded in columns.encoded:
@@ -147,7 +147,7 @@ class MapAccess:
 
     def partition_of(self, encoded: bytes) -> int:
         """Return the partition of an encoded key."""
-        return partition_of(encoded, self._seed, self.partition_count)
+        return partition_of(encoded, self._seed, self.partition_count, self._hasher)
 
     def owner_of(self, key: Key) -> MemberId | None:
         """Return the owner of a key according to this member's table."""
@@ -205,7 +205,8 @@ class MapAccess:
             encoded = encode_key(key)  # Raises a descriptive error.
         if len(encoded) > self._key_limit:
             check_key(encoded, self._key_limit)
-        partition = xxh3_64_intdigest(encoded, self._seed) % self.partition_count
+        hasher = self._hasher
+        partition = hasher(encoded, self._seed) % self.partition_count
         replica = self._serving[partition]
         if replica is not None and self._reads_here and not replica.pending:
             now = self.now()

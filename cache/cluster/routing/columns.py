@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Generic
 
 from cache.cluster.ids import MemberId
-from cache.cluster.partitions.table import partitions_of
+from cache.cluster.partitions.table import KeyHasher, partitions_of
 from cache.codec import encode_keys
 from cache.keys import K
 
@@ -21,7 +21,7 @@ class Columns(Generic[K]):
     partitions: list[int]
 
     @staticmethod
-    def of(keys: Iterable[K], seed: int, partition_count: int) -> Columns[K]:
+    def of(keys: Iterable[K], seed: int, partition_count: int, hasher: KeyHasher) -> Columns[K]:
         """Return the columns of `keys`. `seed` is the hash seed of their map.
 
         Raises:
@@ -32,7 +32,7 @@ class Columns(Generic[K]):
         if len(set(given)) < len(given):
             given = list(dict.fromkeys(given))
             encoded = encode_keys(given)
-        return Columns(given, encoded, partitions_of(encoded, seed, partition_count))
+        return Columns(given, encoded, partitions_of(encoded, seed, partition_count, hasher))
 
     def by_owner(
         self, owners: Sequence[MemberId | None], limit: int

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cache.cluster.ids import MemberId
-from cache.cluster.partitions.table import map_seed, partition_of
+from cache.cluster.partitions.table import key_hasher, map_seed, partition_of
 from cache.cluster.routing.columns import Columns
 from cache.codec import encode_key
 from cache.errors import CodecError
@@ -21,7 +21,7 @@ KEYS = st.lists(st.text(max_size=5) | st.binary(max_size=5) | st.integers(), max
 
 
 def columns(keys: list[Key]) -> Columns[Key]:
-    return Columns.of(keys, SEED, COUNT)
+    return Columns.of(keys, SEED, COUNT, key_hasher("m"))
 
 
 @given(keys=KEYS)
