@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Coroutine, Iterable
+from collections.abc import Coroutine, Iterable, Sequence
 from datetime import datetime
 from typing import Any, TypeVar, cast, overload
 
@@ -206,6 +206,14 @@ class KeyOperations(OwnedReads[V]):
         # Any: MessagePack values.
         self._flights.outdate(key)
         return await self._updates.execute(key, function, arguments, self._access.seconds(DEFAULT))
+
+    async def _execute_together(self, keys: Sequence[Key], function: str, *arguments: Any) -> Any:
+        """Run an entry processor atomically on distinct keys of one partition; see `Execute.others`."""
+        # Any: MessagePack values.
+        for key in keys:
+            self._flights.outdate(key)
+        seconds = self._access.default_ttl
+        return await self._updates.execute(keys[0], function, arguments, seconds, keys[1:])
 
     async def add(
         self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()

@@ -214,6 +214,8 @@ class Execute(WireMessage, frozen=True, tag=94):
     ttl: SecondsRemaining
     """Default time to live of the caller's map handle."""
     finished_below: Operation = 0
+    others: tuple[bytes, ...] = ()
+    """More keys of the partition. The function receives their entries after its arguments."""
 
 
 class Raised(WireMessage, frozen=True, tag=95):

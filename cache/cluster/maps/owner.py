@@ -296,7 +296,40 @@ class MapOwner:
         return self._write(message, partial(self._decide, modify, outdates=removes))
 
     def _on_execute(self, message: Execute, peer: Peer | None) -> Answer:
+        if message.others:
+            return self._execute_together(message)
         return self._write(message, partial(self._decide, self._execution))
+
+    def _execute_together(self, message: Execute) -> Answer:
+        """Run a processor on several keys. One commit carries all changes, so a replica has all or none."""
+        name, keys = message.map, (message.key, *message.others)
+        if name in self._config.stores:
+            raise RemoteProtocolError(f"the store of map {name!r} cannot change keys together")
+        self._replication.check_size(max(keys, key=len), b"")
+        ownership = self._replication.admit(message.partition)
+        if (answer := self._repeated(message, ownership)) is not None:
+            return answer
+        replica, stamper = ownership.replica, self._replication.stamper(name)
+        first, *others = (
+            MutableEntry(key, replica.use(name, key, stamper.now), stamper, default_ttl=message.ttl)
+            for key in keys
+        )
+        try:
+            stored, result = self._processors.run(
+                message.function, first, message.arguments, *others
+            )
+        except ExecutionError as error:
+            return Raised(error.packed)
+        taken = zip(keys, (stored, *(entry.take() for entry in others)), strict=True)
+        changes = [(name, key, entry) for key, entry in taken if entry is not None]
+        reply = Value(result)
+        if not changes:
+            return reply
+        record = OperationRecord(message.operation, name, b"", pack_reply(reply))
+        pending = self._commits.commit(ownership, changes, [record])
+        for _, key, _ in changes:
+            self._leases.outdate((message.partition, name, key))
+        return reply if pending is None else after(reply, pending)
 
     def _execution(self, message: Execute, replica: PartitionReplica, stamper: Stamper) -> Outcome:
         held = replica.use(message.map, message.key, stamper.now)
@@ -315,6 +348,8 @@ class MapOwner:
         if isinstance(reply, Failure):
             raise failure_to_exception(reply)
         keys = self._stores.keys(message.map, message.key)
+        if isinstance(message, Execute):
+            keys = [*keys, *((message.map, key) for key in message.others)]
         pending = self._commits.repeat(ownership, done, *keys)
         return reply if pending is None else after(reply, pending)
 

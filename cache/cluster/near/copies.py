@@ -358,6 +358,8 @@ class NearCopies:
             case Set() | Modify() | Execute() | EndLoad():
                 if copies := self.maps.get(request.map):
                     copies.outdate(request.key)
+                    for key in request.others if isinstance(request, Execute) else ():
+                        copies.outdate(key)
             case SetMany() | DeleteMany():
                 if copies := self.maps.get(request.map):
                     for key in request.keys:

@@ -62,6 +62,8 @@ def check_committed(replication: ReplicationService, request: Reading) -> None:
 def _unconfirmed(replication: ReplicationService, request: Reading) -> list[Unconfirmed]:
     if isinstance(request, GetMany):
         places = list(zip(request.partitions, request.keys, strict=True))
+    elif isinstance(request, Execute):
+        places = [(request.partition, key) for key in (request.key, *request.others)]
     else:
         places = [(request.partition, request.key)]
     writes: list[Unconfirmed] = []

@@ -200,8 +200,12 @@ class Processors:
         if known is not function:
             raise ConfigError(f"processor {name!r}: another function has this name")
 
-    def run(self, name: str, entry: MutableEntry, arguments: bytes) -> Outcome:
+    def run(
+        self, name: str, entry: MutableEntry, arguments: bytes, *others: MutableEntry
+    ) -> Outcome:
         """Run a function on an entry; return the entry to store (None for no change) and the encoded result.
+
+        The function receives `others` after its arguments, and the caller takes their changes.
 
         Raises:
             ExecutionError: the function is unknown, raised, or produced a value that cannot be stored.
@@ -215,7 +219,7 @@ class Processors:
             given = decode_value(arguments)
             if not isinstance(given, list):
                 raise CodecError("arguments of a processor must be a list")
-            result = encode_value(function(entry, *given))
+            result = encode_value(function(entry, *given, *others))
             stored = entry.take()
             check_value(result, self._value_limit)
             if stored is not None and stored.value is not None:

@@ -38,17 +38,31 @@ class Updates:
         self._access = access
 
     async def execute(
-        self, key: Key, function: str, arguments: Sequence[Any], ttl: float
+        self,
+        key: Key,
+        function: str,
+        arguments: Sequence[Any],
+        ttl: float,
+        others: Sequence[Key] = (),
     ) -> Any:  # Any: MessagePack values
-        """Run a function on a key; return its result."""
+        """Run a function on a key, and on `others` of the same partition; return its result."""
         access = self._access
         encoded, partition = access.locate(key)
         packed = encode_value(list(arguments))
+        more = tuple(access.locate(other)[0] for other in others) if others else ()
         operation = access.operations.begin()
         try:
             finished_below = access.operations.lowest()
             request = Execute(
-                access.name, partition, encoded, operation, function, packed, ttl, finished_below
+                access.name,
+                partition,
+                encoded,
+                operation,
+                function,
+                packed,
+                ttl,
+                finished_below,
+                more,
             )
             reply = await access.requests.call_owner(partition, request)
         finally:
