@@ -43,9 +43,13 @@ def encode(words: list[bytes]) -> bytes:
     return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in words)
 
 
-def outcome(data: bytes, cuts: list[int]) -> tuple[list[list[bytes]], str]:
+def outcome(
+    data: bytes, cuts: list[int], *, is_pure: bool = False
+) -> tuple[list[list[bytes]], str]:
     """Parse `data` in pieces of the lengths `cuts`; return the commands and the error text, if any."""
     parser = RequestParser(LIMITS)
+    if is_pure:
+        parser._hiredis = None
     found: list[list[bytes]] = []
     at = turn = 0
     while at < len(data):
@@ -73,3 +77,24 @@ def test_every_command_is_read_as_it_was_sent(commands: list[list[bytes]], cuts:
 def test_pieces_make_no_difference_and_nothing_else_is_raised(data: bytes, cuts: list[int]) -> None:
     """The commands, and the error after them, depend on the bytes alone."""
     assert outcome(data, cuts) == outcome(data, [max(1, len(data))])
+
+
+REPLIES = st.sampled_from(
+    b"*0 *1 *2 *-1 *01 *999 *2000000000 $1 $-1 $01 a abc :1 +a -a _ #t ,1.5 (1 %1 ~1 >1 |1 =5 txt:a".split()
+).map(lambda line: line + b"\r\n")
+
+
+@given(st.lists(REPLIES | st.sampled_from([[b"a"], [b"b", b""], [b"c"] * 51]).map(encode)), CUTS)
+def test_hiredis_makes_no_difference(pieces: list[bytes], cuts: list[int]) -> None:
+    """It accepts every reply of RESP3, and the port must not."""
+    data = b"".join(pieces)
+
+    assert outcome(data, cuts, is_pure=True) == outcome(data, [10 * cut for cut in cuts])
+
+
+def test_hiredis_parses_regular_commands() -> None:
+    parser = RequestParser(LIMITS)
+    parser.feed(encode([b"GET", b"k"]) * 2)
+
+    assert [b"GET", b"k"] == parser.next()
+    assert parser._reader is not None

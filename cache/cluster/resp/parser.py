@@ -9,8 +9,11 @@ Source: https://redis.io/docs/latest/develop/reference/protocol-spec/ ("Sending 
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
-from typing import Final
+from functools import cache
+from importlib import import_module
+from typing import Any, Final
 
 from cache.cluster.resp.numbers import whole_number
 from cache.errors import RemoteProtocolError
@@ -31,6 +34,12 @@ BULK: Final = ord("$")
 HEAD_BYTES_MAX: Final = 6
 _LENGTHS: Final = {b"$%d" % length: length for length in range(1000)}
 """The lengths of short bulk strings, by header line."""
+
+DENSE_BYTES: Final = 32
+"""Average length of lines up to which hiredis, with its checks, is faster than Python."""
+
+_RISKY: Final = re.compile(rb"[%~>|*](?:(?<!\*)-?\d+\r|\d{4})")
+"""Headers that hiredis must not see: aggregates of RESP3, and long arrays, which it allocates in advance."""
 
 _HEX_DIGITS: Final = b"0123456789abcdefABCDEF"
 _ESCAPES: Final = {ord("n"): 10, ord("r"): 13, ord("t"): 9, ord("b"): 8, ord("a"): 7}
@@ -72,6 +81,9 @@ class RequestParser:
         self._length = -1
         """Length of the current bulk string; -1 between strings."""
         self._large: bytearray | None = None
+        self._hiredis = _load_hiredis()
+        self._reader: Any = None  # Any: a `hiredis.Reader` that stands at `_at`
+        self._tries_hiredis = False
 
     @property
     def waiting_bytes(self) -> int:
@@ -98,6 +110,7 @@ class RequestParser:
         else:
             self._data = self._data[self._at :] + data
         self._at = 0
+        self._reader, self._tries_hiredis = None, self._hiredis is not None
 
     def next(self) -> list[bytes] | None:
         """Return the next non-empty command, or None if more bytes are needed.
@@ -109,6 +122,10 @@ class RequestParser:
             if not self._wanted:
                 if self._at == len(self._data):
                     return None
+                if self._tries_hiredis and not self.limits.prefix:
+                    if arguments := self._next_by_hiredis():
+                        return arguments
+                self._reader, self._tries_hiredis = None, False
                 if self._data[self._at] != ARRAY:
                     line = self._line(b"\n", "inline request")
                     if line is None:
@@ -131,6 +148,37 @@ class RequestParser:
                 return None
             arguments, self._arguments, self._size = self._arguments, [], 0
             return arguments
+
+    def _next_by_hiredis(self) -> list[bytes] | None:
+        """Return a complete, regular command, or None to leave the received bytes to Python.
+
+        hiredis parses replies: it has no limits, and accepts more than commands. Its result therefore counts
+        only if it encodes to the received bytes. The bytes of unauthenticated clients never reach it.
+        """
+        data, limits = self._data, self.limits
+        if self._reader is None:
+            rest = data[self._at :]
+            lines, size = rest.count(b"\n"), len(rest)
+            if (
+                lines > limits.arguments_max
+                or size > min(lines * DENSE_BYTES, limits.bulk_bytes_max)
+                or size + lines * ARGUMENT_OVERHEAD > limits.request_bytes_max
+                or _RISKY.search(rest)
+            ):
+                return None
+            self._reader = self._hiredis.Reader()
+            self._reader.feed(rest)
+        try:
+            words = self._reader.gets()
+            if type(words) is not list or not words:
+                return None
+            encoded = self._hiredis.pack_command(tuple(words))
+        except (self._hiredis.HiredisError, TypeError, ValueError):
+            return None
+        if not data.startswith(encoded, self._at):
+            return None
+        self._at += len(encoded)
+        return words
 
     def _begin(self) -> bool:
         """Read the header of an array; return whether the header was complete."""
@@ -230,6 +278,15 @@ class RequestParser:
         line = self._data[self._at : end]
         self._at = end + len(ending)
         return line
+
+
+@cache
+def _load_hiredis() -> Any:  # Any: the optional module, or None
+    try:
+        module = import_module("hiredis")
+    except ImportError:
+        return None
+    return module if hasattr(module, "pack_command") else None
 
 
 def _named(limits: RequestLimits, count: int | None) -> str:
