@@ -1,10 +1,12 @@
 """Maps Redis channels to the cluster's topics, so that subscribers of either receive the messages of both.
 
-A channel has the name of its topic, so the name must be valid UTF-8.
+A channel has the name of its topic. In that name, a private-use character stands for each byte that is not
+valid UTF-8.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Mapping
 from functools import lru_cache
 from typing import Final, Protocol
@@ -20,6 +22,11 @@ from cache.codec import decode_value, encode_value
 
 MEMBER_SUBSCRIPTIONS_MAX: Final = NAMES_MAX // 2
 """Maximum subscriptions of all clients. It bounds their memory, and leaves names for the application."""
+
+_ESCAPED_ZERO: Final = 0x10FE00
+_UNESCAPE: Final = {_ESCAPED_ZERO + byte: 0xDC00 + byte for byte in range(0x80, 0x100)}
+_UNNAMEABLE: Final = re.compile(r"[\udc80-\udcff\U0010fe80-\U0010feff]")
+"""Invalid bytes, and the characters that stand for them. Escaping both keeps all channels distinct."""
 
 
 class Subscriber(Protocol):
@@ -167,7 +174,7 @@ class Channels:
     def names(self, pattern: bytes = b"*") -> list[bytes]:
         """Return the matching channels that have subscribers, excluding pattern subscribers."""
         matches = matcher(pattern)
-        names = (topic.encode() for topic in self._topics.counts().topics)
+        names = (to_channel(topic) for topic in self._topics.counts().topics)
         return [name for name in names if matches(name)]
 
     def count(self, channel: bytes) -> int:
@@ -184,15 +191,21 @@ def to_topic(name: bytes) -> str:
     """Return the topic of a channel or pattern.
 
     Raises:
-        CommandError: `name` is not UTF-8, is empty, or is too long.
+        CommandError: `name` is empty or too long.
     """
-    try:
-        topic = name.decode()
-    except UnicodeDecodeError as error:
-        raise CommandError("ERR names of channels must be valid UTF-8") from error
+    topic = _UNNAMEABLE.sub(_escape, name.decode(errors="surrogateescape"))
     if not 1 <= len(topic) <= TOPIC_NAME_MAX:
         raise CommandError(f"ERR names of channels must have 1 to {TOPIC_NAME_MAX} characters")
     return topic
+
+
+def to_channel(topic: str) -> bytes:
+    """Return the channel of a topic."""
+    return topic.translate(_UNESCAPE).encode(errors="surrogateescape")
+
+
+def _escape(found: re.Match[str]) -> str:
+    return "".join(chr(_ESCAPED_ZERO + byte) for byte in found[0].encode(errors="surrogateescape"))
 
 
 def _encode_message(pattern: bytes | None, topic: str, value: bytes, protocol: int) -> bytes:
@@ -201,4 +214,4 @@ def _encode_message(pattern: bytes | None, topic: str, value: bytes, protocol: i
     if payload is None:
         return b""
     head = (b"message",) if pattern is None else (b"pmessage", pattern)
-    return encode(Push((*head, topic.encode(), payload)), protocol)
+    return encode(Push((*head, to_channel(topic), payload)), protocol)

@@ -7,6 +7,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from cache.cluster.resp import channels
+from cache.cluster.resp.channels import to_channel, to_topic
 from cache.cluster.resp.replies import CommandError
 
 
@@ -24,3 +25,8 @@ async def test_clients_share_one_limit_on_subscriptions(monkeypatch: pytest.Monk
     await shared.subscribe(other, b"d")
 
     assert [b"d"] == list(other.channels)
+
+
+def test_every_channel_has_a_topic_of_its_own() -> None:
+    for name in (b"news", "é".encode(), b"\xff\x80a", to_topic(b"\xff").encode(), b"\xed\xb2\x80"):
+        assert name == to_channel(to_topic(name).encode().decode())
