@@ -36,9 +36,9 @@ from cache.cluster.owner.builtin import BUILTIN
 from cache.cluster.owner.processors import Processor, Processors
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.merges import MergeReport
+from cache.cluster.resp.atomic import RESP_PROCESSORS
 from cache.cluster.resp.client import Shared
 from cache.cluster.resp.port import GAUGE, SharedPort
-from cache.cluster.resp.processors import PROCESSORS
 from cache.cluster.resp.server import RespServer
 from cache.cluster.scope import Scope
 from cache.cluster.services import NodeContext, Services, build_services
@@ -104,7 +104,7 @@ class Node:
             self._standbys = Standbys(port) if is_shared else None
         self._finder = Finder(self.config, self._metrics, self._standbys)
         value_limit = self.config.limits.value_bytes_max
-        self._processors = Processors({**BUILTIN, **PROCESSORS}, value_limit=value_limit)
+        self._processors = Processors({**BUILTIN, **RESP_PROCESSORS}, value_limit=value_limit)
         self._given_environment = environment
         if environment is None:
             environment = system_environment(

@@ -9,6 +9,62 @@ from __future__ import annotations
 from typing import Final
 
 SCRIPT: Final = r"""
+# ranges and bits
+SET k "Hello World" EX 100
+GETRANGE k 0 4
+GETRANGE k -3 -1
+GETRANGE k -100 100
+GETRANGE k 0 -100
+GETRANGE k -100 -200
+GETRANGE k 5 3
+GETRANGE k a 3
+GETRANGE absent 0 -1
+SETRANGE k 6 there
+SETRANGE k 14 !
+SETRANGE k -1 x
+SETRANGE k 9999999999 x
+SETRANGE absent 5 ""
+SETBIT k 2 1
+SETBIT k 1 0
+SETBIT k 200 0
+SETBIT k 1 2
+SETBIT k -1 1
+SETBIT k 99999999999 1
+GETBIT k 2
+GETBIT k 9999
+GETBIT k x
+GET k
+PERSIST k
+TOUCH k absent k
+# two keys
+RANDOMKEY
+SET {t}a 1 EX 100
+RANDOMKEY
+RENAME {t}a {t}a
+RENAMENX {t}a {t}a
+RENAME {t}a {t}b
+RENAME {t}a {t}b
+MSETNX {t}a 2 {t}b 2
+MSETNX {t}a 2 {t}c text
+MSETNX {t}a 2 {t}c
+RENAMENX {t}b {t}c
+COPY {t}b {t}c
+COPY {t}b {t}a REPLACE
+COPY {t}b far
+COPY far far
+COPY far far DB 0
+COPY far far DB 1
+COPY far far DB 16
+COPY far near DB
+COPY absent far
+MGET {t}a {t}b {t}c far
+PERSIST {t}a
+OBJECT ENCODING far
+OBJECT ENCODING {t}c
+OBJECT ENCODING absent
+OBJECT REFCOUNT {t}c
+SELECT 1
+PERSIST far
 # strings
 GET absent
 SET k v

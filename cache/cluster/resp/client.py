@@ -13,6 +13,7 @@ from cache.cluster.maps.map import DistributedMap
 from cache.cluster.resp.channels import Channels, Listening, Topics
 from cache.cluster.resp.parser import RequestLimits
 from cache.cluster.resp.replies import RESP2
+from cache.cluster.resp.transaction import Transaction
 from cache.cluster.transport.backlog import Backlog
 from cache.metrics import Metrics
 
@@ -108,6 +109,8 @@ class Client:
         """Id, unique on this member."""
         self.address = address
         self.push = push
+        self.wall = shared.clock.wall
+        self.value_bytes_max = shared.limits.bulk_bytes_max
         self.charge: Callable[[int], None] = lambda steps: None
         """Counts steps of `Turns` for work that the sizes of a command and its reply do not show."""
         self.channels: dict[bytes, Listening] = {}
@@ -127,8 +130,7 @@ class Client:
         self.shared.channels.forget(self)
         self.name = self.library = self.library_version = b""
         self.protocol = RESP2
-        self.is_skipping = False
-        """The client sent `MULTI`, which was rejected, and no `EXEC` or `DISCARD` since."""
+        self.transaction = Transaction()
         self._set_authenticated(self.shared.config.resp_password is None)
         self.select(0)
 
@@ -136,6 +138,10 @@ class Client:
         """Change the database."""
         self.database = database
         self.map = self.shared.map(database)
+
+    def map_of(self, database: int) -> DistributedMap[Any]:  # Any: values of all types
+        """Return the map of a database."""
+        return self.shared.map(database)
 
     @property
     def subscription_count(self) -> int:

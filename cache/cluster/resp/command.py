@@ -14,6 +14,7 @@ CommandHandler = Callable[[Client, list[bytes]], Reply | Coroutine[Any, Any, Rep
 
 NO_KEYS: Final = (0, 0, 0)
 ONE_KEY: Final = (1, 1, 1)
+TWO_KEYS: Final = (1, 2, 1)
 ALL_KEYS: Final = (1, -1, 1)
 KEYS_AND_VALUES: Final = (1, -1, 2)
 
@@ -44,6 +45,9 @@ class RespCommand:
     """First key, last key (negative from the end), step."""
 
     subcommands: Mapping[bytes, RespCommand] = field(default_factory=dict)
+
+    on_owner: bool = False
+    """Whether the handler takes several steps, and must run on the keys' owner to be atomic."""
 
     def admits(self, count: int) -> bool:
         """Return whether the command accepts `count` words."""
@@ -100,7 +104,7 @@ class RespCommand:
 
 
 _CATEGORIES: Final = {"readonly": "read", "write": "write"}
-_GROUPS: Final = {"generic": "keyspace", "server": "admin"}
+_GROUPS: Final = {"generic": "keyspace", "server": "admin", "transactions": "transaction"}
 """The ACL category of each group whose category has another name."""
 
 
@@ -114,6 +118,7 @@ def command(
     group: str,
     keys: tuple[int, int, int] = NO_KEYS,
     subcommands: tuple[RespCommand, ...] = (),
+    on_owner: bool = False,
 ) -> RespCommand:
     """Return a row of the table; modules fix the group with `partial`."""
     return RespCommand(
@@ -125,5 +130,6 @@ def command(
         since=since,
         summary=summary,
         keys=keys,
+        on_owner=on_owner,
         subcommands={one.name.partition("|")[2].encode(): one for one in subcommands},
     )

@@ -20,6 +20,7 @@ from cache.cluster.resp.client import Client, Shared
 from cache.cluster.resp.dispatch import execute, failure, is_read
 from cache.cluster.resp.parser import ARGUMENT_OVERHEAD, ProtocolError, RequestParser
 from cache.cluster.resp.replies import ErrorReply, Reply, encode, size_bytes
+from cache.cluster.resp.transaction import Transaction
 from cache.cluster.scope import Scope
 from cache.cluster.transport.backlog import (
     CLIENT_HIGH_WATER,
@@ -182,6 +183,8 @@ class RespConnection(asyncio.Protocol):
     def held_bytes(self) -> tuple[int, int]:
         """Return the bytes of unfinished commands, and the bytes of unsent replies."""
         received = self._parser.waiting_bytes + len(self._unparsed) + self._words_bytes
+        if (client := self._shared.clients.get(self._number)) is not None:
+            received += client.transaction.size_bytes
         return received, self._unsent_bytes() + self._reserved_bytes
 
     def is_awaited(self) -> bool:
@@ -219,6 +222,7 @@ class RespConnection(asyncio.Protocol):
             self._task.cancel()
         if self._shared.clients.pop(self._number, None) is not None:
             self._shared.channels.forget(self.client)
+            self.client.transaction = Transaction()
         self._connections.pop(self, None)
         self._backlog.discard(self)
         # The connection and its client refer to each other, so their buffers would wait for the collector.

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Coroutine
+from dataclasses import replace
 from typing import Any, Final
 
 from cache.cluster.resp.client import Client
 from cache.cluster.resp.command import RespCommand
 from cache.cluster.resp.commands.table import TABLE
-from cache.cluster.resp.replies import OK, RESP2, CommandError, ErrorReply, Reply, SimpleString
+from cache.cluster.resp.commands.transactions import enqueue, run_alone
+from cache.cluster.resp.replies import RESP2, CommandError, ErrorReply, Reply, SimpleString
+from cache.cluster.resp.transaction import Transaction
 from cache.cluster.resp.values import WRONG_TYPE
 from cache.errors import (
     CacheError,
@@ -33,20 +36,9 @@ def execute(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, R
     Raises:
         CommandError: the command is unknown, malformed, or not allowed in the client's state.
     """
-    name = words[0].lower()
-    if client.is_skipping:
-        return _skip(client, name if len(words) == 1 else b"")
-    command = TABLE.get(name)
-    if command is None:
-        client.is_skipping = name == b"multi"
-        raise CommandError(_unknown(words))
-    if command.subcommands and len(words) > 1:
-        found = command.subcommands.get(words[1].lower())
-        if found is None:
-            return _help(command, words)
-        command = found
-    if not command.admits(len(words)):
-        raise CommandError(f"ERR wrong number of arguments for '{command.name}' command")
+    if client.transaction.is_open:
+        return _queue(client, words)
+    command = _find(words)
     if not client.authenticated and not command.before_login:
         raise CommandError("NOAUTH Authentication required.")
     if client.protocol == RESP2 and client.is_subscribed and not command.while_subscribed:
@@ -55,7 +47,38 @@ def execute(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, R
             "RESET are allowed in this context"
         )
     client.command = command.name
+    if command.on_owner:
+        return run_alone(client, command, words)
     assert command.handler is not None, "containers need a subcommand by their arity"
+    return command.handler(client, words)
+
+
+def _find(words: list[bytes]) -> RespCommand:
+    command = TABLE.get(words[0].lower())
+    if command is None:
+        raise CommandError(_unknown(words))
+    if command.subcommands and len(words) > 1:
+        found = command.subcommands.get(words[1].lower())
+        if found is None:
+            lines = _help(command, words)
+            return replace(command, handler=lambda client, words: lines)
+        command = found
+    if not command.admits(len(words)):
+        raise CommandError(f"ERR wrong number of arguments for '{command.name}' command")
+    return command
+
+
+def _queue(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, Reply]:
+    """Handle a command after `MULTI`. A rejected command makes `EXEC` discard the transaction."""
+    try:
+        command = _find(words)
+        if command.name not in ("discard", "exec", "multi", "quit", "reset", "watch"):
+            return enqueue(client, command, words)
+    except Exception:
+        client.transaction = Transaction(is_open=True, is_rejected=True)
+        raise
+    client.command = command.name
+    assert command.handler is not None, "these commands have no subcommands"
     return command.handler(client, words)
 
 
@@ -63,22 +86,6 @@ def is_read(words: list[bytes]) -> bool:
     """Return whether a command only reads entries, so that it may be executed again."""
     command = TABLE.get(words[0].lower())
     return command is not None and "readonly" in command.flags
-
-
-def _skip(client: Client, name: bytes) -> Reply:
-    """Answer a command of a transaction whose `MULTI` was rejected, without executing it.
-
-    Clients send a whole transaction in one write. Its commands must not take effect one by one.
-    """
-    if name in (b"exec", b"discard", b"reset", b"quit"):
-        client.is_skipping = False
-    if name == b"exec":
-        raise CommandError("EXECABORT Transaction discarded because of previous errors.")
-    if name in (b"quit", b"reset"):
-        return execute(client, [name])  # type: ignore[return-value]  # neither waits
-    if name == b"discard":
-        return OK
-    raise CommandError("ERR not executed: transactions are not supported, and MULTI was rejected")
 
 
 def _unknown(words: list[bytes]) -> str:

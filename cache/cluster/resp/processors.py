@@ -139,6 +139,46 @@ def append(entry: MutableEntry, tail: bytes, size_max: int) -> object:
     return len(joined)
 
 
+def set_range(entry: MutableEntry, offset: int, patch: bytes, size_max: int) -> object:
+    """`SETRANGE`; returns the length."""
+    text = text_of(entry.value) if entry.exists else b""
+    if patch:
+        if offset + len(patch) > size_max:
+            raise CommandError(TOO_LONG)
+        text = text[:offset].ljust(offset, b"\0") + patch + text[offset + len(patch) :]
+        entry.set(text)
+    return len(text)
+
+
+def set_bit(entry: MutableEntry, offset: int, is_set: bool) -> object:
+    """`SETBIT`; returns the old bit."""
+    at, mask = offset // 8, 0x80 >> offset % 8
+    text = bytearray(text_of(entry.value) if entry.exists else b"").ljust(at + 1, b"\0")
+    old = text[at] & mask
+    text[at] = text[at] | mask if is_set else text[at] & ~mask
+    entry.set(bytes(text))
+    return int(old != 0)
+
+
+def dump(entry: MutableEntry) -> object:
+    """Return [encoded value, time to live] for `restore`, or None if the key is absent."""
+    return [entry.raw, entry.ttl if _expires(entry) else None] if entry.exists else None
+
+
+def restore(entry: MutableEntry, raw: bytes, ttl: float | None, replaces: bool) -> object:
+    """Store the result of `dump`; return 1, or 0 if the key exists and must stay."""
+    if entry.exists and not replaces:
+        return 0
+    entry.set_raw(raw, math.inf, keep_tags=False)
+    _touch(entry, ttl)
+    return 1
+
+
+def version_of(entry: MutableEntry) -> bytes:
+    """Return the version that `WATCH` compares. It is empty for an absent key."""
+    return b"" if entry.version is None else b"%x-%x" % entry.version
+
+
 def _returning_errors(function: Callable[..., object]) -> Callable[..., object]:
     """Wrap a processor so that it returns the text of a `CommandError` instead of raising it."""
 
@@ -163,6 +203,11 @@ PROCESSORS: Final[Mapping[str, Callable[..., object]]] = {
         ("incrby", increment),
         ("incrbyfloat", increment_float),
         ("append", append),
+        ("setrange", set_range),
+        ("setbit", set_bit),
+        ("dump", dump),
+        ("restore", restore),
+        ("version", version_of),
     )
 }
 """The processors, by the names under which every member registers them."""

@@ -54,6 +54,11 @@ class ErrorReply:
     text: str
 
 
+@dataclass(frozen=True, slots=True)
+class NullArray:
+    """The null that replaces an array. RESP2 distinguishes it from the null of a string."""
+
+
 Reply = (
     bytes
     | int
@@ -65,6 +70,7 @@ Reply = (
     | Verbatim
     | Push
     | Several
+    | NullArray
     | ErrorReply
 )
 
@@ -108,6 +114,8 @@ def _append(parts: list[bytes], reply: Reply, protocol: int) -> None:  # noqa: P
             parts.append(b"$%d\r\n%b\r\n" % (len(reply), reply))
         case None:
             parts.append(_NULL[protocol])
+        case NullArray():
+            parts.append(_NULL[RESP3] if protocol == RESP3 else b"*-1\r\n")
         case int():
             parts.append(b":%d\r\n" % reply)
         case list():

@@ -83,9 +83,10 @@ async def test_commands_of_a_refused_transaction_are_not_executed(cluster: TestC
     assert node.resp_address is not None
     async with RawClient(node.resp_address) as client:
         for end, answer in ((b"EXEC", b"-EXECABORT"), (b"DISCARD", b"+OK"), (b"RESET", b"+RESET")):
-            assert (await client.ask(b"MULTI")).startswith(b"-ERR unknown command")
-            assert (await client.ask(end, b"malformed")).startswith(b"-ERR not executed")
-            assert (await client.ask(b"INCR", b"orders")).startswith(b"-ERR not executed")
+            await client.ask(b"MULTI")
+            await client.ask(b"INCR", b"orders")
+            assert (await client.ask(end, b"malformed")).startswith(b"-ERR wrong number")
+            await client.ask(b"INCR", b"orders")
             assert (await client.ask(end)).startswith(answer)
         assert await client.ask(b"INCR", b"orders") == b":1\r\n"
 

@@ -40,6 +40,18 @@ LOGIN: Final = (
     "GET k",
 )
 
+TRANSACTIONS: Final = """
+    EXEC; DISCARD; MULTI; EXEC; MULTI; MULTI; WATCH a; SET a 1; DISCARD; GET a;
+    MULTI; SET a 1; BOGUS; SET a 2; EXEC; MULTI; SET a 1; GET; EXEC; GET a;
+    MULTI; SET a text EX 100; INCR a; APPEND a s; TTL a; TYPE a; OBJECT REFCOUNT a; PING; PUBLISH c m; EXEC;
+    MULTI; RENAME a {a}b; EXISTS a {a}b {a}b; PERSIST {a}b; MSET a 1 {a}b; DEL {a}b {a}b; SETNX a 1; EXEC;
+    MULTI; MSET a 1 b 2 c 3 a 4; EXPIRE b 0; MGET c a b a; DEL a b d; EXISTS a c c; SET d 1 EX 0; EXEC;
+    WATCH a; MULTI; INCR a; EXEC; WATCH a; SET a 1; WATCH a; MULTI; UNWATCH; INCR a; EXEC; GET a;
+    WATCH a; DEL a; MULTI; PUBLISH c m; EXEC; WATCH a {a}b; SET {a}b 1; MULTI; INCR a; EXEC;
+    WATCH a; SET a 1; UNWATCH; MULTI; INCR a; EXEC; MULTI; INCR a; RESET; GET a;
+    EVALSHA 0000000000000000000000000000000000000000 0; SCRIPT EXISTS 00; SCRIPT FLUSH
+"""
+
 BROKEN: Final = (
     b"*x\r\n",
     b"*2147483648\r\n",
@@ -113,6 +125,22 @@ async def test_commands_are_answered_as_by_redis(cluster: TestCluster) -> None:
             found += differences(lines, *answers)
 
     assert found == []
+
+
+@pytest.mark.redis
+@cluster_test("sockets", size=3, resp_bind="127.0.0.1:0")
+async def test_transactions_are_answered_as_by_redis(cluster: TestCluster) -> None:
+    lines = [line.encode().split() for line in TRANSACTIONS.split(";")]
+    async with redis_server() as theirs:
+        for protocol in (2, 3):
+            answers = []
+            for address in (address_of(cluster, protocol), theirs):
+                async with RawClient(address) as client:
+                    await client.ask(b"HELLO", b"%d" % protocol)
+                    await client.ask(b"FLUSHALL")
+                    answers.append([(line, await client.ask(*line)) for line in lines])
+
+            assert answers[1] == answers[0]
 
 
 @pytest.mark.redis

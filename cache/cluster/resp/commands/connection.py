@@ -214,7 +214,7 @@ def _described(client: Client) -> bytes:
         "db": client.database,
         "sub": len(client.channels),
         "psub": len(client.patterns),
-        "multi": -1,
+        "multi": len(client.transaction.commands) if client.transaction.is_open else -1,
         "qbuf": received,
         "obl": unsent,
         "cmd": client.command,

@@ -11,10 +11,8 @@ from cache.cluster.resp.client import DATABASES, Client
 from cache.cluster.resp.command import command
 from cache.cluster.resp.commands.connection import REDIS_VERSION
 from cache.cluster.resp.patterns import matcher
-from cache.cluster.resp.replies import Reply, Verbatim
+from cache.cluster.resp.replies import OK, CommandError, Reply, Verbatim
 from cache.errors import RejectedError
-
-DEFAULT_SECTIONS: Final = ("server", "clients", "memory", "stats", "replication", "keyspace")
 
 Fields = dict[str, object]
 
@@ -31,9 +29,9 @@ def time(client: Client, words: list[bytes]) -> Reply:
 async def info(client: Client, words: list[bytes]) -> Reply:
     """INFO [section…]."""
     asked = [word.decode(errors="replace").lower() for word in words[1:]]
-    wanted = dict.fromkeys(asked or DEFAULT_SECTIONS)
+    wanted = dict.fromkeys(asked or _SECTIONS)
     if not {"all", "default", "everything"}.isdisjoint(wanted):
-        wanted.update(dict.fromkeys(DEFAULT_SECTIONS))
+        wanted.update(dict.fromkeys(_SECTIONS))
     sections = []
     for name, read in _SECTIONS.items():
         if name in wanted:
@@ -48,6 +46,7 @@ async def _server(client: Client) -> Fields:
     return {
         "redis_version": REDIS_VERSION.decode(),
         "redis_mode": "standalone",
+        "arch_bits": 64,
         "server_name": "cachegrid",
         "member": stats.name,
         "member_address": stats.address,
@@ -72,6 +71,8 @@ async def _memory(client: Client) -> Fields:
     stats = client.shared.stats()
     return {
         "used_memory": stats.bytes,
+        "used_memory_human": f"{stats.bytes / 2**20:.2f}M",
+        "maxmemory_policy": _settings(client)[b"maxmemory-policy"].decode(),
         "maxmemory": client.shared.config.limits.memory_bytes_max or 0,
     }
 
@@ -93,6 +94,14 @@ async def _replication(client: Client) -> Fields:
     return {"role": "master", "connected_slaves": 0}
 
 
+async def _persistence(client: Client) -> Fields:
+    return {"loading": 0, "aof_enabled": 0}
+
+
+async def _cluster(client: Client) -> Fields:
+    return {"cluster_enabled": 0}  # Clients need no slots, because every member serves every key.
+
+
 async def _keyspace(client: Client) -> Fields:
     found: Fields = {}
     with suppress(RejectedError):  # Operators need the other sections when the cluster is down.
@@ -106,8 +115,10 @@ _SECTIONS: Final[dict[str, Callable[[Client], Awaitable[Fields]]]] = {
     "server": _server,
     "clients": _clients,
     "memory": _memory,
+    "persistence": _persistence,
     "stats": _stats,
     "replication": _replication,
+    "cluster": _cluster,
     "keyspace": _keyspace,
 }
 
@@ -115,31 +126,53 @@ _SECTIONS: Final[dict[str, Callable[[Client], Awaitable[Fields]]]] = {
 # -- CONFIG --------------------------------------------------------------------------------------
 
 
-def config_get(client: Client, words: list[bytes]) -> Reply:
-    """CONFIG GET pattern…."""
+def _settings(client: Client) -> dict[bytes, bytes]:
     limits = client.shared.config.limits
-    settings: dict[bytes, bytes] = {
+    return {
         b"appendonly": b"no",
         b"client-query-buffer-limit": b"%d" % limits.resp_query_bytes_max,
+        b"cluster-enabled": b"no",
         b"databases": b"%d" % DATABASES,
         b"maxclients": b"%d" % limits.resp_clients_max,
         b"maxmemory": b"%d" % (limits.memory_bytes_max or 0),
         b"maxmemory-policy": b"noeviction" if limits.memory_bytes_max is None else b"allkeys-lru",
+        b"notify-keyspace-events": b"",
         b"proto-max-bulk-len": b"%d" % limits.value_bytes_max,
         b"save": b"",
         b"timeout": b"0",
     }
+
+
+def config_get(client: Client, words: list[bytes]) -> Reply:
+    """CONFIG GET pattern…."""
     matchers = [matcher(pattern.lower()) for pattern in words[2:]]
     return {
         name: value
-        for name, value in settings.items()
+        for name, value in _settings(client).items()
         if any(matches(name) for matches in matchers)
     }
 
 
+def config_set(client: Client, words: list[bytes]) -> Reply:
+    """CONFIG SET name value…; accepts only the current values."""
+    if len(words) % 2:
+        raise CommandError("ERR wrong number of arguments for 'config|set' command")
+    settings = _settings(client)
+    for name, value in zip(words[2::2], words[3::2], strict=True):
+        if settings.get(name.lower()) != value:
+            shown = name[:128].decode(errors="replace")
+            raise CommandError(
+                f"ERR CONFIG SET cannot change '{shown}'; configure the members instead"
+            )
+    return OK
+
+
 _row = partial(command, group="server")
 
-_CONFIG: Final = (_row("config|get", -3, config_get, "2.0.0", "Return settings.", "admin"),)
+_CONFIG: Final = (
+    _row("config|get", -3, config_get, "2.0.0", "Return settings.", "admin"),
+    _row("config|set", -4, config_set, "2.0.0", "Accept the current settings.", "admin"),
+)
 
 COMMANDS: Final = (
     _row("config", -2, None, "2.0.0", "Commands on settings.", subcommands=_CONFIG),

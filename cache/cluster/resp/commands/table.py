@@ -9,7 +9,15 @@ from typing import Final
 from cache.cluster.resp.arguments import SYNTAX
 from cache.cluster.resp.client import Client
 from cache.cluster.resp.command import RespCommand, command
-from cache.cluster.resp.commands import connection, keys, pubsub, server, strings
+from cache.cluster.resp.commands import (
+    connection,
+    keys,
+    pubsub,
+    scripts,
+    server,
+    strings,
+    transactions,
+)
 from cache.cluster.resp.patterns import matcher
 from cache.cluster.resp.replies import CommandError, Reply
 
@@ -73,6 +81,8 @@ TABLE: Final[Mapping[bytes, RespCommand]] = {
             *connection.COMMANDS,
             *keys.COMMANDS,
             *pubsub.COMMANDS,
+            *scripts.COMMANDS,
+            *transactions.COMMANDS,
             *server.COMMANDS,
             *strings.COMMANDS,
         ),

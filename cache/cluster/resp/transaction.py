@@ -1,0 +1,32 @@
+"""The commands and the watched keys that a client has collected for `EXEC`, by partition."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+
+@dataclass(slots=True)
+class PartitionCommands:
+    """The share of one partition in a transaction. The owner runs it atomically."""
+
+    keys: dict[bytes, None] = field(default_factory=dict)
+    commands: list[list[bytes]] = field(default_factory=list)
+    key_count: int = 0
+    """Number of keys that the commands name, including repetitions."""
+
+
+@dataclass(slots=True)
+class Transaction:
+    """The state of one client from `WATCH` or `MULTI` until `EXEC` or `DISCARD`."""
+
+    is_open: bool = False
+    is_rejected: bool = False
+    watched: dict[tuple[int, bytes], bytes] = field(default_factory=dict)
+    """Versions, by database and key."""
+    commands: list[tuple[list[bytes], list[int]]] = field(default_factory=list)
+    """The words of each command, and the partition of each of its keys."""
+    parts: dict[int, PartitionCommands] = field(default_factory=dict)
+    indivisible: str = ""
+    """Name of a command that restricts the transaction to one partition."""
+    word_count: int = 0
+    size_bytes: int = 0

@@ -1,0 +1,225 @@
+"""Transactions and scripts of the Redis port are atomic and take effect once, also when members crash."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from cache.cluster import LimitsConfig, NearCache, StoreConfig
+from cache.cluster.resp.client import Client, Shared
+from cache.cluster.resp.commands.transactions import KEYS_MAX
+from cache.cluster.resp.dispatch import execute, failure
+from cache.cluster.resp.replies import OK, CommandError, NullArray
+from cache.errors import CacheError
+from cache.metrics import Metrics
+from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
+from tests.integration.inside import forbid_tunnels, node_of, run_on
+
+HIT = "EVALSHA 628bd136a573a06b346879695681af12ccef300f 1 {t}hits 1000 1"
+TRANSFER = "MULTI; DECR {t}a; INCR {t}b; EXEC"
+
+
+class Session:
+    """A Redis client of one member, without a socket."""
+
+    def __init__(self, cluster: TestCluster, index: int) -> None:
+        self._cluster, self._index = cluster, index
+        self._client: Client | None = None
+
+    async def ask(self, lines: str) -> Any:  # Any: a reply
+        """Send commands that semicolons separate; return the last reply."""
+        return await run_on(self._cluster, self._index, lambda: self._ask(lines))
+
+    async def _ask(self, lines: str) -> object:
+        if self._client is None:
+            node = node_of(self._cluster, self._index)
+            shared = Shared(
+                config=node.config,
+                clock=node._environment.clock,
+                metrics=Metrics(),
+                map_of=node.map,
+                stats=node.stats,
+                topics=node._services.topics,
+                backlog=node._rpc.backlog,
+            )
+            self._client = Client(shared, 1, "test", lambda data: None)
+        for line in lines.split(";"):
+            try:
+                reply = execute(self._client, line.encode().split())
+                reply = await reply if asyncio.iscoroutine(reply) else reply
+            except (CommandError, CacheError) as error:
+                reply = failure(error)
+        return reply
+
+
+async def roles(cluster: TestCluster) -> tuple[int, int, int]:
+    """Return the owner and the backup of the hash tag `t`, and the third member."""
+    await cluster.member(0).map("resp:0").set("t", 0)
+    owner = await cluster.owner_of(node_of(cluster, 0).map("resp:0").partition_of("t"))
+    (backup,) = set(await cluster.copies("resp:0", "t")) - {owner}
+    return owner, backup, 3 - owner - backup
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 12))]
+)
+def test_transactions_are_atomic_and_take_effect_once_through_a_crash(seed: int) -> None:
+    """Transfers, scripts, WATCH and plain increments compete while the owner or the backup dies."""
+    rounds = 12
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup, third = await roles(cluster)
+        victim, survivor = (backup, owner) if seed % 4 == 3 else (owner, backup)
+        await Session(cluster, third).ask("MSET {t}a 0 {t}b 0 {t}hits 0")
+
+        async def repeat(index: int, lines: str, *, kills: bool = False) -> list[Any]:
+            session, replies = Session(cluster, index), []
+            for number in range(rounds):
+                if kills and number == 1 + seed % 10:
+                    await cluster.kill(victim)
+                replies.append(await session.ask(lines))
+            return replies
+
+        async def increment_watching() -> list[int]:
+            session, stored = Session(cluster, third), list[int]()
+            while len(stored) < rounds:
+                value = int(await session.ask("WATCH {t}hits; GET {t}hits")) + 1
+                reply = await session.ask(f"MULTI; SET {{t}}c 1; SET {{t}}hits {value}; EXEC")
+                assert reply in ([OK, OK], NullArray())
+                stored += [value] if reply == [OK, OK] else []
+            return stored
+
+        near, far, seen, scripted, plain, watched = await asyncio.gather(
+            repeat(survivor, TRANSFER),
+            repeat(third, TRANSFER),
+            repeat(third, "MULTI; GET {t}a; GET {t}b; EXEC"),
+            repeat(third, HIT),
+            repeat(survivor, "INCR {t}hits", kills=True),
+            increment_watching(),
+        )
+
+        assert [[-n, n] for n in range(2 * rounds, 0, -1)] == sorted(near + far)
+        assert {0} == {int(a) + int(b) for a, b in seen}
+        assert list(range(1, 3 * rounds + 1)) == sorted(scripted + plain + watched)
+
+    run_cluster(scenario, size=3, partition_count=8, seed=seed)
+
+
+@cluster_test("simulated", size=3, partition_count=8)
+async def test_a_transaction_whose_response_is_lost_returns_its_first_replies(
+    cluster: TestCluster,
+) -> None:
+    """The retry must neither run again, nor take its own write for a conflict with WATCH."""
+    owner, backup, third = await roles(cluster)
+    session = Session(cluster, third)
+    await session.ask("WATCH {t}a")
+    forbid_tunnels(cluster)
+    cluster.cut(owner, third)
+
+    async def is_copied() -> bool:
+        return backup in await cluster.copies("resp:0", "{t}b")
+
+    async def overtake() -> None:
+        await cluster.eventually(is_copied, within=1.0)
+        await Session(cluster, backup).ask("INCRBY {t}b 10")
+        await cluster.kill(owner)
+        cluster.heal()
+
+    replies, _ = await asyncio.gather(session.ask(TRANSFER), overtake())
+
+    assert [-1, 1] == replies
+    assert [b"-1", b"11"] == await session.ask("MGET {t}a {t}b")
+
+
+@cluster_test("simulated", size=3, partition_count=8)
+async def test_a_transaction_that_dies_with_its_owner_is_never_seen(cluster: TestCluster) -> None:
+    owner, backup, third = await roles(cluster)
+    forbid_tunnels(cluster)
+    cluster.cut(owner, backup)
+
+    async def read() -> object:
+        await cluster.sleep(0.02)
+        assert [owner] == await cluster.copies("resp:0", "{t}b")
+        return await Session(cluster, third).ask("MULTI; GET t; GET {t}a; GET {t}b; EXEC")
+
+    async def crash() -> None:
+        await cluster.sleep(0.1)
+        await cluster.kill(owner, power_loss=True)
+
+    writing = Session(cluster, owner).ask(TRANSFER)
+    _, seen, _ = await asyncio.gather(writing, read(), crash(), return_exceptions=True)
+
+    assert [b"0", None, None] == seen
+
+
+@cluster_test("simulated", size=1, limits=LimitsConfig(value_bytes_max=4096))
+async def test_a_transaction_that_cannot_be_atomic_changes_nothing(cluster: TestCluster) -> None:
+    session = Session(cluster, 0)
+    for lines, error in {
+        "MULTI; SET a 1; INCR b; EXEC": "CROSSSLOT",
+        "MULTI; SET a 1; SET b 1 nx; EXEC": "CROSSSLOT",
+        f"MULTI; SET a 1; {HIT}; EXEC": "CROSSSLOT",
+        "WATCH b; MULTI; SET a 1; EXEC": "CROSSSLOT",
+        "MSETNX a 1 b 1": "CROSSSLOT",
+        "RENAME {}a {}b": "CROSSSLOT",
+        "SELECT 1; WATCH a; SELECT 0; MULTI; SET a 1; EXEC": "one database",
+        "MULTI; SET a 1; FLUSHDB; EXEC": "EXECABORT",
+        "MULTI; SET a 1; EVAL return 0; EXEC": "EXECABORT",
+        f"MULTI; SET a 1; MGET{' a' * KEYS_MAX}; EXEC": "EXECABORT",
+        f"WATCH a{' a' * KEYS_MAX}; MULTI; SET a 1; EXEC": "EXECABORT",
+        "MULTI; SETRANGE a 3000 x; COPY a {a}b; EXEC": "value_bytes_max",
+        "MULTI; SETRANGE a 2000 x; MGET a a a; EXEC": "value_bytes_max",
+        "EVAL return 0": "no Lua",
+        "CONFIG SET appendonly yes": "cannot change",
+    }.items():
+        assert error in (await session.ask(lines)).text
+        assert 0 == await session.ask("DBSIZE")
+
+
+@cluster_test("simulated", size=1, limits=LimitsConfig(value_bytes_max=4096))
+async def test_a_batch_that_fails_in_one_partition_says_that_it_may_be_applied(
+    cluster: TestCluster,
+) -> None:
+    reply = await Session(cluster, 0).ask(f"MULTI; SET a 1; SET b {'x' * 3000}; GET b; EXEC")
+
+    assert reply.text.startswith("TIMEOUT may have been applied")
+
+
+@cluster_test("simulated", size=3, partition_count=8)
+async def test_a_transaction_invalidates_its_members_near_cache(cluster: TestCluster) -> None:
+    _, _, third = await roles(cluster)
+    session = Session(cluster, third)
+
+    async def read_around_transfers() -> list[object]:
+        near, seen = node_of(cluster, third).map("resp:0", near_cache=NearCache()), []
+        for _ in range(3):
+            await session._ask(TRANSFER)
+            seen.append(await near.get("{t}b"))
+        return seen
+
+    assert [1, 2, 3] == await run_on(cluster, third, read_around_transfers)
+
+
+@pytest.mark.sim
+def test_a_database_with_a_store_accepts_transactions_on_one_key() -> None:
+    store = RecordingStore()
+
+    async def scenario(cluster: TestCluster) -> None:
+        session = Session(cluster, 0)
+
+        assert "has a store" in (await session.ask(TRANSFER)).text
+        assert [1, 2] == await session.ask("MULTI; INCR a; INCR a; EXEC")
+        assert 2 == await store.load("a")
+
+    run_cluster(scenario, size=1, partition_count=8, stores={"resp:0": StoreConfig(store=store)})
+
+
+@cluster_test("simulated", size=1, partition_count=8)
+async def test_django_redis_increments_only_a_present_key(cluster: TestCluster) -> None:
+    session, script = Session(cluster, 0), "EVALSHA f4a7da3e5d8ea3b46642af08427151cae0190400 1 n 2"
+
+    assert await session.ask(script) is None
+    assert 3 == await session.ask(f"SET n 1; {script}")
