@@ -1,0 +1,51 @@
+"""A plugin for redis-py's suite: skips a test when it sends a command that the Redis port does not claim."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+import redis.asyncio.connection
+import redis.connection
+
+from cache.cluster.resp.commands.scripts import SCRIPTS
+from cache.cluster.resp.commands.table import TABLE
+
+
+def is_claimed(arguments: Sequence[object]) -> bool:
+    first, *rest = (one if isinstance(one, bytes) else str(one).encode() for one in arguments[:3])
+    name, *words = *first.lower().split(), *rest, b""
+    if words[0].lower() == b"maint_notifications":
+        return True  # Every new connection tries this, and ignores the error.
+    if (row := TABLE.get(name)) is None:
+        return False
+    if row.subcommands and words[0]:
+        if (row := row.subcommands.get(words.pop(0).lower())) is None:
+            return False
+    if row.name in ("eval", "script|load"):
+        return hashlib.sha1(words[0]).hexdigest().encode() in SCRIPTS
+    return row.name != "config|set"  # The port accepts only the current settings.
+
+
+def guard(kind: Any) -> None:  # Any: a connection class
+    send_command, pack_commands = kind.send_command, kind.pack_commands
+
+    def send(self: object, *arguments: object, **options: object) -> object:
+        if not is_claimed(arguments):
+            pytest.skip("not claimed")
+        return send_command(self, *arguments, **options)
+
+    def pack(self: object, commands: Sequence[Sequence[object]]) -> object:
+        commands = list(commands)
+        if not all(map(is_claimed, commands)):
+            pytest.skip("not claimed")
+        return pack_commands(self, commands)
+
+    kind.send_command, kind.pack_commands = send, pack
+
+
+def pytest_collection_finish() -> None:
+    guard(redis.connection.AbstractConnection)
+    guard(redis.asyncio.connection.AbstractConnection)

@@ -1,0 +1,87 @@
+"""redis-py's own suite runs against the Redis port of a cluster of three, and against a redis-server."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Collection
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final
+
+import pytest
+
+from cache.testing import TestCluster, run_cluster
+from tests.others.suites import Outcomes, run_pytest, source
+from tests.redis_servers import RedisServers
+
+VERSION: Final = "8.2.1"
+FILES: Final = ("commands", "encoding", "lock", "pipeline", "pubsub", "scripting")
+
+UNCLAIMED: Final = (
+    "slowlog",
+    "ssubscribe",
+    "test_interrupted_command",  # It sends BRPOP from a thread.
+)
+"""Tests of unclaimed commands that fail before the plugin `claimed_commands` can skip them."""
+
+INVENTORIES: Final = (
+    "test_command",
+    "test_command_count",
+    "test_command_list",
+    "test_config_get_multi_params",
+)
+"""Tests that fail on the port, because they demand 100 or more commands, or a setting of hashes."""
+
+INEXACT: Final = "test_pexpiretime"
+"""This test may fail, because the port's instants are exact only to one network hop."""
+
+
+def run_suite(address: str | None, names: Collection[str] = ()) -> Outcomes:
+    chosen = [re.sub(r"^tests\.(\w+)(\.|::)", r"tests/\1.py::", name) for name in names]
+    return run_pytest(
+        source("redis", VERSION),
+        *(chosen or (f"tests/test_{name}.py" for name in FILES)),
+        *("-p", "claimed_commands", "-p", "pytest_timeout", "--assert=plain"),
+        *("-m", "not onlycluster and not redismod and not ssl and not replica"),
+        *("-k", f"not ({' or '.join(UNCLAIMED)})"),
+        f"--redis-url=redis://{address}/0",
+        f"--redis-mod-url=redis://{address}/0",
+        env={"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+    )
+
+
+def run_on_port(partition_count: int, names: Collection[str] = ()) -> Outcomes:
+    found = []
+
+    async def scenario(cluster: TestCluster) -> None:
+        found.append(await asyncio.to_thread(run_suite, cluster.member(0).node.resp_address, names))
+
+    run_cluster(scenario, world="sockets", resp_bind="127.0.0.1:0", partition_count=partition_count)
+    return found[0]
+
+
+@pytest.mark.redis
+def test_the_port_passes_the_suite_of_redis_py(redis_servers: RedisServers) -> None:
+    """Tests that need unrelated keys in one atomic step get `CROSSSLOT`, and pass with one partition."""
+    source("redis", VERSION)
+    with ThreadPoolExecutor() as pool:
+        real = pool.submit(run_suite, f"127.0.0.1:{redis_servers.single().port}")
+        ours = run_on_port(1024)
+    theirs = real.result()
+    lacking = {
+        name
+        for name in {*theirs.passed} - {*ours.passed}
+        if not name.endswith((*INVENTORIES, INEXACT))
+    }
+    crossing = {name for name in lacking if "must be in one partition" in ours.failed.get(name, "")}
+    print(f"redis-server: {theirs}\nport: {ours} ({len(crossing)} by CROSSSLOT)")  # noqa: T201
+
+    assert len(theirs.passed) > 400
+    assert 7 == len(crossing)
+    assert crossing == {*run_on_port(1, crossing).passed}
+    if (
+        others := lacking - crossing
+    ):  # Some tests measure time, so a busy machine gets a second try.
+        print("second try:", {name: ours.failed.get(name) for name in others})  # noqa: T201
+        again = run_on_port(1024, others)
+        assert others == {*again.passed}, again.failed
