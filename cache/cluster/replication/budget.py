@@ -22,7 +22,7 @@ from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.messages import KeyVersion
 from cache.cluster.replication.replica import PartitionReplica
-from cache.cluster.replication.usage import Usage
+from cache.cluster.replication.usage import RESULT_BYTES_MIN, Usage
 
 EVICTED_MAX: Final = 256
 """Maximum number of entries that a partition loses before the next one has its turn."""
@@ -63,6 +63,13 @@ class MemoryBudget:
         """The largest number of replicas that any member holds."""
         self.share = math.inf
         """Bytes that one partition adds to its pools: the limit divided by `copies`."""
+
+    def is_full(self) -> bool:
+        """Return whether writes must wait for memory.
+
+        The first results do not count, because a dead caller leaves its small ones behind for minutes.
+        """
+        return self.usage.bytes - min(self.usage.result_bytes, RESULT_BYTES_MIN) > self.full_bytes
 
     def follow(self, old: Table, new: Table) -> None:
         """Recompute the share of a partition for a new table."""

@@ -257,7 +257,7 @@ class ReplicationService:
 
     def check_capacity(self, *, frees: bool = False) -> None:
         """Raise `OverloadedError` when too much memory is held or too many writes are unconfirmed."""
-        if self.budget.usage.bytes > self.budget.full_bytes and not frees:
+        if self.budget.usage.bytes > self.budget.full_bytes and not frees and self.budget.is_full():
             raise OverloadedError(
                 f"{self.member} holds {self.budget.usage.bytes} bytes, far over "
                 f"limits.memory_bytes_max={self.budget.usage.limit}"

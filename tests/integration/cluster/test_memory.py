@@ -315,3 +315,17 @@ async def test_loaded_rows_displace_the_older_entries_of_another_map(cluster: Te
         await rows.get(number)
 
     assert 40 == await rows.size()
+
+
+@cluster_test("simulated", size=2, partition_count=8, limits=TINY)
+async def test_the_small_results_of_a_dead_caller_block_no_write(cluster: TestCluster) -> None:
+    """They stay for minutes, and eviction cannot free them."""
+    await cluster.member(0).map("m").set_many(dict.fromkeys(range(20), VALUE))
+
+    async def count(node: Node) -> None:
+        await asyncio.gather(*(node.map("m").incr(f"c{number % 4}") for number in range(150)))
+
+    await cluster.member(1).run(count)
+    await cluster.kill(1)
+
+    assert await cluster.member(0).map("m").set("new", 1)
