@@ -15,6 +15,19 @@ CONFIRMATIONS: Final = "tests/integration/cluster/test_confirmations.py"
 
 COPYING_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
+        "eviction: merge entries that are older than an evicted one",
+        "Repair._merge",
+        skip("screen"),
+        "tight campaign",
+        first=3,
+    ),
+    Mutation(
+        "eviction: backups keep what their owner evicted",
+        "Holder._on_replicate",
+        skip("drop"),
+        "tight campaign",
+    ),
+    Mutation(
         "drop a stray copy without asking the coordinator",
         "Repair._offer",
         never("partitions"),

@@ -42,6 +42,7 @@ from tests.simulations.campaign.outside import Outside
 from tests.simulations.campaign.raft import RAFT, draw_raft, run_raft
 from tests.simulations.campaign.result import Result
 from tests.simulations.campaign.schedule import Schedule, draw, draw_severed, parse
+from tests.simulations.campaign.tight import TIGHT, Tight, draw_tight, tight_settings
 
 LIVENESS_BOUND: Final = 60.0
 """Virtual seconds after the last fault within which all members agree and all replicas are complete."""
@@ -101,6 +102,11 @@ def _outside(schedule: Schedule) -> Work:
     return _clients(schedule, bind, {})
 
 
+def _tight(schedule: Schedule) -> Work:
+    bind = partial(Tight, seed=schedule.seed, pace=LOAD_PACE)
+    return _clients(schedule, bind, tight_settings(schedule.seed))
+
+
 def _ledgers(schedule: Schedule) -> Work:
     def bind(cluster: TestCluster, history: History) -> Clients:
         return Ledgers(cluster, history, schedule.seed, LOAD_PACE)
@@ -130,6 +136,7 @@ LOADS: Final[Mapping[str, Callable[[Schedule], Work]]] = MappingProxyType(
         "entries": _entries,
         "severed": _entries,
         "outside": _outside,
+        TIGHT: _tight,
         "ledgers": _ledgers,
         "features": _features,
         CONSISTENT: _consistent,
@@ -143,7 +150,13 @@ LOADS: Final[Mapping[str, Callable[[Schedule], Work]]] = MappingProxyType(
 
 def draw_for(load: str, seed: int) -> Schedule:
     """Draw a schedule for a load."""
-    own = {CONSISTENT: draw_groups, NEAR: draw_near, RAFT: draw_raft, "severed": draw_severed}
+    own = {
+        CONSISTENT: draw_groups,
+        NEAR: draw_near,
+        RAFT: draw_raft,
+        "severed": draw_severed,
+        TIGHT: draw_tight,
+    }
     if draw_own := own.get(load):
         return draw_own(seed)
     drawn = replace(draw(seed), load=load)
