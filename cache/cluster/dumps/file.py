@@ -3,8 +3,8 @@
     cachegrid dump 1       one line: the file type and the format version
     records                length of the content (4 bytes, big-endian), its xxh3_64 (8 bytes), the content
 
-Contents are MessagePack arrays: a `Header`, a `Block` for each piece of a partition, and an `End`. A file may
-be truncated anywhere if its writer was killed. The complete records before that point are valid.
+Contents are MessagePack arrays: a `Header`, `Block` and `Evicted` records of each partition, and an `End`.
+A file may be truncated anywhere if its writer was killed. The complete records before that point are valid.
 
 The suffix and the lock (`flock`) show the state of a file:
 
@@ -30,6 +30,7 @@ from xxhash import xxh3_64_digest
 
 from cache.clock import Clock
 from cache.cluster.dumps.messages import Share
+from cache.cluster.replication.messages import Evictions
 from cache.file_locks import HAS_FILE_LOCKS, lock_file
 
 MAGIC: Final = b"cachegrid dump "
@@ -107,6 +108,13 @@ class Block(_Record, frozen=True, tag=2):
             raise ValueError("columns of different lengths")
 
 
+class Evicted(_Record, frozen=True, tag=4):
+    """Evictions of one map in one partition."""
+
+    partition: int
+    evictions: Evictions
+
+
 class End(_Record, frozen=True, tag=3):
     """The last record. It shows that the dump is complete."""
 
@@ -116,13 +124,15 @@ class End(_Record, frozen=True, tag=3):
     """Partitions that the writer held or handed over, if there are other hosts."""
 
 
+Record = Header | Block | Evicted | End
+
 _FLAGS: Final = (
     getattr(os, "O_CLOEXEC", 0) | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)
 )
 _READ_FLAGS: Final = os.O_RDONLY | _FLAGS | getattr(os, "O_NONBLOCK", 0)
 """Without O_NONBLOCK, a FIFO with the name of a dump would block the event loop."""
 _ENCODER: Final = msgspec.msgpack.Encoder()
-_DECODER: Final = msgspec.msgpack.Decoder(Header | Block | End)
+_DECODER: Final = msgspec.msgpack.Decoder(Record)
 
 
 def create(folder: Path, name: str) -> BinaryIO:
@@ -147,7 +157,7 @@ def create(folder: Path, name: str) -> BinaryIO:
     return file
 
 
-def append(file: BinaryIO, record: Header | Block | End) -> None:
+def append(file: BinaryIO, record: Record) -> None:
     """Write a record and flush it to the operating system, so that it outlives this process."""
     content = _ENCODER.encode(record)
     file.write(len(content).to_bytes(LENGTH_BYTES, "big") + xxh3_64_digest(content))
@@ -191,7 +201,7 @@ def lock(file: BinaryIO) -> bool:
     return not HAS_FILE_LOCKS or lock_file(file)
 
 
-def records(file: BinaryIO) -> Iterator[Header | Block | End]:
+def records(file: BinaryIO) -> Iterator[Record]:
     """Yield the records of a file up to the first damaged one. Yield nothing if it is not a dump."""
     if file.read(len(FIRST_LINE)) != FIRST_LINE:
         return

@@ -23,7 +23,7 @@ import os
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -38,7 +38,9 @@ from cache.cluster.dumps.file import (
     WAITING,
     Block,
     End,
+    Evicted,
     Header,
+    Record,
     age_of,
     append,
     claim,
@@ -58,7 +60,8 @@ from cache.cluster.partitions.table import Table, epoch_of
 from cache.cluster.replication.budget import Placed
 from cache.cluster.replication.chunks import Cutter
 from cache.cluster.replication.entries import entries_of, for_each
-from cache.cluster.replication.messages import EntryRecord, OperationRecord
+from cache.cluster.replication.evictions import evictions_of, victims_of
+from cache.cluster.replication.messages import EntryRecord, Offer, OperationRecord
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
@@ -110,17 +113,22 @@ class _Dump:
     """The instant of writing, on this member's monotonic clock."""
     shares: Sequence[Share] = ()
     """Set when the dump has been read to its end."""
+    evicted: list[Evicted] = field(default_factory=list)
+    """Collected by `blocks`. They apply last, because a watermark would stop the dump's own old entries."""
 
     def blocks(self) -> Iterator[Block]:
         """Yield the blocks of the dump from its beginning."""
+        self.evicted.clear()
         for record in _read(self.path, self.file):
             if isinstance(record, Block):
                 yield record
+            elif isinstance(record, Evicted):
+                self.evicted.append(record)
             elif isinstance(record, End):
                 self.shares = [Share(record.whole), *record.shares]
 
 
-def _read(path: Path, file: BinaryIO) -> Iterator[Header | Block | End]:
+def _read(path: Path, file: BinaryIO) -> Iterator[Record]:
     """Yield the records of a dump, from the beginning; warn if its end cannot be reached."""
     reason = "its writer was killed, or it is damaged"
     try:
@@ -220,13 +228,13 @@ class Dumps:
         """
         config, folder = self._config, self._folder
         if folder is not None and (config.dump_dir or config.data_dir) is not None:
-            field = "data_dir" if config.dump_dir is None else "dump_dir"
+            name = "data_dir" if config.dump_dir is None else "dump_dir"
             try:
                 folder.mkdir(mode=0o700, parents=True, exist_ok=True)
                 tempfile.TemporaryFile(dir=folder).close()
             except OSError as error:
                 raise ConfigError(
-                    f"{field}={str(folder)!r}: no dump can be written there ({error}); make it a folder that"
+                    f"{name}={str(folder)!r}: no dump can be written there ({error}); make it a folder that"
                     " this user may write to, or turn dumps off with dump_lifetime=None (in a URL: none)"
                 ) from error
         self._replication.set_awaiting_dumps(awaits=config.dump_lifetime is not None)
@@ -305,6 +313,9 @@ class Dumps:
             for block in dump.blocks():
                 count += self._put(block, dump.written_at)
                 await asyncio.sleep(0)
+            for evicted in dump.evicted:
+                self._evict(evicted)
+                await asyncio.sleep(0)
             self._keep(dump, count)
             loaded += count
         return loaded
@@ -344,6 +355,9 @@ class Dumps:
             tombstone_lifetime=self._config.tombstone_lifetime,
         )
         replica, start = replication.copy_of(block.partition), 0
+        if replica.watermarks():
+            rows = zip(_names(block), block.keys, entries, strict=True)
+            entries = [replica.screen(*row, now) for row in rows]
         for name, count in zip(block.maps, block.counts, strict=True):
             end = start + count
             replica.fill(name, block.keys[start:end], entries[start:end])
@@ -351,6 +365,14 @@ class Dumps:
         replication.remember(replica, _operations(block))
         replication.budget.evict(block.partition, replica, self._placed, names=block.maps)
         return len(entries)
+
+    def _evict(self, evicted: Evicted) -> None:
+        replication = self._replication
+        if replication.hlc.observe(evicted.evictions.hlc, replication.clock.wall()):
+            replica = replication.copy_of(evicted.partition)
+            for victim in victims_of(evicted.evictions, replica):
+                replica.drop(victim)
+            replication.budget.accounts.clear()
 
     def _placed(self) -> Placed:
         replication, partitions = self._replication, range(self._config.partition_count)
@@ -458,32 +480,37 @@ class Dumps:
             if size >= BROUGHT_BYTES or len(some) >= BROUGHT_COUNT:
                 count += await self._bring_blocks(some, dump.written_at)
                 some, size = [], 0
-        return count + await self._bring_blocks(some, dump.written_at)
+        count += await self._bring_blocks(some, dump.written_at)
+        for start in range(0, len(dump.evicted), BROUGHT_COUNT):
+            batch = dump.evicted[start : start + BROUGHT_COUNT]
+            await asyncio.gather(*(self._bring_block(one, dump.written_at) for one in batch))
+        return count
 
     async def _bring_blocks(self, blocks: Sequence[Block], written_at: float) -> int:
         await asyncio.gather(*(self._bring_block(block, written_at) for block in blocks))
         return sum(len(block.keys) for block in blocks)
 
-    async def _bring_block(self, block: Block, written_at: float) -> None:
+    async def _bring_block(self, block: Block | Evicted, written_at: float) -> None:
         """Send a block to its owner, with retries because partitions move while members start."""
         deadline = self._clock.monotonic() + self._config.operation_timeout
         while True:
             try:
-                records = self._records(block, written_at)
-                return await self._repair.bring(block.partition, records, _operations(block))
+                return await self._repair.bring(self._offer(block, written_at))
             except CacheError:
                 if self._clock.monotonic() >= deadline:
                     raise
             await asyncio.sleep(PROGRESS_INTERVAL)
 
-    def _records(self, block: Block, written_at: float) -> list[EntryRecord]:
+    def _offer(self, block: Block | Evicted, written_at: float) -> Offer:
+        if isinstance(block, Evicted):
+            return Offer(block.partition, [], [], block.evictions)
         size = len(block.keys)
         columns = zip(
             *(_names(block), block.keys, block.values, block.hlcs),
             *(for_each(block.origins, size), for_each(self._left(block, written_at), size)),
             strict=True,
         )
-        return [EntryRecord(*column) for column in columns]
+        return Offer(block.partition, [EntryRecord(*one) for one in columns], _operations(block))
 
     # -- progress of the start ---------------------------------------------------------------
 
@@ -694,6 +721,9 @@ class Dumps:
                         append(file, block)
                         count += len(block.keys)
                         await asyncio.sleep(0)
+                    # An incomplete replica also lacks entries that were never evicted.
+                    for evictions in evictions_of(replica) if partition in self._held else ():
+                        append(file, Evicted(partition, evictions))
                 append(file, end)
         except OSError as error:
             with suppress(OSError):

@@ -200,6 +200,18 @@ class Entries(WireMessage, frozen=True, tag=49):
     """Operation records for the keys of `entries`."""
 
 
+class Evictions(WireMessage, frozen=True):
+    """A replica has evicted the values of a map up to the timestamp `hlc`, except those in `kept`."""
+
+    map: str
+    hlc: Stamp
+    part: int
+    part_count: Annotated[int, msgspec.Meta(ge=1)]
+    """The message covers the keys whose hash modulo `part_count` is `part`."""
+    kept: list[int]
+    """Hashes of keys."""
+
+
 class Offer(WireMessage, frozen=True, tag=50):
     """Member to owner: merge these entries by version. The table does not list the sender as a replica.
 
@@ -210,6 +222,8 @@ class Offer(WireMessage, frozen=True, tag=50):
     entries: list[EntryRecord]
     operations: list[OperationRecord]
     """Operation records for the keys of `entries`."""
+    evictions: Evictions | None = None
+    """Evictions from a dump, which the owner repeats. Such an offer has no entries."""
 
 
 class Offered(WireMessage, frozen=True, tag=51):

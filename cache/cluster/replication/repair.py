@@ -23,16 +23,19 @@ from typing import Final, NamedTuple
 
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.partitions.table import Table
+from cache.cluster.replication.budget import EVICTED_MAX
 from cache.cluster.replication.chunks import chunks
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.copying import Copier
 from cache.cluster.replication.differences import Key, batches, by_map, difference
+from cache.cluster.replication.evictions import victims_of
 from cache.cluster.replication.merges import MergeReport, Merges
 from cache.cluster.replication.messages import (
     Buckets,
     Digests,
     Entries,
     EntryRecord,
+    Evictions,
     FetchBuckets,
     FetchDigests,
     FetchEntries,
@@ -508,26 +511,26 @@ class Repair:
         if is_stray and self._replication.comparisons[partition] == comparisons:
             self._replication.drop_copy(partition)
 
-    async def bring(
-        self, partition: int, records: list[EntryRecord], operations: list[OperationRecord]
-    ) -> None:
-        """Merge entries and their operation records into all replicas of a partition, through its owner.
+    async def bring(self, message: Offer) -> None:
+        """Merge an offer into all replicas of a partition, through its owner.
 
         Raises:
             CacheError: some replicas may lack them; the caller should retry.
         """
         table = self._replication.partitions.table
-        owner = table.rows[partition].owner
-        message = Offer(partition=partition, entries=records, operations=operations)
+        owner = table.rows[message.partition].owner
         if owner == self._replication.member:
             await self._on_offer(message, Peer(owner, None))
         elif owner is None:
-            raise UnavailableError(f"nobody owns partition {partition} yet")
+            raise UnavailableError(f"nobody owns partition {message.partition} yet")
         else:
             await self._rpc.call(table.addresses[owner], message, timeout=CALL_TIMEOUT)
 
     async def _on_offer(self, message: Offer, peer: Peer) -> Reply:
         ownership = self._replication.serve(message.partition, merging=True)
+        if message.evictions is not None:
+            await self._evict(ownership, message.evictions)
+            return Offered(won=0, lost=0)
         won = self._merge_won.value
         now = self._clock.monotonic()
         confirmed = self._merge(ownership, message.entries, message.operations, now)
@@ -535,6 +538,15 @@ class Repair:
         if confirmed is not None:
             await confirmed
         return Offered(won=won, lost=len(message.entries) - won)
+
+    async def _evict(self, ownership: Ownership, evictions: Evictions) -> None:
+        if self._replication.hlc.observe(evictions.hlc, self._clock.wall()):
+            victims = victims_of(evictions, ownership.replica)
+            writes = [
+                self._commits.commit(ownership, (), dropping=victims[start : start + EVICTED_MAX])
+                for start in range(0, len(victims), EVICTED_MAX)
+            ]
+            await asyncio.gather(*(write.future for write in writes if write is not None))
 
 
 class _Unequal(NamedTuple):

@@ -1144,3 +1144,37 @@ async def test_siblings_that_other_hosts_join_wait_for_them_without_peers(
         await node.close()
 
     assert (True, [(True, 11), (True, 12)]) == await first_looks(hosts())
+
+
+@pytest.mark.parametrize("joins", [False, True], ids=["forms", "joins"])
+@pytest.mark.parametrize("name", ["!first", "~last"])
+async def test_an_older_dump_restores_nothing_whose_replacement_was_evicted(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, joins: bool, name: str
+) -> None:
+    """The dumps load in either order. An entry that reads have kept stays, although it is the oldest."""
+    monkeypatch.setattr("cache.cluster.replication.evictions.KEPT_MAX", 1)
+    policy = MapPolicy(max_bytes=4000, eviction="lru")
+    settings: Any = {"partition_count": 1, "maps": {"shop": policy}}  # Any: field values
+    old = {"read": "old", "deleted": "old", "overwritten": "old"}
+    async with worker(folder, **settings) as first:
+        await first.map("shop").set_many(old)
+    (path,) = dumps(folder)
+    older = path.read_bytes()
+    async with worker(folder, **settings) as second:
+        shop = second.map("shop")
+        await shop.delete("deleted")
+        await shop.set("overwritten", "new")
+        for number in range(30):
+            assert await shop.get("read")
+            await shop.set(number, 1)
+    # Make room, so that the next start does not evict the old values by chance.
+    settings["maps"] = {"shop": replace(policy, max_bytes=40_000)}
+    path.with_stem(name).write_bytes(older)
+
+    async with AsyncExitStack() as stack:
+        if joins:
+            await stack.enter_async_context(worker(folder, data=False, **settings))
+        shop = (await stack.enter_async_context(worker(folder, **settings))).map("shop")
+
+        assert {"read": "old"} == await shop.get_many(old)
+        assert 1 == await shop.get(29)

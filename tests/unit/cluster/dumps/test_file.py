@@ -18,6 +18,7 @@ from cache.cluster.dumps.file import (
     Block,
     End,
     Header,
+    Record,
     append,
     claim,
     create,
@@ -42,7 +43,7 @@ def write(folder: Path) -> Path:
     return folder / f"one{WAITING}"
 
 
-def read(path: Path) -> list[Header | Block | End]:
+def read(path: Path) -> list[Record]:
     file = claim(path)
     assert file is not None
     with file:

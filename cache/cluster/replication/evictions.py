@@ -1,0 +1,45 @@
+"""Carries evictions through a dump, so that an older dump cannot restore what they replaced. Pure.
+
+A watermark stops only the old entries that arrive after it. Dumps load in any order, so `Evictions` also
+removes those that arrived before. It lists the old entries that its replica kept, such as often read ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from xxhash import xxh3_64_intdigest
+
+from cache.cluster.config.maps import HIDDEN
+from cache.cluster.replication.messages import Evictions, KeyVersion
+from cache.cluster.replication.replica import PartitionReplica
+
+KEPT_MAX: Final = 16_384
+"""Approximate number of hashes in one message, which then is smaller than a block of a dump."""
+
+
+def evictions_of(replica: PartitionReplica) -> Iterator[Evictions]:
+    """Yield the evictions of a complete replica."""
+    for mark in replica.watermarks():
+        kept = [xxh3_64_intdigest(key) for key in _old_keys(replica, mark.map, mark.hlc)]
+        count = len(kept) // KEPT_MAX + 1
+        for part in range(count):
+            yield Evictions(mark.map, mark.hlc, part, count, [h for h in kept if h % count == part])
+
+
+def victims_of(evictions: Evictions, replica: PartitionReplica) -> list[KeyVersion]:
+    """Return the watermark and the entries that `replica` must drop to repeat `evictions`."""
+    name, kept = evictions.map, frozenset(evictions.kept)
+    victims = [KeyVersion(name, b"", evictions.hlc, 0)]
+    for key in _old_keys(replica, name, evictions.hlc):
+        hashed = xxh3_64_intdigest(key)
+        if hashed % evictions.part_count == evictions.part and hashed not in kept:
+            victims.append(KeyVersion(name, key, *replica.version(name, key)))
+    return victims
+
+
+def _old_keys(replica: PartitionReplica, name: str, hlc: int) -> list[bytes]:
+    """Return the keys whose values are no later than `hlc`. Hidden maps lose no values."""
+    entries = {} if name[:1] == HIDDEN else replica.entries(name)
+    return [key for key, entry in entries.items() if entry.hlc <= hlc and entry.value is not None]
