@@ -84,9 +84,12 @@ class Retries:
             yield self._batches.pop()
 
     def note_version(self, place: Place, version: int) -> None:
-        """Record the version of a key that is set aside. A key with a new value is retried first."""
-        if self.aside[place].version != version:
-            self.aside[place] = _Retry(0.0, -math.inf, version)
+        """Record the version of a key that is set aside. A key with a new value is due at once.
+
+        It counts as due since its last failure, so that it does not overtake keys that have waited longer.
+        """
+        if (retry := self.aside[place]).version != version:
+            self.aside[place] = _Retry(0.0, retry.due_at - retry.backoff, version)
 
     def succeed(self, batch: Sequence[Place]) -> None:
         """Record that the store accepted a batch."""

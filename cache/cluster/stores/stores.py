@@ -208,6 +208,9 @@ class Store:
         if not isinstance(result, BaseException):
             return result
         self._failures.add()
+        for abandoned in self._abandoned:  # They may hold all connections of a pool.
+            if abandoned is not running:
+                abandoned.cancel()
         kind = type(result).__name__
         logger.warning("store.failed map=%s call=%s error=%s", self.map, what, kind)
         if limit.expired():

@@ -86,3 +86,46 @@ def test_a_call_whose_rollback_hangs_is_abandoned(caplog: pytest.LogCaptureFixtu
     config = StoreConfig(store=table, read=False, write="behind", timeout=1)
     run_cluster(scene, size=1, partition_count=4, stores={"users": config})
     assert 1 == caplog.text.count("store.abandoned")
+
+
+def test_an_abandoned_call_returns_its_connection_when_another_call_fails() -> None:
+    async def scene(cluster: TestCluster) -> None:
+        await cluster.member(0).map("users").set("ada", 1)
+        await cluster.sleep(15)
+        assert {"ada": 1} == table.rows
+
+    class Pooled(Table):
+        async def write(self, items: Mapping[Key, object]) -> None:
+            async with pool:
+                if self.error:
+                    self.error = None
+                    try:
+                        await asyncio.Future()
+                    finally:
+                        await asyncio.Future()
+                await super().write(items)
+
+    table, pool = Pooled(OSError), asyncio.Semaphore(1)
+    config = StoreConfig(store=table, read=False, write="behind", timeout=1)
+    run_cluster(scene, size=1, partition_count=4, stores={"users": config})
+
+
+def test_bad_rows_that_are_rewritten_do_not_starve_a_row_that_failed_once() -> None:
+    async def scene(cluster: TestCluster) -> None:
+        users = cluster.member(0).map("users")
+        for step in range(60):
+            await users.set_many(dict.fromkeys(range(8), "bad"))
+            if step == 30:
+                await users.set("ada", 1)
+            await cluster.sleep(0.5)
+        assert {"ada": 1} == table.rows
+
+    class Flaky(Table):
+        async def write(self, items: Mapping[Key, object]) -> None:
+            if "ada" in items and errors:
+                raise errors.pop()
+            await super().write(items)
+
+    table, errors = Flaky(None), [OSError()]
+    config = StoreConfig(store=table, read=False, write="behind")
+    run_cluster(scene, size=1, partition_count=4, stores={"users": config})
