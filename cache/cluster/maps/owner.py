@@ -60,7 +60,7 @@ from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.behind import WriteBehind
 from cache.cluster.stores.loading import Loading
-from cache.cluster.stores.stores import Stores
+from cache.cluster.stores.stores import Stores, overdue
 from cache.cluster.stores.through import Decision, WriteThrough
 from cache.cluster.transport.failures import exception_to_failure, failure_to_exception
 from cache.cluster.transport.rpc import Peer
@@ -275,7 +275,7 @@ class MapOwner:
         A retry gets the response of the first attempt.
         """
         if message.map in self._stores.through:
-            return self.through.write(message, decide, self._repeated)
+            return self.through.write(message, decide, self._repeated, self._stores.deadline())
         ownership = self._stores.admit(
             message.map, message.partition, message.key, frees=is_removal(message)
         )
@@ -425,13 +425,19 @@ class MapOwner:
         requests = _sets_of(message)
         for request in requests:
             self._replication.check_size(request.key, request.value)
-        answers = await self.through.write_many(requests, self._decide_set, self._repeated)
+        answers = await self.through.write_many(
+            requests, self._decide_set, self._repeated, self._stores.deadline()
+        )
         return await settle_each(answers)
 
     async def _on_pipelined(self, message: Pipelined, peer: Peer | None) -> Reply:
         broken: dict[tuple[str, bytes], None] = {}
         answers: list[Answer | CacheError] = []
+        deadline, is_overdue = self._stores.deadline(), False
         for request in [_part_of_pipeline(body) for body in message.requests]:
+            if is_overdue:
+                answers.append(overdue(request.map))
+                continue
             place = (request.map, request.key)
             if place in broken:  # It would overtake the retry of the failed operation.
                 answers.append(UnavailableError("an earlier operation on the key failed"))
@@ -439,6 +445,7 @@ class MapOwner:
             answer = self._try(self._uncommitted[type(request)], request)
             if asyncio.iscoroutine(answer):
                 answer = await outcome(answer, None)
+                is_overdue = self._now() > deadline
                 if isinstance(answer, IndeterminateError):  # The store may not have the write yet.
                     broken[place] = None
             if isinstance(answer, RejectedError):

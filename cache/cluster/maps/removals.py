@@ -72,13 +72,13 @@ class Removals:
 
     async def clear(self, message: ClearEntries, peer: Peer | None) -> Reply:
         """Delete all entries of a map."""
-        count, refused = 0, list[int]()
+        count, refused, deadline = 0, list[int](), self._stores.deadline()
         confirmations: Confirmations = []
         for ownership in self._admitted(message.partitions, refused):
             self._leases.outdate_map(ownership.partition, message.map)
             if message.map in self._stores.through:
                 try:
-                    count += await self._remove_through(ownership, message, confirmations)
+                    count += await self._remove_through(ownership, message, confirmations, deadline)
                 except RejectedError:
                     if not count:
                         raise
@@ -197,6 +197,7 @@ class Removals:
         ownership: Ownership,
         message: ClearEntries,
         confirmations: Confirmations,
+        deadline: float,
     ) -> int:
         """Delete a map's keys of one partition from the store and from memory, blocking their writes.
 
@@ -205,7 +206,7 @@ class Removals:
         """
         name, partition, stamp = message.map, ownership.partition, self._replication.stamp()
         keys = self._through.keys(ownership, name)
-        async with self._through.turn(name, [(partition, key) for key in keys]):
+        async with self._through.turn(name, [(partition, key) for key in keys], deadline):
             if self._replication.admit(partition, frees=True) is not ownership:
                 raise NotOwnerError(f"partition {partition} moved away and back during the clear")
             replica, now = ownership.replica, self._clock.monotonic()
@@ -220,7 +221,7 @@ class Removals:
             deletes = [
                 Decided(ownership, key, stamper.tombstone(), Done(), done) for key in removal.left
             ]
-            answers = await self._through.carry_out(name, deletes)
+            answers = await self._through.carry_out(name, deletes, deadline)
             count = self._commit(ownership, message, removal._replace(left=[]), confirmations)
         for reply in await outcomes(answers):
             if isinstance(reply, Failure):

@@ -6,6 +6,7 @@ from collections.abc import Awaitable
 from functools import partial
 from typing import Any, Final
 
+from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
 from cache.cluster.loads.messages import LOAD_YOURS, BeginLoad, LoadTurn
 from cache.cluster.maps.messages import (
     Execute,
@@ -76,15 +77,17 @@ class Loading:
             # A read checks again, because the entry may have expired since the first check.
             if is_write or isinstance(answer, Awaitable) or not self._stores.needs_load(message):
                 return answer
-        return self._loaded(handler, message, peer)
+        return self._loaded(handler, message, peer, self._stores.deadline())
 
-    async def _loaded(self, handler: Handler, message: Any, peer: Peer | None) -> Reply:
+    async def _loaded(
+        self, handler: Handler, message: Any, peer: Peer | None, deadline: float
+    ) -> Reply:
         # Any: one of `LOADING`.
         if _is_plain_read(message):
             place = (message.partition, message.key)
-            answer: Answer = Value((await self._stores.load(message.map, [place]))[place])
+            answer: Answer = Value((await self._stores.load(message.map, [place], deadline))[place])
         else:
-            await self._stores.bring_in(message)
+            await self._stores.bring_in(message, deadline)
             answer = handler(message, peer)
         if not isinstance(answer, Awaitable) and not isinstance(message, GetNear):
             answer = once_committed(self._replication, message, answer)
@@ -105,7 +108,9 @@ class Loading:
         places = list(zip(message.partitions, message.keys, strict=True))
         pairs = list(zip(places, answer.values, strict=False))  # A large reply ends early.
         absent = [place for place, value in pairs if value is None]
-        loaded = await self._stores.load(message.map, absent)
+        # A retry would query the missing rows again, so a batch gets as long as any caller may wait.
+        deadline = self._replication.clock.monotonic() + OPERATION_TIMEOUT_MAX
+        loaded = await self._stores.load(message.map, absent, deadline)
         answer = Many(values=[loaded.get(place) if v is None else v for place, v in pairs])
         return await confirmed(once_committed(self._replication, message, answer), None)
 

@@ -61,6 +61,13 @@ CLEANUP_TIMEOUT: Final = 1.0
 ABANDONED_MAX: Final = 64
 """A store gets no new call while this many abandoned calls still run."""
 
+WAIT_MAX: Final = 5.0
+"""Maximum seconds from the start of a request to the start of its write. A caller with time left retries.
+
+A retry must not outlive the record or the intent of its first attempt, or it would take effect twice:
+60 s of retries + 50 s in transit + this wait in a pipeline + this wait for the key <= `KEPT_SECONDS`.
+"""
+
 Row = tuple[bytes, float] | StoreError | None
 """The store's result for one key: (encoded value, time to live), an error, or None if it has no value."""
 
@@ -82,6 +89,13 @@ def queued(map_name: str, key: bytes, entry: Entry) -> Change:
     """Return the queue entry of a write. It has the write's version and never expires."""
     waiting = DELETED if entry.value is None else WRITTEN + entry.value
     return (queue_of(map_name), key, Entry(waiting, entry.hlc, entry.origin, math.inf))
+
+
+def overdue(map_name: str) -> OverloadedError:
+    """Return the error of a request that has waited beyond its deadline."""
+    return OverloadedError(
+        f"a request of map {map_name!r} waited too long on its owner: is a store slow or down?"
+    )
 
 
 @contextmanager
@@ -253,6 +267,28 @@ class Stores:
         self.full = metrics.counter("stores.queue_full")
         self._turns: dict[tuple[str, bytes], tuple[asyncio.Lock, list[None]]] = {}
 
+    # -- deadlines ---------------------------------------------------------------------------
+
+    def deadline(self) -> float:
+        """Return the instant after which a request that arrives now must not start a write."""
+        replication = self._replication
+        return replication.clock.monotonic() + min(WAIT_MAX, replication.config.operation_timeout)
+
+    def check_deadline(self, map_name: str, deadline: float) -> None:
+        """Raise `OverloadedError`, which callers retry, if `deadline` has passed."""
+        if self._replication.clock.monotonic() > deadline:
+            raise overdue(map_name)
+
+    @asynccontextmanager
+    async def _until(self, map_name: str, deadline: float) -> AsyncIterator[None]:
+        """Limit a wait. It must not contain a write, whose outcome would become unknown."""
+        self.check_deadline(map_name, deadline)
+        try:
+            async with asyncio.timeout(deadline - self._replication.clock.monotonic()):
+                yield
+        except TimeoutError:
+            raise overdue(map_name) from None
+
     # -- writes ------------------------------------------------------------------------------
 
     def admit(self, map_name: str, partition: int, key: bytes, *, frees: bool) -> Ownership:
@@ -314,11 +350,16 @@ class Stores:
         return (map_name, key) in self._turns
 
     @asynccontextmanager
-    async def turn(self, map_name: str, keys: Iterable[bytes]) -> AsyncIterator[None]:
+    async def turn(
+        self, map_name: str, keys: Iterable[bytes], deadline: float
+    ) -> AsyncIterator[None]:
         """Lock `keys` against other write-through calls; first come, first served.
 
         The locks cover the time from deciding a write to committing it. They are acquired in sorted order,
         so that two batches cannot deadlock.
+
+        Raises:
+            OverloadedError: too many keys are locked, or `deadline` passed during the wait.
         """
         places = [(map_name, key) for key in sorted(dict.fromkeys(keys))]
         limit = self._replication.config.limits.pending_writes_max
@@ -328,9 +369,10 @@ class Stores:
         for place in places:
             self._turns.setdefault(place, (asyncio.Lock(), []))[1].append(None)
         try:
-            for place in places:
-                await self._turns[place][0].acquire()
-                held.append(self._turns[place][0])
+            async with self._until(map_name, deadline):
+                for place in places:
+                    await self._turns[place][0].acquire()
+                    held.append(self._turns[place][0])
             yield
         finally:
             for lock in held:
@@ -342,21 +384,28 @@ class Stores:
 
     # -- reads -------------------------------------------------------------------------------
 
-    async def load(self, map_name: str, places: Sequence[Place]) -> dict[Place, bytes | None]:
+    async def load(
+        self, map_name: str, places: Sequence[Place], deadline: float
+    ) -> dict[Place, bytes | None]:
         """Load absent keys: from the write-behind queue if they are in it, otherwise from the store.
 
         Raises:
             StoreError: the store failed.
             NotOwnerError: the partition is not served here any more.
+            OverloadedError: `deadline` passed. The running query continues for a retry.
         """
         queries: dict[Place, StoreQuery] = {}
         if len(places) > 1 and not overrides(self.reading[map_name].config.store, "load_many"):
             for place in places:  # Each call gets its own timeout, and its row is stored at once.
-                await self._load(map_name, [place], queries)
-        return await self._load(map_name, places, queries)
+                await self._load(map_name, [place], queries, deadline)
+        return await self._load(map_name, places, queries, deadline)
 
     async def _load(
-        self, map_name: str, places: Sequence[Place], queries: dict[Place, StoreQuery]
+        self,
+        map_name: str,
+        places: Sequence[Place],
+        queries: dict[Place, StoreQuery],
+        deadline: float,
     ) -> dict[Place, bytes | None]:
         # Each pass checks every key, because writes and migrations go on during a query.
         while True:
@@ -378,8 +427,9 @@ class Stores:
                     found[place] = None if row is None else row[0]
             if not missing:
                 return found
-            queries |= self._queries(map_name, missing)
-            ended, _ = await asyncio.wait([queries[place].task for place in missing])
+            async with self._until(map_name, deadline):
+                queries |= self._queries(map_name, missing)
+                ended, _ = await asyncio.wait([queries[place].task for place in missing])
             for task in ended:
                 if task.cancelled():
                     raise UnavailableError("the key's owner closed during a load")
@@ -407,14 +457,15 @@ class Stores:
             stamper.now = self._checked_at
         return stamper
 
-    async def bring_in(self, request: Any) -> None:  # Any: a request about one key
+    async def bring_in(self, request: Any, deadline: float) -> None:  # Any: a request about one key
         """Load the key of `request`. On return, it is absent from memory only if the store lacks it.
 
         Raises:
             UnavailableError: the loaded value was evicted at once; the caller retries.
         """
         place = (request.partition, request.key)
-        found = await self.load(request.map, [place])
+        found = await self.load(request.map, [place], deadline)
+        self.check_deadline(request.map, deadline)
         if self.needs_load(request) and found[place] is not None:
             raise UnavailableError(
                 f"a value loaded into {request.map!r} was removed before its use"

@@ -77,14 +77,16 @@ class WriteThrough:
         message: Any,
         decide: Callable[[Any, Ownership], Decision],
         repeated: Callable[[Any, Ownership], Answer | None],
+        deadline: float,
     ) -> Reply:
         """Execute `message`, a request that writes one key.
 
         Raises:
+            OverloadedError: the write could not start by `deadline`; nothing was applied.
             StoreError: the store rejected the call; nothing was applied.
             IndeterminateError: the store did not respond in time, or the partition moved during the write.
         """
-        (answer,) = await self.write_many([message], decide, repeated)
+        (answer,) = await self.write_many([message], decide, repeated, deadline)
         if isinstance(answer, CacheError):
             raise answer
         return await confirmed(answer, None)
@@ -94,18 +96,19 @@ class WriteThrough:
         messages: Sequence[Any],
         decide: Callable[[Any, Ownership], Decision],
         repeated: Callable[[Any, Ownership], Answer | None],
+        deadline: float,
     ) -> list[Answer | CacheError]:
         """Execute single-key writes of one map as one batch. If the store fails, they all fail."""
         if not messages:
             return []
         map_name = messages[0].map
-        async with self.turn(map_name, [(one.partition, one.key) for one in messages]):
+        async with self.turn(map_name, [(one.partition, one.key) for one in messages], deadline):
             if isinstance(messages[0], Modify | Execute) and self._stores.needs_load(messages[0]):
-                await self._stores.bring_in(messages[0])  # Such requests come one at a time.
+                await self._stores.bring_in(messages[0], deadline)  # Such requests come alone.
             outcomes = [self._decide(message, decide, repeated) for message in messages]
             to_do = [one for one in outcomes if isinstance(one, Decided)]
             try:
-                done = iter(await self.carry_out(map_name, to_do))
+                done = iter(await self.carry_out(map_name, to_do, deadline))
             except CacheError as error:
                 return [error if isinstance(one, Decided) else one for one in outcomes]
             return [next(done) if isinstance(one, Decided) else one for one in outcomes]
@@ -137,13 +140,16 @@ class WriteThrough:
         return Decided(ownership, message.key, entry, reply, operations)
 
     @asynccontextmanager
-    async def turn(self, map_name: str, places: Sequence[Place]) -> AsyncIterator[None]:
+    async def turn(
+        self, map_name: str, places: Sequence[Place], deadline: float
+    ) -> AsyncIterator[None]:
         """Lock the keys against other writers, and first complete their unfinished writes.
 
         Raises:
             StoreError, IndeterminateError: an earlier write of one of the keys cannot be finished yet.
+            OverloadedError: `deadline` has passed.
         """
-        async with self._stores.turn(map_name, [key for _, key in places]):
+        async with self._stores.turn(map_name, [key for _, key in places], deadline):
             if begun := self._begun(map_name, places):
                 try:
                     await self._store(map_name, begun)
@@ -154,6 +160,7 @@ class WriteThrough:
                     raise
                 for one in begun:
                     self._commit(map_name, one)
+            self._stores.check_deadline(map_name, deadline)
             yield
 
     def keys(self, ownership: Ownership, map_name: str) -> list[bytes]:
@@ -163,11 +170,11 @@ class WriteThrough:
         return list(dict.fromkeys(key for name in names for key in replica.keys(name, now)))
 
     async def carry_out(
-        self, map_name: str, writes: Sequence[Decided]
+        self, map_name: str, writes: Sequence[Decided], deadline: float
     ) -> list[Answer | CacheError]:
         """Replicate the intents, call the store, and commit. The caller holds `turn` for the keys.
 
-        A store without a batch method gets one write after the other, up to the first that fails.
+        A store without a batch method gets one write after the other, until one fails or `deadline` passes.
 
         Raises:
             StoreError: the store rejected the call; nothing was applied.
@@ -180,6 +187,7 @@ class WriteThrough:
         answers: list[Answer | CacheError] = []
         for write in writes:
             try:
+                self._stores.check_deadline(map_name, deadline)
                 answers += await self._write_together(map_name, [self._above_held(map_name, write)])
             except CacheError as error:
                 if not answers:
@@ -320,7 +328,7 @@ class WriteThrough:
                 self._invalidate(map_name, self._begun(map_name, places))
             for place in places:
                 try:
-                    async with self.turn(map_name, [place]):
+                    async with self.turn(map_name, [place], self._stores.deadline()):
                         pass
                 except CacheError as error:
                     logger.warning("store.unfinished map=%s error=%s", map_name, error)
