@@ -110,16 +110,21 @@ class Cache(ABC, Generic[V]):
         """Remove the time to live of `key`; return whether it is present."""
 
     @abstractmethod
-    async def incr(self, key: Key, delta: int = 1, *, initial: int = 0, ttl: Ttl = DEFAULT) -> int:
+    async def incr(
+        self, key: Key, delta: int = 1, *, initial: int | None = 0, ttl: Ttl = DEFAULT
+    ) -> int:
         """Add `delta` to an integer and return the sum. An absent key starts at `initial`.
 
         `ttl` applies only if this call creates the key.
 
         Raises:
+            KeyError: the key is absent and `initial` is None. Nothing was stored.
             WrongTypeError: the value is not an integer, or the sum does not fit in 64 bits.
         """
 
-    async def decr(self, key: Key, delta: int = 1, *, initial: int = 0, ttl: Ttl = DEFAULT) -> int:
+    async def decr(
+        self, key: Key, delta: int = 1, *, initial: int | None = 0, ttl: Ttl = DEFAULT
+    ) -> int:
         """Subtract `delta` from an integer and return the result. See `incr`."""
         return await self.incr(key, -delta, initial=initial, ttl=ttl)
 
@@ -370,7 +375,9 @@ class NamespacedCache(Cache[V]):
         """Let `key` never expire."""
         return await self._cache.persist(self._outer(key))
 
-    async def incr(self, key: Key, delta: int = 1, *, initial: int = 0, ttl: Ttl = DEFAULT) -> int:
+    async def incr(
+        self, key: Key, delta: int = 1, *, initial: int | None = 0, ttl: Ttl = DEFAULT
+    ) -> int:
         """Add `delta` to an integer and return the sum."""
         own = self._or_own(ttl)
         return await self._cache.incr(self._outer(key), delta, initial=initial, ttl=own)

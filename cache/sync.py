@@ -186,15 +186,16 @@ class SyncCache(Generic[V]):
         """Remove the time to live of `key`; return whether it is present."""
         return self._run(self._cache.persist, key)
 
-    def incr(self, key: Key, delta: int = 1, *, initial: int = 0, ttl: Ttl = DEFAULT) -> int:
+    def incr(self, key: Key, delta: int = 1, *, initial: int | None = 0, ttl: Ttl = DEFAULT) -> int:
         """Add `delta` to an integer and return the sum. An absent key starts at `initial`.
 
         Raises:
+            KeyError: the key is absent and `initial` is None. Nothing was stored.
             WrongTypeError: the value is not an integer, or the sum does not fit in 64 bits.
         """
         return self._run(self._cache.incr, key, delta, initial=initial, ttl=ttl)
 
-    def decr(self, key: Key, delta: int = 1, *, initial: int = 0, ttl: Ttl = DEFAULT) -> int:
+    def decr(self, key: Key, delta: int = 1, *, initial: int | None = 0, ttl: Ttl = DEFAULT) -> int:
         """Subtract `delta` from an integer and return the result. See `incr`."""
         return self.incr(key, -delta, initial=initial, ttl=ttl)
 

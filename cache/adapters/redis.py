@@ -366,24 +366,29 @@ class RedisCache(ConnectedCache[V]):
         """Remove the time to live of `key`; return whether it is present."""
         return bool(await self._run(key, TOUCH, ""))
 
-    async def incr(self, key: Key, delta: int = 1, *, initial: int = 0, ttl: Ttl = DEFAULT) -> int:
+    async def incr(
+        self, key: Key, delta: int = 1, *, initial: int | None = 0, ttl: Ttl = DEFAULT
+    ) -> int:
         """Add `delta` to an integer and return the sum. An absent key starts at `initial`.
 
         `ttl` applies only if this call creates the key.
 
         Raises:
+            KeyError: the key is absent and `initial` is None. Nothing was stored.
             WrongTypeError: the value is not an integer, or the sum does not fit in 64 bits.
         """
-        for name, number in (("delta", delta), ("initial", initial)):
+        for name, number in (("delta", delta), ("initial", 0 if initial is None else initial)):
             if isinstance(number, bool) or not isinstance(number, int):
                 raise WrongTypeError(f"{name}={number!r}: incr needs whole numbers")
             if not INT64_MIN <= number <= INT64_MAX:
                 raise WrongTypeError(f"{name}={number}: incr would leave 64 bits; nothing changed")
         left = self._ttl_word(ttl)
-        total = int(await self._run(key, INCREMENT, delta, initial, left))
+        total = await self._run(key, INCREMENT, delta, "" if initial is None else initial, left)
+        if total is None:
+            raise KeyError(key)
         self._here().flights.outdate(key)
         self._sets += 1
-        return total
+        return int(total)
 
     # -- loads -----------------------------------------------------------------------------------
 

@@ -155,11 +155,12 @@ return 1
 
 INCREMENT: Final = _script(
     r"""
--- KEYS: data, lease  ARGV: base, delta, initial, ttl
+-- KEYS: data, lease  ARGV: base, delta, initial ('' none), ttl
 local data = KEYS[1]
 local wrong = redis.error_reply('NOT_A_NUMBER no whole number, or beyond 64 bits')
 local value = is_present(data) and redis.call('GET', data)
 if not value then
+  if ARGV[3] == '' then return nil end
   put(data, ARGV[3], ARGV[4], '')
   local done = redis.pcall('INCRBY', data, ARGV[2])
   if type(done) == 'table' then redis.call('DEL', data) return wrong end

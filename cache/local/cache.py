@@ -341,13 +341,17 @@ class LocalCache(Cache[V]):
         """Remove the time to live of `key`; return whether it is present. `max_idle` still applies."""
         return await self.touch(key, None)
 
-    async def incr(self, key: Key, delta: int = 1, *, initial: int = 0, ttl: Ttl = DEFAULT) -> int:
+    async def incr(
+        self, key: Key, delta: int = 1, *, initial: int | None = 0, ttl: Ttl = DEFAULT
+    ) -> int:
         """Add `delta` to an integer and return the sum. An absent key starts at `initial`."""
         with self._lock:
             now = self._now()
             key = check_plain_key(key)
             fresh_expires_at = self._expires_at(ttl, now)
             entry = self._store.peek(key, now)
+            if entry is None and initial is None:
+                raise KeyError(key)
             total = add_whole(initial if entry is None else entry[0], delta)
             expires_at = fresh_expires_at if entry is None else entry[1]
             # In a cache of counters, V includes int.

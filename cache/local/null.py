@@ -110,9 +110,13 @@ class NullCache(Cache[V]):
         self._check(key)
         return False
 
-    async def incr(self, key: Key, delta: int = 1, *, initial: int = 0, ttl: Ttl = DEFAULT) -> int:
+    async def incr(
+        self, key: Key, delta: int = 1, *, initial: int | None = 0, ttl: Ttl = DEFAULT
+    ) -> int:
         """Return `initial + delta`."""
         self._check(key, ttl)
+        if initial is None:
+            raise KeyError(key)
         self._sets += 1
         return add_whole(initial, delta)
 

@@ -71,10 +71,14 @@ class Awaited(Cache[Any]):  # Any: as everywhere in the contract
     async def persist(self, key: Key) -> bool:
         return await self._call(self.sync.persist, key)
 
-    async def incr(self, key: Key, delta: int = 1, *, initial: int = 0, ttl: Ttl = DEFAULT) -> int:
+    async def incr(
+        self, key: Key, delta: int = 1, *, initial: int | None = 0, ttl: Ttl = DEFAULT
+    ) -> int:
         return await self._call(self.sync.incr, key, delta, initial=initial, ttl=ttl)
 
-    async def decr(self, key: Key, delta: int = 1, *, initial: int = 0, ttl: Ttl = DEFAULT) -> int:
+    async def decr(
+        self, key: Key, delta: int = 1, *, initial: int | None = 0, ttl: Ttl = DEFAULT
+    ) -> int:
         return await self._call(self.sync.decr, key, delta, initial=initial, ttl=ttl)
 
     async def get_or_set(

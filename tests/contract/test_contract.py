@@ -541,3 +541,17 @@ async def test_the_null_cache_misses(forgetting: Subject) -> None:
     assert await cache.get_or_set("k", lambda: 1) == 1
     assert await cache.get_or_set("k", lambda: 2) == 2
     assert (cache.stats().hits, cache.stats().entries) == (0, 0)
+
+
+async def test_incr_without_an_initial_value_creates_no_key(every: Subject) -> None:
+    with pytest.raises(KeyError):
+        await every.cache.incr("n", initial=None)
+
+    assert not await every.cache.exists("n")
+
+
+async def test_incr_without_an_initial_value_changes_a_present_key(keeping: Subject) -> None:
+    await keeping.cache.set("n", 0)
+
+    assert 3 == await keeping.cache.incr("n", 3, initial=None)
+    assert 2 == await keeping.cache.decr("n", initial=None)

@@ -263,14 +263,14 @@ class KeyOperations(OwnedReads[V]):
 
     @overload
     async def incr(
-        self, key: Key, delta: int = 1, *, initial: int = 0, ttl: Ttl = DEFAULT
+        self, key: Key, delta: int = 1, *, initial: int | None = 0, ttl: Ttl = DEFAULT
     ) -> int: ...
     @overload
     async def incr(
-        self, key: Key, delta: float, *, initial: float = 0, ttl: Ttl = DEFAULT
+        self, key: Key, delta: float, *, initial: float | None = 0, ttl: Ttl = DEFAULT
     ) -> float: ...
     async def incr(
-        self, key: Key, delta: float = 1, *, initial: float = 0, ttl: Ttl = DEFAULT
+        self, key: Key, delta: float = 1, *, initial: float | None = 0, ttl: Ttl = DEFAULT
     ) -> float:
         """Add `delta` to a number and return the sum. An absent key starts at `initial`.
 
@@ -278,29 +278,33 @@ class KeyOperations(OwnedReads[V]):
         returns a `float`. `ttl` applies only to a new key. A retry after a failover takes effect once.
 
         Raises:
+            KeyError: the key is absent and `initial` is None. Nothing was stored.
             WrongTypeError: the key holds another type, or the sum would overflow 64 bits.
         """
-        if not (isinstance(delta, int) and isinstance(initial, int)):
+        if not (isinstance(delta, int) and (initial is None or isinstance(initial, int))):
             self._flights.outdate(key)
             total = await self._updates.add_float(key, delta, initial, self._access.seconds(ttl))
+            if total is None:
+                raise KeyError(key)
             self._counts.sets += 1
             return total
-        start = self._access.encode(initial)
+        start = b"" if initial is None else self._access.encode(initial)
         raw = await self._access.modify(Modification.INCREMENT, key, start, ttl, number=delta)
-        assert raw is not None, "an increment always has a result"
+        if raw is None:
+            raise KeyError(key)
         self._counts.sets += 1
         return cast(int, decode_value(raw))  # The owner stores only integers here.
 
     @overload
     async def decr(
-        self, key: Key, delta: int = 1, *, initial: int = 0, ttl: Ttl = DEFAULT
+        self, key: Key, delta: int = 1, *, initial: int | None = 0, ttl: Ttl = DEFAULT
     ) -> int: ...
     @overload
     async def decr(
-        self, key: Key, delta: float, *, initial: float = 0, ttl: Ttl = DEFAULT
+        self, key: Key, delta: float, *, initial: float | None = 0, ttl: Ttl = DEFAULT
     ) -> float: ...
     async def decr(
-        self, key: Key, delta: float = 1, *, initial: float = 0, ttl: Ttl = DEFAULT
+        self, key: Key, delta: float = 1, *, initial: float | None = 0, ttl: Ttl = DEFAULT
     ) -> float:
         """Subtract `delta` from a number and return the result; see `incr`."""
         return await self.incr(key, -delta, initial=initial, ttl=ttl)

@@ -59,12 +59,14 @@ def exchange(entry: MutableEntry, raw: bytes, keep_ttl: bool) -> bytes | None:
     return before
 
 
-def add_float(entry: MutableEntry, delta: float, initial: float) -> float:
-    """Add to a number; return the sum. The time to live stays.
+def add_float(entry: MutableEntry, delta: float, initial: float | None) -> float | None:
+    """Add to a number; return the sum, or None for an absent key without `initial`. The time to live stays.
 
     Raises:
         WrongTypeError: the key holds something else, or the sum is not finite.
     """
+    if initial is None and not entry.exists:
+        return None
     start = initial if (raw := entry.raw) is None else decode_counter(raw)
     if isinstance(start, bool) or not isinstance(start, (int, float)):
         raise WrongTypeError(f"incr needs a number, the key holds {type(start).__name__}")

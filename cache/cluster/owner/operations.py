@@ -70,6 +70,8 @@ def _increment(
 ) -> Outcome:
     """Add to a counter. Only a new counter gets the time to live of `message`."""
     if held is None:
+        if not message.value:  # The caller gave no initial value.
+            return None, None
         start, expires_at = decode_counter(message.value), stamper.expires_at(message.ttl)
     else:
         entry = replica.entry(message.map, message.key)

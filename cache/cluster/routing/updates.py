@@ -86,9 +86,11 @@ class Updates:
         """Store an encoded value; return the previous one."""
         return cast("bytes | None", await self.execute(key, EXCHANGE, (raw, keep_ttl), seconds))
 
-    async def add_float(self, key: Key, delta: float, initial: float, seconds: float) -> float:
-        """Add to a number; return the sum."""
-        return cast(float, await self.execute(key, ADD_FLOAT, (delta, initial), seconds))
+    async def add_float(
+        self, key: Key, delta: float, initial: float | None, seconds: float
+    ) -> float | None:
+        """Add to a number; return the sum, or None for an absent key without `initial`."""
+        return cast("float | None", await self.execute(key, ADD_FLOAT, (delta, initial), seconds))
 
     def lifetime(self, ttl: Ttl, expire_at: float | datetime | None, *, keep_ttl: bool) -> float:
         """Return the time to live, in seconds, that the options of a write specify.
