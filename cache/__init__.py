@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from cache.local import LocalCache, NullCache
     from cache.opening import open_cache as open  # noqa: A004  # `cache.open`, as `gzip.open`
     from cache.serializers import SignedPickle
-    from cache.sync import SyncCache
+    from cache.sync import SyncCache, SyncLock
 
 __version__ = "0.1.0"
 
@@ -81,6 +81,7 @@ __all__ = [
     "SignatureError",
     "SignedPickle",
     "SyncCache",
+    "SyncLock",
     "UnavailableError",
     "UnknownProcessorError",
     "WrongLoopError",
@@ -104,6 +105,7 @@ def __getattr__(name: str) -> object:
         "LocalCache": ("cache.local", "LocalCache"),
         "NullCache": ("cache.local", "NullCache"),
         "SyncCache": ("cache.sync", "SyncCache"),
+        "SyncLock": ("cache.sync", "SyncLock"),
         "accelerated": ("cache.cluster.replication.owned", "accelerated"),
         "cached": ("cache.decorator", "cached"),
         "open": ("cache.opening", "open_cache"),

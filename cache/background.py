@@ -144,11 +144,11 @@ def loop_thread() -> LoopThread:
     return LoopThread()
 
 
-def check_may_wait(target: asyncio.AbstractEventLoop) -> None:
+def check_may_wait(target: asyncio.AbstractEventLoop, *, may_block_loop: bool = False) -> None:
     """Check that this thread may block until the loop `target` has run a call.
 
     Raises:
-        WrongLoopError: an event loop runs in this thread, or `target` is not running.
+        WrongLoopError: this thread runs a loop that must not block, or `target` is not running.
     """
     running = asyncio._get_running_loop()
     if running is target:
@@ -156,10 +156,11 @@ def check_may_wait(target: asyncio.AbstractEventLoop) -> None:
             "a blocking call on the cache's own event loop would wait for itself; await the async "
             "cache here"
         )
-    if running is not None:
+    if running is not None and not may_block_loop:
         raise WrongLoopError(
             "a blocking call would block the event loop that runs in this thread; await the async "
-            "cache here (`cache.open`), or make the call with `asyncio.to_thread`"
+            "cache here (`cache.open`), make the call with `asyncio.to_thread`, or pass "
+            "blocking='allow' to the SyncCache"
         )
     if not target.is_running():
         raise WrongLoopError("the cache's event loop is not running")

@@ -101,12 +101,14 @@ def root_of(cache: Cache[Any], key: Key) -> tuple[Cache[Any], Key]:  # Any: valu
 def engine_for(
     cache: Cache[Any],  # Any: values of every type
     loop: asyncio.AbstractEventLoop | None,
+    *,
+    may_block_loop: bool = False,
 ) -> Engine:
     """Return an engine for a cache or view that runs on `loop`. None selects the background loop."""
     root, _ = root_of(cache, "")
     if isinstance(root, (LocalCache, NullCache)):
         return LocalEngine(root)
-    return LoopEngine(root, loop)
+    return LoopEngine(root, loop, may_block_loop=may_block_loop)
 
 
 def run_factory(factory: SyncFactory) -> Loaded[Any]:  # Any: values of every type
@@ -329,8 +331,11 @@ def _settle(
 class LoopEngine:
     """Calls a cache on its event loop, from other threads."""
 
-    def __init__(self, root: Cache[Any], loop: asyncio.AbstractEventLoop | None) -> None:
+    def __init__(
+        self, root: Cache[Any], loop: asyncio.AbstractEventLoop | None, *, may_block_loop: bool
+    ) -> None:
         self.root = root
+        self._may_block_loop = may_block_loop
         self._given_loop = loop
         self._is_member = isinstance(root, ConnectedCache) and root.is_member
         self._connected = root if isinstance(root, ConnectedCache) else None
@@ -373,7 +378,7 @@ class LoopEngine:
     def run(self, method: Method[R], *args: object, **kwargs: object) -> R:
         """Call an async method and return its result."""
         loop = self._loop()
-        check_may_wait(loop)
+        check_may_wait(loop, may_block_loop=self._may_block_loop)
         return wait_for(submit(loop, method, *args, **kwargs))
 
     def reader(self, cache: Cache[Any], *, loads: bool = True) -> Reader:
@@ -406,7 +411,7 @@ class LoopEngine:
             if value is not MISSING:
                 return value
         loop = self._loop()
-        check_may_wait(loop)
+        check_may_wait(loop, may_block_loop=self._may_block_loop)
         relay = FactoryRelay(loop, factory)
         options = {"ttl": ttl, "tags": tags, "min_ttl": min_ttl}
         future = submit(loop, cache.get_or_set, key, relay.request, **options)

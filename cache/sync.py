@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, MutableMapping
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
 from types import TracebackType
 from typing import (
     TYPE_CHECKING,
     Any,
+    ClassVar,
     Final,
     Generic,
+    Literal,
     Protocol,
     Self,
     TypeVar,
@@ -36,6 +38,8 @@ if TYPE_CHECKING:
 
 D = TypeVar("D")
 
+Blocking = Literal["raise", "allow"]
+
 SCAN_KEYS: Final = 256
 """Keys taken from a scan at a time."""
 
@@ -48,7 +52,7 @@ class SyncCache(Generic[V]):
     that the whole process shares and that the first such call starts.
 
     Interrupting a call (Ctrl-C) cancels its operation. In a thread that runs an event loop, only calls that
-    stay in the thread work. The others would block that loop, and raise `WrongLoopError`.
+    stay in the thread work. The others would block that loop, and raise `WrongLoopError`; see `blocking`.
 
     A forked child gets its own cache: a copy of a `LocalCache`, or a new member of a cluster.
 
@@ -56,29 +60,50 @@ class SyncCache(Generic[V]):
         cache: a cache or a URL, see `cache.open`. No other code may use a `LocalCache` that is passed here.
         loop: the cache's event loop, in another thread. Defaults to the running loop (during an
             application's start-up), or else to the background loop.
+        blocking: "allow" lets a call block the event loop of the calling thread, unless the cache runs on it.
         options: options of `cache.open`, if `cache` is a URL.
     """
+
+    # The process has one registry, because frameworks construct backends from a URL alone.
+    _shared: ClassVar[dict[str, tuple[SyncCache, SyncCache]]] = {}
 
     def __init__(
         self,
         cache: Cache[V] | str,
         *,
         loop: asyncio.AbstractEventLoop | None = None,
+        blocking: Blocking = "raise",
         **options: Any,  # Any: as `cache.open`
     ) -> None:
         if isinstance(cache, str):
-            self._serve(open_cache(cache, **options))
+            self._serve(open_cache(cache, **options), blocking=blocking)
             return
         if options:
             raise ConfigError(f"{next(iter(options))}: options go with a URL, not with a cache")
-        self._serve(cache, loop=loop or asyncio._get_running_loop())
+        self._serve(cache, loop=loop or asyncio._get_running_loop(), blocking=blocking)
 
     @classmethod
-    def open(cls, target: Any, **options: Any) -> Self:  # Any: as `cache.open`
+    def open(
+        cls, target: Any, *, blocking: Blocking = "raise", **options: Any
+    ) -> Self:  # Any: as `cache.open`
         """Open a cache like `cache.open` and return it as a `SyncCache` that uses the background loop."""
         opened = cls.__new__(cls)
-        opened._serve(open_cache(target, **options))
+        opened._serve(open_cache(target, **options), blocking=blocking)
         return opened
+
+    @staticmethod
+    def shared(url: str, *, blocking: Blocking = "raise") -> SyncCache[Any]:  # Any: as `cache.open`
+        """Return this process's one cache for `url`. The first call opens it.
+
+        The backends in `cache.integrations` use these caches. `close` closes the cache for all its users,
+        and the next call opens a new one.
+        """
+        handles = SyncCache._shared.get(url)
+        if handles is None:  # The loser of a race discards a cache that has started nothing.
+            raising, allowing = SyncCache.open(url), SyncCache.__new__(SyncCache)
+            allowing._serve(raising.cache, blocking="allow")
+            handles = SyncCache._shared.setdefault(url, (raising, allowing))
+        return handles[_is_allowed(blocking)]
 
     def _serve(
         self,
@@ -86,10 +111,13 @@ class SyncCache(Generic[V]):
         *,
         engine: Engine | None = None,
         loop: asyncio.AbstractEventLoop | None = None,
+        blocking: Blocking = "raise",
     ) -> None:
         self._cache = cache
         self._is_view = engine is not None
-        self._engine = engine = engine or engine_for(cache, loop)
+        self._engine = engine = engine or engine_for(
+            cache, loop, may_block_loop=_is_allowed(blocking)
+        )
         self._run = engine.run
         if type(self).get is SyncCache.get:
             self.get = engine.reader(cache)  # type: ignore[method-assign]  # the hot path
@@ -228,10 +256,8 @@ class SyncCache(Generic[V]):
         value = load(self._cache, key, factory, ttl=ttl, tags=checked_tags, min_ttl=min_ttl)
         return cast(V, value)
 
-    def lock(
-        self, key: Key, *, lease: float = 10.0, wait: float = 5.0
-    ) -> AbstractContextManager[LockToken]:
-        """Return a context manager that holds the cluster-wide lock of `key` and yields its fencing token.
+    def lock(self, key: Key, *, lease: float = 10.0, wait: float = 5.0) -> SyncLock:
+        """Return the cluster-wide lock of `key`. `with` holds it and yields its fencing token.
 
         The lease is renewed in the background. During a network failure both sides may have a holder: use
         this lock to save work, and `consistent_lock` where two holders would do harm. See
@@ -242,12 +268,10 @@ class SyncCache(Generic[V]):
             LockLostError: on exit, if the lock was lost and the block raised nothing.
             ConfigError: this is not a cluster cache, or `lease` or `wait` is invalid.
         """
-        return self._hold(_lock_of, key, lease, wait)
+        return SyncLock(self._engine, lambda wait: _lock_of(self._cache, key, lease, wait), wait)
 
-    def consistent_lock(
-        self, name: str, *, wait: float = 60.0
-    ) -> AbstractContextManager[LockToken]:
-        """Return a context manager that holds the consistent lock `name` and yields its fencing token.
+    def consistent_lock(self, name: str, *, wait: float = 60.0) -> SyncLock:
+        """Return the consistent lock `name`. `with` holds it and yields its fencing token.
 
         At most one process holds the lock, even during a network failure. On one host, a single process is
         enough; with several hosts, a majority must be reachable. All namespaces of a cache share these locks.
@@ -259,19 +283,9 @@ class SyncCache(Generic[V]):
             NoQuorumError: too few hosts are reachable.
             ConfigError: the cache was not opened with `cluster://`.
         """
-        return self._hold(_consistent_lock_of, name, wait)
-
-    @contextmanager
-    def _hold(
-        self, make: Method[AbstractAsyncContextManager[LockToken]], *arguments: object
-    ) -> Iterator[LockToken]:
-        held = self._run(make, self._cache, *arguments)
-        try:  # An interrupted wait may have got the lock.
-            yield self._run(held.__aenter__)
-        except BaseException as error:
-            self._run(held.__aexit__, type(error), error, error.__traceback__)
-            raise
-        self._run(held.__aexit__, None, None, None)
+        return SyncLock(
+            self._engine, lambda wait: _consistent_lock_of(self._cache, name, wait), wait
+        )
 
     # -- many keys ---------------------------------------------------------------------------
 
@@ -327,6 +341,9 @@ class SyncCache(Generic[V]):
         """Close the cache. Idempotent. Closing a namespace does nothing."""
         if not self._is_view:
             self._engine.close()
+            for url, handles in self._shared.copy().items():
+                if self in handles:
+                    self._shared.pop(url, None)
 
     def cached(self, **options: Unpack[CachedOptions]) -> BlockingDecorator:
         """Return a decorator that stores function results in this cache. See `cache.cached`."""
@@ -343,6 +360,67 @@ class SyncCache(Generic[V]):
     def as_mapping(self) -> MutableMapping[Key, V]:
         """Return this cache as a mapping. Any key may be evicted at any time."""
         return CacheMapping(self)
+
+
+class SyncLock:
+    """A lock from `SyncCache.lock` or `SyncCache.consistent_lock`. It is not reentrant.
+
+    Threads may share it, and one thread may release what another acquired.
+    """
+
+    def __init__(
+        self, engine: Engine, make: Method[DistributedLock | _ConsistentHold], wait: float
+    ) -> None:
+        self._run = engine.run
+        self._make = make
+        self._wait = wait
+        # Holds are kept by thread, so a thread that lost the lock cannot release its successor's hold.
+        self._holds: dict[int, DistributedLock | _ConsistentHold] = {}
+
+    def acquire(self, *, wait: float | None = None) -> LockToken:
+        """Wait for the lock, and return its fencing token. The lock is renewed until `release`.
+
+        Raises:
+            LockTimeoutError: the lock did not become free within `wait` seconds, by default the lock's own.
+        """
+        hold = self._run(self._make, self._wait if wait is None else wait)
+        try:  # An interrupted wait may have got the lock.
+            token = self._run(hold.__aenter__)
+            self._holds[threading.get_ident()] = hold
+        except BaseException as error:
+            self._run(hold.__aexit__, type(error), error, error.__traceback__)
+            raise
+        return token
+
+    def release(self) -> bool:
+        """Release the lock; return False if it was lost or not held."""
+        try:
+            return self._leave(None, None, None)
+        except (LockLostError, SessionLostError):
+            return False
+
+    def locked(self) -> bool:
+        """Return whether any caller in the cluster holds the lock."""
+        return self._run(self._run(self._make, 0.0).locked)
+
+    def __enter__(self) -> LockToken:
+        return self.acquire()
+
+    def __exit__(self, *outcome: object) -> None:
+        self._leave(*outcome)
+
+    def _leave(self, *outcome: object) -> bool:
+        for thread in (threading.get_ident(), *self._holds):
+            if (hold := self._holds.pop(thread, None)) is not None:
+                self._run(hold.__aexit__, *outcome)
+                return True
+        return False
+
+
+def _is_allowed(blocking: Blocking) -> bool:
+    if blocking not in ("raise", "allow"):
+        raise ConfigError(f"blocking={blocking!r}: must be 'raise' or 'allow'")
+    return blocking == "allow"
 
 
 @runtime_checkable
@@ -368,6 +446,9 @@ class _ConsistentHold:
     def __init__(self, lock: ConsistentLock, wait: float) -> None:
         self._lock = lock
         self._wait = wait
+
+    async def locked(self) -> bool:
+        return await self._lock.locked()
 
     async def __aenter__(self) -> LockToken:
         return await self._lock.acquire(wait=self._wait)

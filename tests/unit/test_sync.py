@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Final, cast
+from typing import Any, Final, assert_type, cast
 
 import pytest
 
@@ -740,3 +740,40 @@ def test_options_go_with_a_url() -> None:
     with pytest.raises(ConfigError, match="ttl: options go with a URL"):
         SyncCache(LocalCache[int](), ttl=5)
     assert "SyncCache of <LocalCache 0 entries>" in repr(SyncCache[int]("local://", ttl=5))
+
+
+def test_a_call_blocks_another_loop_if_allowed() -> None:
+    async def view() -> int:
+        allowed.get_or_set("n", lambda: 1)
+        return allowed.incr("n")
+
+    with SyncCache.open(URLS["cluster"], blocking="allow") as allowed:
+        assert_type(allowed, SyncCache[Any])
+        assert 2 == asyncio.run(view())
+        with pytest.raises(WrongLoopError, match="wait for itself"):
+            allowed._run(view)
+
+
+def test_threads_share_one_cache_for_a_url_until_it_closes() -> None:
+    url = "local://?max_entries=77"
+
+    together(lambda: SyncCache.shared(url).incr("n"))
+
+    with SyncCache.shared(url, blocking="allow") as shared:
+        assert THREADS == shared.get("n")
+    with SyncCache.shared(url) as reopened:
+        assert 0 == reopened.size()
+
+
+@pytest.mark.parametrize("kind", ["lock", pytest.param("consistent_lock", marks=pytest.mark.slow)])
+def test_another_thread_may_release_a_lock(cluster: SyncCache[Any], kind: str) -> None:
+    lock, other = getattr(cluster, kind)("k"), getattr(cluster, kind)("k")
+
+    lock.acquire()
+    with pytest.raises(LockTimeoutError):
+        lock.acquire(wait=0)
+
+    assert not other.release()
+    assert other.locked()
+    assert [True] == together(lock.release, 1)
+    assert not other.locked()
