@@ -1,4 +1,4 @@
-"""The built-in entry processors: conditional writes, exchange, float sums, index definitions. Pure."""
+"""The built-in entry processors: conditional writes, exchange, float sums, rates, index definitions. Pure."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any, Final
 from cache.cluster.owner.processors import MutableEntry, Processor
 from cache.codec import decode_counter, decode_value, untagged
 from cache.errors import CodecError, ConfigError, RemoteProtocolError, WrongTypeError
+from cache.windows import COUNT_HIT, slide
 
 SET: Final = "cache.set"
 EXCHANGE: Final = "cache.exchange"
@@ -77,6 +78,20 @@ def add_float(entry: MutableEntry, delta: float, initial: float | None) -> float
     return total
 
 
+def count_hit(entry: MutableEntry, limit: int, window: float, cost: int) -> list[float]:
+    """Count a hit in a sliding window; return the fields of its `Verdict`.
+
+    Instants count from the entry's first hit. The time to live shows how long ago the last hit was, so a new
+    owner needs no clock in common with the old one.
+    """
+    hits = entry.value or ()
+    now = hits[-1][0] + max(0.0, window - (entry.ttl or 0.0)) if hits else 0.0
+    verdict, hits = slide(hits, now, limit=limit, window=window, cost=cost)
+    if hits:
+        entry.set([list(hit) for hit in hits], window)
+    return [verdict.allowed, verdict.remaining, verdict.retry_after, verdict.reset_after]
+
+
 def add_index(entry: MutableEntry, name: str, path: str) -> None:
     """Add an index, if absent, to the map that the entry's key names.
 
@@ -131,6 +146,7 @@ BUILTIN: Final[Mapping[str, Processor]] = MappingProxyType(
         SET: set_if,
         EXCHANGE: exchange,
         ADD_FLOAT: add_float,
+        COUNT_HIT: count_hit,
         ADD_INDEX: add_index,
         REMOVE_INDEX: remove_index,
     }

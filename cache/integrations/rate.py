@@ -1,0 +1,86 @@
+"""A rate limiter with a sliding window. In a cluster, a hit is one atomic call on the key's owner."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any  # The cache may hold other values, too.
+
+from cache.durations import parse_ttl
+from cache.engines import root_of
+from cache.errors import ConfigError
+from cache.interface import Cache, ConnectedCache
+from cache.keys import Key
+from cache.local import LocalCache, NullCache
+from cache.sync import SyncCache
+from cache.windows import COUNT_HIT, Verdict, slide
+
+
+class Limiter:
+    """Allows each key a number of hits in any period of a given length. Denied hits do not count.
+
+    Args:
+        cache: a local or cluster cache.
+        rate: the number and the period, such as "5/10s" or "100/h".
+        name: limiters with the same name and rate share their counts.
+    """
+
+    def __init__(self, cache: Cache[Any], rate: str, *, name: str = "") -> None:
+        self._limit, self._window = _parse_rate(rate)
+        self._cache = cache.namespace(f"rate:{name!r}:{self._limit}/{self._window}")
+
+    async def hit(self, key: Key, *, cost: int = 1) -> Verdict:
+        """Count a hit if the limit allows it. A `cost` of 0 only reads."""
+        return await count_hit(self._cache, key, self._limit, self._window, cost)
+
+    async def reset(self, key: Key) -> None:
+        """Discard the hits of `key`."""
+        await self._cache.delete(key)
+
+
+class SyncLimiter:
+    """The blocking version of `Limiter`."""
+
+    def __init__(self, cache: SyncCache[Any], rate: str, *, name: str = "") -> None:
+        self._limiter = Limiter(cache.cache, rate, name=name)
+        self._run = cache._run
+
+    def hit(self, key: Key, *, cost: int = 1) -> Verdict:
+        """Count a hit if the limit allows it. A `cost` of 0 only reads."""
+        return self._run(self._limiter.hit, key, cost=cost)
+
+    def reset(self, key: Key) -> None:
+        """Discard the hits of `key`."""
+        self._run(self._limiter.reset, key)
+
+
+async def count_hit(cache: Cache[Any], key: Key, limit: int, window: float, cost: int) -> Verdict:
+    """Judge a hit, and record it atomically if it is allowed."""
+    if not isinstance(cost, int) or cost < 0:
+        raise ConfigError(f"cost={cost!r}: must be an integer, 0 or more")
+    root, key = root_of(cache, key)
+    if isinstance(root, NullCache):
+        return slide((), 0.0, limit=limit, window=window, cost=cost)[0]
+    if isinstance(root, LocalCache):  # Its methods never wait.
+        with root._lock:
+            now = root._now()
+            verdict, hits = slide(
+                await root.get(key, ()), now, limit=limit, window=window, cost=cost
+            )
+            if hits:
+                root._put(
+                    key, hits, now + window, now
+                )  # `set` would shorten the window by `jitter`.
+        return verdict
+    opened = await root.open() if isinstance(root, ConnectedCache) else root
+    if (execute := getattr(opened, "execute", None)) is None:
+        kind = type(root).__name__
+        raise ConfigError(f"{kind} cannot limit rates; use local://, cluster:// or client://")
+    return Verdict(*await execute(key, COUNT_HIT, limit, window, cost))
+
+
+def _parse_rate(rate: str) -> tuple[int, float]:
+    count, _, period = rate.partition("/")
+    with suppress(ValueError):
+        if int(count) > 0 and (window := parse_ttl(f"1{period}" if period.isalpha() else period)):
+            return int(count), window
+    raise ConfigError(f"rate={rate!r}: write a positive number and a period, such as '5/10s'")

@@ -1,0 +1,52 @@
+"""The sliding window of a rate limit. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import Final
+
+COUNT_HIT: Final = "cache.count_hit"
+"""The name of the entry processor that runs `slide` on a key's owner."""
+
+SLOT_COUNT: Final = 100
+"""With a higher limit than this, the hits in each such part of the window share one record."""
+
+Hits = Sequence[tuple[float, int]]
+"""(instant, cost) of the allowed hits, oldest first."""
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """The outcome of a hit. It is true if the hit was allowed."""
+
+    allowed: bool
+    remaining: int
+    """The cost that the window still allows."""
+    retry_after: float
+    """Seconds until a denied hit would be allowed; `math.inf` if its cost exceeds the limit."""
+    reset_after: float
+    """Seconds until the oldest hit leaves the window."""
+
+    def __bool__(self) -> bool:
+        return self.allowed
+
+
+def slide(hits: Hits, now: float, *, limit: int, window: float, cost: int) -> tuple[Verdict, Hits]:
+    """Judge a hit. Return the verdict and the hits to store, which are empty if nothing changed."""
+    live = [hit for hit in hits if now < hit[0] + window]
+    free = limit - sum(count for _, count in live)
+    reset_after = live[0][0] + window - now if live else window
+    if cost > free:
+        freed = zip(live, accumulate(count for _, count in live), strict=True)
+        fits_at = next((at + window for (at, _), total in freed if cost <= free + total), math.inf)
+        return Verdict(False, max(0, free), fits_at - now, reset_after), ()
+    verdict = Verdict(True, free - cost, 0.0, reset_after)
+    if cost == 0:
+        return verdict, ()
+    slot = window / SLOT_COUNT
+    if limit > SLOT_COUNT and live and live[-1][0] // slot == now // slot:
+        cost += live.pop()[1]  # Merged hits leave the window later, so the limit still holds.
+    return verdict, [*live, (now, cost)]

@@ -1,0 +1,83 @@
+"""The rate limiter, in one process and in a simulated cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from random import Random
+
+import pytest
+
+from cache import ConfigError, LocalCache, SyncCache
+from cache.integrations.rate import Limiter, SyncLimiter
+from cache.testing import TestCluster, run_cluster
+from cache.windows import SLOT_COUNT, Hits, Verdict, slide
+from tests.contract.conftest import ManualClock
+from tests.unit.test_sync import URLS, together
+
+
+@pytest.mark.parametrize(("limit", "slack"), [(7, 0), (100, 0), (400, 1)])
+def test_the_window_agrees_with_a_complete_log(limit: int, slack: int) -> None:
+    rng, now = Random(limit), 0.0
+    hits: Hits = ()
+    log: list[float] = []
+    for _ in range(1000):
+        now, cost = now + rng.expovariate(limit / 100), rng.randint(1, 3)
+        verdict, changed = slide(hits, now, limit=limit, window=100, cost=cost)
+        if verdict:
+            hits, log = changed, log + [now] * cost
+            assert sum(now < at + 100 for at in log) <= limit
+        else:
+            assert sum(now < at + 100 + slack for at in log) + cost > limit
+            assert slide(
+                hits, now + verdict.retry_after + 1e-6, limit=limit, window=100, cost=cost
+            )[0]
+        assert len(hits) <= SLOT_COUNT + 1
+
+
+async def test_each_hit_leaves_the_window_at_its_own_time() -> None:
+    clock = ManualClock()
+    limiter = Limiter(LocalCache(clock=clock, jitter=0.9, rng=Random(0)), "2/10s")
+    await limiter.hit("ada")
+    await clock.advance(6)
+
+    assert Verdict(True, 0, 0, 4) == await limiter.hit("ada")
+    assert Verdict(False, 0, 4, 4) == await limiter.hit("ada")
+    assert math.inf == (await limiter.hit("bob", cost=3)).retry_after
+    await clock.advance(4)
+    assert Verdict(True, 0, 0, 6) == await limiter.hit("ada")
+
+
+@pytest.mark.parametrize("rate", ["5", "0/s", "-1/s", "5/0s", "5/10", "x/s", "5/minute"])
+def test_a_malformed_rate_is_rejected(rate: str) -> None:
+    with pytest.raises(ConfigError, match="5/10s"):
+        Limiter(LocalCache(), rate)
+
+
+@pytest.mark.parametrize(("kind", "allowed"), [("local", 5), ("cluster", 5), ("null", 20)])
+def test_threads_share_a_limit(kind: str, allowed: int) -> None:
+    with SyncCache.open(URLS[kind]) as cache:
+        limiter = SyncLimiter(cache, "5/h")
+
+        assert allowed == together(lambda: limiter.hit("ada").allowed, 20).count(True)
+        limiter.reset("ada")
+        assert limiter.hit("ada")
+
+
+def test_members_share_a_limit_that_survives_a_crash() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        async def hit(index: int, key: int) -> Verdict:
+            return await cluster.member(index).run(
+                lambda node: Limiter(node.map("m"), "2/h").hit(key)
+            )
+
+        for key in range(12):
+            assert 2 == sum(map(bool, await asyncio.gather(*(hit(n, key) for n in range(3)))))
+
+        await cluster.kill(0)
+        await cluster.wait_for_convergence()
+
+        for key in range(12):
+            assert 3500 < (await hit(1, key)).retry_after < 3600
+
+    run_cluster(scenario, world="simulated", replica_count=2, partition_count=16)
