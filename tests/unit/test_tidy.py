@@ -47,6 +47,8 @@ PURE: Final = (
     "cache.codec",
     "cache.durations",
     "cache.globs",
+    "cache.integrations.http_rules",
+    "cache.windows",
     "cache.keys",
     "cache.decorator.keys",
     "cache.decorator.policy",

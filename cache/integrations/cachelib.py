@@ -1,0 +1,71 @@
+"""A backend for cachelib, which Flask-Session accepts as `SESSION_CACHELIB`."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any  # cachelib stores values of every type.
+
+from cachelib import BaseCache
+from cachelib.serializers import BaseSerializer
+
+from cache.integrations.stored import add, pack, store, unpack
+from cache.sync import SyncCache
+
+Timeout = int | timedelta | None
+
+
+class Cache(BaseCache):
+    """Stores pickled values in the namespace `key_prefix` of the cache at `url`.
+
+    Other options, such as `default_timeout`, go to `cachelib.BaseCache`.
+    """
+
+    serializer = BaseSerializer()
+
+    def __init__(self, url: str, *, key_prefix: str | None = None, **options: Any) -> None:
+        super().__init__(**options)
+        self._cache = SyncCache.shared(url, blocking="allow").namespace(key_prefix or "cachelib")
+
+    def _ttl(self, timeout: Timeout) -> int | None:
+        return self._normalize_timeout(timeout) or None
+
+    def get(self, key: str) -> Any:
+        return unpack(self._cache.get(key), self.serializer.loads)
+
+    def get_many(self, *keys: str) -> list[Any]:
+        found = self._cache.get_many(keys)
+        return [unpack(found.get(key), self.serializer.loads) for key in keys]
+
+    def has(self, key: str) -> bool:
+        return self._cache.exists(key)
+
+    def set(self, key: str, value: object, timeout: Timeout = None) -> bool:
+        return bool(self.set_many({key: value}, timeout))
+
+    def set_many(self, mapping: dict[str, Any], timeout: Timeout = None) -> list[str]:
+        # A serializer reports a failure by returning None.
+        packed = {key: pack(value, self.serializer.dumps) for key, value in mapping.items()}
+        items = {key: value for key, value in packed.items() if value is not None}
+        store(self._cache, items, self._ttl(timeout))
+        return list(items)
+
+    def add(self, key: str, value: object, timeout: Timeout = None) -> bool:
+        packed = pack(value, self.serializer.dumps)
+        return packed is not None and add(self._cache, key, packed, self._ttl(timeout))
+
+    def inc(self, key: str, delta: int = 1) -> int:
+        return self._cache.incr(key, delta, ttl=None)  # A counter in Redis does not expire either.
+
+    def dec(self, key: str, delta: int = 1) -> int:
+        return self.inc(key, -delta)
+
+    def delete(self, key: str) -> bool:
+        return self._cache.delete(key)
+
+    def delete_many(self, *keys: str) -> list[str]:
+        self._cache.delete_many(keys)
+        return list(keys)
+
+    def clear(self) -> bool:
+        self._cache.clear()
+        return True

@@ -1,0 +1,78 @@
+"""The suites of frameworks run against `cache.integrations`, in a cluster of two processes.
+
+With `COMPARE_WITH_REDIS=1`, they also run against each framework's own Redis backend.
+"""
+
+from __future__ import annotations
+
+import os
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from cache import SyncCache
+from cache.cluster.opened import ClusterCache
+from tests.others.suites import Outcomes, run_pytest, source
+from tests.redis_servers import RedisServer
+
+DRIVERS: Final = Path(__file__).parent / "drivers"
+URL: Final = "cluster://127.0.0.1:0/suite?preset=local&partitions=16"
+SUITES: Final = {
+    "aiohttp-session": ("2.12.1", 12),
+    "cachelib": ("0.17.2", 21),
+    "django": ("5.2.20", 207),
+    "dogpile": (None, 32),
+    "flask-caching": ("2.5.1", 130),
+    "limits": ("5.8.0", 30),
+}
+"""The release of each suite (None if the installed package has it), and how many of its tests must pass."""
+
+RETRY_COUNT: Final = 5
+"""Repetitions of a failed test. These suites assert on real time, which a busy machine delays."""
+
+
+def run_suite(project: str, url: str) -> Outcomes:
+    version, _ = SUITES[project]
+    folder = source(project, version) if version else DRIVERS
+    driver = DRIVERS / f"for_{project.replace('-', '_')}.py"
+    options = ["-c", os.devnull, f"--rootdir={DRIVERS}", "--noconftest", "--assert=plain"]
+    options += [f"--confcutdir={DRIVERS}", "-o", f"pythonpath='{folder / 'src'}'"]
+    if project == "aiohttp-session":
+        options += ["-p", "aiohttp.pytest_plugin"]
+    env = {"BACKEND_URL": url, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    outcomes = run_pytest(folder, str(driver), *options, env=env)
+    for _ in range(RETRY_COUNT):
+        if outcomes.failed:
+            print(f"repeating {outcomes.failed}")  # noqa: T201
+            names = (name.removeprefix(driver.stem) for name in outcomes.failed)
+            tests = [f"{driver}{'::' + name[1:] if name[0] == '.' else name}" for name in names]
+            for name in run_pytest(folder, *tests, *options, env=env).passed:
+                del outcomes.failed[name]
+                outcomes.passed.append(name)
+    return outcomes
+
+
+def on_cluster(project: str) -> Outcomes:
+    with SyncCache.open(URL) as member:
+        assert isinstance(member.cache, ClusterCache)
+        return run_suite(project, f"{URL}&peers={member.cache.node.address}")
+
+
+def on_redis(project: str) -> Outcomes:
+    with closing(RedisServer()) as server:
+        return run_suite(project, server.url)
+
+
+@pytest.mark.parametrize("target", ["cluster", "redis"][: 1 + ("COMPARE_WITH_REDIS" in os.environ)])
+def test_the_backends_pass_the_suites_of_their_frameworks(target: str) -> None:
+    with ThreadPoolExecutor(len(SUITES)) as pool:  # The suites sleep most of the time.
+        run = on_cluster if target == "cluster" else on_redis
+        found = dict(zip(SUITES, pool.map(run, SUITES), strict=True))
+    print(*(f"{name} on {target}: {outcomes}" for name, outcomes in found.items()), sep="\n")  # noqa: T201
+
+    for project, outcomes in found.items():
+        assert {} == outcomes.failed
+        assert len(outcomes.passed) >= SUITES[project][1], project

@@ -1,0 +1,121 @@
+"""The HTTP cache. The application's response is the number of its calls."""
+
+from __future__ import annotations
+
+import httpx
+import pytest
+
+from cache import LocalCache
+from cache.integrations.asgi import HttpCache, Message, Receive, Send
+from tests.contract.conftest import ManualClock
+
+
+class Site:
+    def __init__(self, headers: dict[str, str] | None = None, status: int = 200) -> None:
+        self.headers = {
+            "cache-control": "public, max-age=60",
+            "content-length": "1",
+            **(headers or {}),
+        }
+        self.status, self.calls, self.clock = status, 0, ManualClock()
+        self.cache = LocalCache[object](clock=self.clock)
+        self.client = httpx.AsyncClient(
+            transport=httpx.ASGITransport(self.outer), base_url="http://a"
+        )
+
+    async def outer(self, scope: Message, receive: Receive, send: Send) -> None:
+        async def add_cookie(message: Message) -> None:
+            message.get("headers", []).append((b"set-cookie", b"a=b"))
+            await send(message)
+
+        await HttpCache(self.inner, self.cache)(scope, receive, add_cookie)
+
+    async def inner(self, scope: Message, receive: Receive, send: Send) -> None:
+        self.calls += 1
+        headers = httpx.Headers(self.headers).raw
+        await send({"type": "http.response.start", "status": self.status, "headers": headers})
+        await send({"type": "http.response.body", "body": b"%d" % self.calls, "more_body": True})
+        await send({"type": "http.response.body"})
+
+    async def get(self, url: str = "/", **headers: str) -> int:
+        return int((await self.client.get(url, headers=headers)).text)
+
+
+async def test_a_response_is_served_until_it_is_stale() -> None:
+    site = Site({"age": "10"})
+    await site.get()
+    await site.clock.advance(49)
+
+    hit = await site.client.get("/")
+    await site.clock.advance(1)
+
+    assert ("1", "59", "a=b") == (hit.text, hit.headers["age"], hit.headers["set-cookie"])
+    assert 2 == await site.get()
+
+
+@pytest.mark.parametrize(
+    "header",
+    [
+        "cache-control: max-age=60",
+        "cache-control: public",
+        "cache-control: s-maxage=60, Private",
+        "cache-control: s-maxage=60, no-store",
+        'cache-control: s-maxage=60, no-cache="a, b"',
+        "cache-control: public, max-age=60, s-maxage=0",
+        "Set-Cookie: user=ada",
+        "vary: accept, *",
+        "age: 60",
+        "content-length: ",
+        "content-length: 2",
+        "content-length: 9999999",
+    ],
+)
+async def test_only_complete_public_responses_are_stored(header: str) -> None:
+    site = Site(dict([header.split(": ")]))
+
+    assert [1, 2] == [await site.get(), await site.get()]
+
+
+async def test_an_error_is_not_stored() -> None:
+    site = Site(status=500)
+
+    assert [1, 2] == [await site.get(), await site.get()]
+
+
+@pytest.mark.parametrize("control", ["no-cache", "no-store", "max-age=0", "min-fresh=61"])
+async def test_a_client_may_demand_a_new_response(control: str) -> None:
+    site = Site()
+
+    assert [1, 2] == [await site.get(), await site.get(**{"cache-control": control})]
+
+
+async def test_host_path_and_query_select_the_response() -> None:
+    site = Site()
+
+    assert [1, 2, 3, 4, 1] == [await site.get(url) for url in ("/", "/?a", "/a", "http://b/", "/")]
+
+
+async def test_a_write_invalidates_all_variants() -> None:
+    site = Site({"vary": "Accept"})
+
+    assert [1, 2, 1, 2] == [await site.get(accept=kind) for kind in "abab"]
+    await site.client.put("/")
+    assert [4, 5, 4, 5] == [await site.get(accept=kind) for kind in "abab"]
+
+
+async def test_a_known_etag_gets_no_body() -> None:
+    site = Site()
+    tag = (await site.client.get("/")).headers["etag"]
+
+    known = await site.client.get("/", headers={"if-none-match": f'"other", {tag}'})
+
+    assert (304, "", tag) == (known.status_code, known.text, known.headers["etag"])
+    assert 1 == await site.get(**{"if-none-match": '"other"'})
+
+
+async def test_the_application_responds_when_the_cache_fails() -> None:
+    site = Site()
+    await site.cache.close()
+
+    assert 1 == await site.get()
+    assert 200 == (await site.client.put("/")).status_code
