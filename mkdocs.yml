@@ -51,6 +51,7 @@ nav:
   - Get started:
       - quick_start.md
       - recipes.md
+      - integrations.md
       - from_redis.md
       - From other libraries: from_cachetools_aiocache.md
       - testing.md

@@ -13,44 +13,39 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-from fastapi import FastAPI
+from fastapi import Depends, FastAPI
 
-from cache.cluster import DistributedMap, Node, siblings_config
+import cache
+from cache.integrations.fastapi import limiter
+
+shop = cache.open("cluster://siblings/fastapi-shop")
+prices, reports = shop.namespace("prices"), shop.namespace("reports")
 
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     """Each worker is a member as long as it serves."""
-    async with Node(siblings_config("fastapi-shop")) as node:
-        app.state.node = node
-        app.state.prices = node.map("prices")
-        app.state.reports = node.map("reports")
+    async with shop:
         yield
 
 
 app = FastAPI(lifespan=lifespan)
 
 
-def prices() -> DistributedMap[int]:
-    """Return the map that all workers share."""
-    shared: DistributedMap[int] = app.state.prices
-    return shared
-
-
 @app.put("/prices/{item}")
 async def set_price(item: str, price: int) -> dict[str, Any]:
     """Store a price for all workers."""
-    await prices().set(item, price)
+    await prices.set(item, price)
     return {"worker": os.getpid()}
 
 
 @app.get("/prices/{item}")
 async def get_price(item: str) -> dict[str, Any]:
     """Return a price that any worker stored."""
-    return {"worker": os.getpid(), "price": await prices().get(item)}
+    return {"worker": os.getpid(), "price": await prices.get(item)}
 
 
-@app.get("/reports/{name}")
+@app.get("/reports/{name}", dependencies=[Depends(limiter(shop, "1000/m"))])
 async def get_report(name: str) -> dict[str, Any]:
     """Build a slow report once, even if many requests reach different workers at the same time."""
 
@@ -58,13 +53,13 @@ async def get_report(name: str) -> dict[str, Any]:
         await asyncio.sleep(0.5)
         return f"{name}, made by {os.getpid()} at {time.time_ns()}"
 
-    return {"worker": os.getpid(), "report": await app.state.reports.get_or_set(name, make)}
+    return {"worker": os.getpid(), "report": await reports.get_or_set(name, make)}
 
 
 @app.get("/health")
 async def health() -> dict[str, Any]:
     """Report how many workers share the cache, and whether each key has all its replicas."""
-    stats = app.state.node.stats()
+    stats = shop.node.stats()
     return {
         "worker": os.getpid(),
         "members": stats.members,

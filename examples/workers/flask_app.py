@@ -12,11 +12,14 @@ import time
 from typing import Any
 
 from flask import Flask, request
+from flask_caching import Cache
 
 from cache import SyncCache
 
 app = Flask(__name__)
-prices: SyncCache[Any] = SyncCache.open("cluster://siblings/flask-shop/prices")
+URL = "cluster://siblings/flask-shop/prices"
+prices = Cache(app, config={"CACHE_TYPE": "cache.integrations.flask.Cache", "CACHE_URL": URL})
+shop = SyncCache.shared(URL)  # The same member, for the calls that Flask-Caching lacks.
 
 
 @app.put("/prices/<item>")
@@ -40,17 +43,17 @@ def get_report(name: str) -> dict[str, Any]:
         time.sleep(0.5)
         return f"{name}, made by {os.getpid()} at {time.time_ns()}"
 
-    return {"worker": os.getpid(), "report": prices.get_or_set(f"report:{name}", make)}
+    return {"worker": os.getpid(), "report": shop.get_or_set(f"report:{name}", make)}
 
 
 @app.get("/health")
 def health() -> dict[str, Any]:
     """Report how many workers share the cache, and whether each key has all its replicas."""
-    prices.exists("any")  # The first call of a worker makes it a member.
+    shop.exists("any")  # The first call of a worker makes it a member.
 
     async def look() -> dict[str, Any]:
-        stats = prices.cache.node.stats()
+        stats = shop.cache.node.stats()
         return {"members": stats.members, "whole": stats.under_replicated == 0}
 
-    seen = asyncio.run_coroutine_threadsafe(look(), prices.cache.loop).result()
+    seen = asyncio.run_coroutine_threadsafe(look(), shop.cache.loop).result()
     return {"worker": os.getpid(), **seen}

@@ -84,29 +84,39 @@ def _flask(names: Names) -> None:
     assert names["price"].cache_info().loads == 1
     client.get("/price/apple")
     assert names["price"].cache_info().loads == 2
+    assert client.get("/catalog").json == names["pages"].get("view//catalog") == {"apple": 3}
+    assert [client.post(f"/basket/{item}").json for item in "ab"] == [["a"], ["a", "b"]]
+    assert client.post("/basket/c").status_code == 429
+
+
+def _client(app: Any) -> Any:  # Any: an ASGI application, and a client that is imported late
+    httpx = import_module("httpx")
+    return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="https://shop.test")
+
+
+async def _slowapi(names: Names) -> None:
+    client = _client(names["app"])
+    assert [(await client.get("/search")).status_code for _ in range(3)] == [200, 200, 429]
+
+
+async def _sessions(names: Names) -> None:
+    ada, bob = _client(names["app"]), _client(names["app"])
+    async with names["sessions"] as sessions:
+        assert [(await one.post("/visits")).json() for one in (ada, ada, bob)] == [1, 2, 1]
+        await ada.post("/logout")
+        assert [await sessions.ttl(key) <= 3600 async for key in sessions.scan()] == [True]
+
+
+def _dogpile_entry_point(_: Names) -> None:
+    """Register the backend, because the package may run without an installation."""
+    import_module("dogpile.cache").register_backend(
+        "cachegrid", "cache.integrations.dogpile", "Backend"
+    )
 
 
 async def _ask(app: Any, method: str, path: str) -> bytes:  # Any: an ASGI application
-    sent: list[dict[str, Any]] = []  # Any: ASGI's messages
-    scope = {
-        "type": "http",
-        "method": method,
-        "path": path,
-        "raw_path": path.encode(),
-        "query_string": b"",
-        "headers": [],
-        "http_version": "1.1",
-    }
-
-    async def receive() -> dict[str, Any]:  # Any: ASGI's messages
-        return {"type": "http.request", "body": b"", "more_body": False}
-
-    async def send(message: dict[str, Any]) -> None:  # Any: ASGI's messages
-        sent.append(message)
-
-    await app(scope, receive, send)
-    assert sent[0]["status"] == 200, sent
-    return b"".join(message.get("body", b"") for message in sent[1:])
+    response = await _client(app).request(method, path)
+    return bytes(response.raise_for_status().content)
 
 
 async def _fastapi(names: Names) -> None:
@@ -120,6 +130,11 @@ async def _fastapi(names: Names) -> None:
         assert await _ask(app, "POST", "/views/apple") == b"1"
         assert await _ask(app, "POST", "/views/apple") == b"2"
         assert await _ask(app, "GET", "/report/today") == b'"report of today"'
+        client = _client(app)
+        views = [await client.post(f"/views/{item}") for item in "abcd"]
+        assert [view.status_code for view in views] == [200, 200, 200, 429]
+        assert 0 < int(views[-1].headers["retry-after"]) <= 60
+        assert ["age" in (await client.get("/catalog")).headers for _ in range(2)] == [False, True]
 
 
 async def _lifespan(names: Names) -> None:
@@ -129,12 +144,14 @@ async def _lifespan(names: Names) -> None:
 
 
 def _django_settings(_: Names) -> None:
-    memory = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
-    import_module("django.conf").settings.configure(DATABASES={"default": memory})
-    import_module("django").setup()
+    import_module("django.conf").settings.configure(ALLOWED_HOSTS=["*"])
 
 
 def _django(names: Names) -> None:
+    memory = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+    settings = import_module("django.conf").settings
+    settings.DATABASES, settings.CACHES = {"default": memory}, names["CACHES"]
+    import_module("django").setup()
     request = import_module("django.test").RequestFactory().get("/")
     assert names["show"](request, "apple").content == b'{"price": 3}'
     assert names["show"](request, "apple").content == b'{"price": 3}'
@@ -143,6 +160,8 @@ def _django(names: Names) -> None:
     names["show"](request, "apple")
     assert names["price"].cache_info().loads == 2
     asyncio.run(names["show_async"](request, "apple"))
+    names["catalog"](request)
+    assert any("cache_page" in key for key in names["shop"].scan())
     names["shop"].close()
 
 
@@ -169,6 +188,7 @@ async def _nightly(names: Names) -> None:
 
 BEFORE: Final[Mapping[str, Callable[[Names], None]]] = {
     "docs/recipes.md, Django": _django_settings,
+    "docs/integrations.md, dogpile.cache and SQLAlchemy": _dogpile_entry_point,
 }
 """Set-up functions that run before a section's examples, by place."""
 
@@ -177,6 +197,8 @@ AFTERWARDS: Final[Mapping[str, Callable[[Names], Any]]] = {  # Any: None, or an 
     "docs/recipes.md, Flask": _flask,
     "docs/recipes.md, Django": _django,
     "docs/recipes.md, Celery": _celery,
+    "docs/integrations.md, limits and slowapi": _slowapi,
+    "docs/integrations.md, Starlette sessions": _sessions,
     "docs/recipes.md, A nightly job": _nightly,
     "docs/siblings.md, Recipes": _lifespan,
     "docs/quick_start.md, Worker processes": _lifespan,
