@@ -40,6 +40,8 @@ def blocking(user_id: int) -> str:
 
 
 class Users:
+    def __cache_key__(self) -> None: ...
+
     @CACHE.cached()
     async def load(self, name: str) -> int:
         return len(name)
