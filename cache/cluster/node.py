@@ -129,6 +129,7 @@ class Node:
         self._transport: Transport | None = None
         self._built: Services | None = None
         """The services. They are built during `start`, once the address is known."""
+        self._start_ended = asyncio.Event()
         self._closed = asyncio.Event()
         self._draining = asyncio.Lock()
         """Guards the hand-over, so that concurrent drains share one receipt."""
@@ -193,7 +194,7 @@ class Node:
                 `config.dump_dir` is not writable. The message names the field.
             StorageError: `config.data_dir` is another member's or a copy of it, in use, damaged, or
                 cannot be written.
-            ClosedError: the node was started before, or was closed during this call.
+            ClosedError: the node was started before, or `close` or `abort` interrupted this call.
         """
         if self._state is not _State.NEW:
             raise ClosedError(f"node {self._name} was started before; create a new one")
@@ -202,9 +203,13 @@ class Node:
         watch(self, Node._forked)
         try:
             await self._start_unless_aborted()
-        except BaseException:
-            await self.abort()
+        except BaseException as error:
+            # The port for Redis clients opens last, when others may have migrated entries here.
+            has_failed = isinstance(error, Exception) and not isinstance(error, ClosedError)
+            await (self.close() if has_failed else self.abort())
             raise
+        finally:
+            self._start_ended.set()
         self._state = _State.SERVING
         logger.info("node.serving name=%s address=%s", self._name, self._address)
 
@@ -419,7 +424,18 @@ class Node:
                 await self.abort()
 
     async def close(self) -> None:
-        """Drain, then stop; idempotent. See `drain` for cancellation."""
+        """Drain, then stop; idempotent. See `drain` for cancellation.
+
+        A running `start` is interrupted, unless the node already holds entries. That start finishes first,
+        because the members that migrated them here may be gone.
+        """
+        if self._state is _State.STARTING and self._start_limit and self._holds_entries():
+            self._guard.check()
+            try:
+                await self._start_ended.wait()
+            except asyncio.CancelledError:
+                await self.abort()
+                raise
         if self._state is _State.SERVING:
             with suppress(ClosedError):  # A concurrent call stopped the node.
                 await self.drain()
@@ -427,6 +443,11 @@ class Node:
             await self.abort()
         if self._state is _State.CLOSED:  # Another task may still be stopping the node.
             await self._closed.wait()
+
+    def _holds_entries(self) -> bool:
+        if self._built is None or not self._built.partitions.table.held_by(self._id):
+            return False
+        return any(copy.entry_count for copy in self._built.replication.copies.values())
 
     async def abort(self) -> None:
         """Stop immediately, without migrating data or sending a leave message; idempotent."""

@@ -93,6 +93,8 @@ class _Instance(Generic[L]):
         self.loop = asyncio.get_running_loop()
         self.guard = LoopGuard(name)
         self.scope = Scope(f"cache.{name}")
+        self.starting: L | None = None
+        """The node that was started last. It may hold entries before it becomes `link`."""
         self.link: L | None = None
         self.ready: asyncio.Future[DistributedMap[Any]] = self.loop.create_future()  # Any: of V
         self.ready.add_done_callback(_retrieve_error)  # Every caller may have been cancelled.
@@ -265,8 +267,8 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
         if instance is None:
             return
         if not instance.loop.is_closed():
-            if instance.link is not None:
-                await instance.link.close()
+            if (link := instance.link or instance.starting) is not None:
+                await link.close()
             await instance.scope.close()
         self._give_up(instance)
 
@@ -379,7 +381,7 @@ class ClusterCache(OpenedCache[V, Node]):
         while True:
             node = Node(config, environment=self._environment)
             try:
-                await node.start()
+                await self._start_node(node)
                 return node
             except OSError as error:
                 if (
@@ -393,6 +395,11 @@ class ClusterCache(OpenedCache[V, Node]):
             deadline = min(deadline, loop.time() + config.join_timeout)
             await asyncio.sleep(MEET_INTERVAL)
 
+    async def _start_node(self, node: Node) -> None:
+        if self._instance is not None:
+            self._instance.starting = node
+        await node.start()
+
     async def _start_beside(self, config: ClusterConfig, error: OSError) -> Node:
         """Start a node beside the process that has the configured port, and wait to take the port over.
 
@@ -403,7 +410,7 @@ class ClusterCache(OpenedCache[V, Node]):
         node = Node(
             _elsewhere(config), environment=self._environment, host_member=settings_of_door(config)
         )
-        await node.start()
+        await self._start_node(node)
         try:
             async with asyncio.timeout(config.join_timeout):
                 while all(member.address != taken for member in node.members()):  # noqa: ASYNC110

@@ -14,6 +14,7 @@ from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, BinaryIO, Final
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -38,6 +39,7 @@ from cache.cluster.membership.service import MembershipService
 from cache.cluster.opened import ClusterCache
 from cache.cluster.partitions.table import Row
 from cache.cluster.replication.messages import OperationRecord
+from cache.cluster.resp.port import SharedPort
 from cache.cluster.system import system_environment
 from cache.cluster.wire.registry import Reply
 from cache.codec import encode_key
@@ -250,14 +252,15 @@ async def test_hosts_that_were_all_off_for_hours_wait_for_each_others_entries(
 
 
 async def test_a_member_that_ends_before_it_serves_loses_nothing(folder: Path) -> None:
-    """It has loaded its dump, and cannot open the port for Redis clients."""
+    """It has loaded its dump, and then its start fails."""
     config = ClusterConfig.local(data_dir=str(folder))
     async with Node(config) as first:
         await first.map("shop").set_many(KEYS)
-    with socket.create_server(("127.0.0.1", 0)) as program:
-        port = f"127.0.0.1:{program.getsockname()[1]}"
-        with pytest.raises(OSError, match="in use"):
-            await Node(config.with_changes(resp_bind=port)).start()
+    with (
+        patch.object(service.Dumps, "open", side_effect=OSError("failed")),
+        pytest.raises(OSError, match="failed"),
+    ):
+        await Node(config).start()
     assert [".dump-read"] == [path.suffix for path in dumps(folder)]
 
     async with Node(config) as after:
@@ -1060,6 +1063,35 @@ async def test_a_member_that_joins_one_that_is_dumping_waits_for_that_dump(
     async with host(folder, ports, 0, **settings):
         assert 11 == await counting
         await early.close()
+
+
+@pytest.mark.parametrize("ending", ["node closed", "cache closed", "failed"])
+async def test_a_member_that_stops_during_its_start_keeps_what_it_took_over(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, ending: str
+) -> None:
+    """The old member has migrated everything to the new one, which still loads."""
+    [old] = await filled([worker(folder, partition_count=8)])
+    loading, loaded = asyncio.Event(), asyncio.Event()
+
+    async def bring(self: service.Dumps) -> None:
+        loading.set()
+        await loaded.wait()
+
+    monkeypatch.setattr(service.Dumps, "_bring", bring)
+    if ending == "failed":
+        monkeypatch.setattr(SharedPort, "open", AsyncMock(side_effect=ConfigError("no port")))
+    node = worker(folder, partition_count=8, resp_bind="127.0.0.1:0")
+    new: Node | ClusterCache[int] = ClusterCache(node.config, "shop") if "cache" in ending else node
+    starting = asyncio.ensure_future(new.__aenter__())
+    await loading.wait()
+    assert 0 == (await old.drain()).dumped
+
+    asyncio.get_running_loop().call_soon(loaded.set)
+    await (node.wait_closed() if ending == "failed" else new.close())
+    await asyncio.gather(starting, return_exceptions=True)
+
+    async with worker(folder, partition_count=8) as after:
+        assert KEYS == await after.map("shop").get_many(KEYS)
 
 
 def test_a_hand_over_leaves_time_for_a_dump() -> None:
