@@ -203,7 +203,7 @@ class ClusterConfig:
     """
 
     dump_dir: str | None = None
-    """Folder for the dumps of one application; its members may share it. None, the default: `data_dir`, else
+    """Folder for the dumps of one cluster; its members may share it. None, the default: `data_dir`, else
     the folder that the processes of one host share (`Siblings`); without either nothing is written."""
 
     consistent: ConsistentConfig = field(default_factory=ConsistentConfig)

@@ -84,9 +84,14 @@ class Siblings(Discovery):
     def log_folder(self, data_dir: str | None) -> Path:
         """Return the folder for this application's log of consistent structures."""
         if data_dir is not None:
-            return Path(data_dir) / "consistent"
+            return Path(data_dir) / self.app / "consistent"
         root = runtime_folder() if self.directory is None else Path(self.directory)
         return root / f"{self.app}.consistent"
+
+    def dump_folder(self, config: ClusterConfig) -> Path:
+        """Return the folder for this application's dumps. Other applications may share the configured one."""
+        given = config.dump_dir or config.data_dir
+        return self.folder() if given is None else Path(given).absolute() / self.app
 
     def folder(self) -> Path:
         """Return the folder of this application's files.
@@ -143,7 +148,7 @@ class SiblingsPresence(Presence, StreamPaths):
 
     @property
     def host_folder(self) -> Path | None:
-        """The configured `data_dir`, or else the folder with the siblings' files."""
+        """The folder for dumps, see `Siblings.dump_folder`."""
         return None if self._register is None else self._folder
 
     @property
@@ -188,7 +193,7 @@ class SiblingsPresence(Presence, StreamPaths):
         config = config.with_changes(**missing)
         if not config.peers:  # The processes of a single host share a log and do not vote.
             config = config.with_changes(consistent=replace(config.consistent, votes=False))
-        self._folder = register.folder if config.data_dir is None else Path(config.data_dir)
+        self._folder = self._siblings.dump_folder(config)
         if place is None:
             return config
         if config.peers and not place.is_listed:
@@ -213,9 +218,7 @@ class SiblingsPresence(Presence, StreamPaths):
             return True
         if register.try_lock(shared=True):
             register.unlock()  # The holder is leaving: a starting process does not share the lock.
-        elif config.dump_lifetime is None or not dumps_in(
-            Path(config.dump_dir or config.data_dir or register.folder)
-        ):
+        elif config.dump_lifetime is None or not dumps_in(self._siblings.dump_folder(config)):
             return False
         return await self._locked(register, config.leave_timeout)
 

@@ -152,11 +152,13 @@ def dump_folder(config: ClusterConfig, environment: Environment, finder: Finder)
     """Return the folder for a member's dumps, or None if the member uses no dumps."""
     if config.dump_lifetime is None or not config.data:
         return None
+    if finder.host_folder is not None:
+        return finder.host_folder
     if config.dump_dir is not None:
         return Path(config.dump_dir).absolute()
     if config.data_dir is not None and environment.has_folders:
         return Path(config.data_dir).absolute()
-    return finder.host_folder
+    return None
 
 
 class Dumps:
@@ -227,14 +229,14 @@ class Dumps:
             ConfigError: the folder is not writable. At shutdown it would be too late to report this.
         """
         config, folder = self._config, self._folder
-        if folder is not None and (config.dump_dir or config.data_dir) is not None:
+        if folder is not None and (given := config.dump_dir or config.data_dir) is not None:
             name = "data_dir" if config.dump_dir is None else "dump_dir"
             try:
                 folder.mkdir(mode=0o700, parents=True, exist_ok=True)
                 tempfile.TemporaryFile(dir=folder).close()
             except OSError as error:
                 raise ConfigError(
-                    f"{name}={str(folder)!r}: no dump can be written there ({error}); make it a folder that"
+                    f"{name}={given!r}: no dump can be written there ({error}); make it a folder that"
                     " this user may write to, or turn dumps off with dump_lifetime=None (in a URL: none)"
                 ) from error
         self._replication.set_awaiting_dumps(awaits=config.dump_lifetime is not None)

@@ -579,6 +579,7 @@ async def test_a_disk_that_fails_is_a_warning(
     unwritable = worker(folder, dump_dir=str(volume))
     await unwritable.start()
     await unwritable.map("shop").set_many(KEYS)
+    (volume / "shop").rmdir()
     volume.rmdir()
     volume.write_text("no folder")
     second = await unwritable.drain()
@@ -1092,6 +1093,18 @@ async def test_a_member_that_stops_during_its_start_keeps_what_it_took_over(
 
     async with worker(folder, partition_count=8) as after:
         assert KEYS == await after.map("shop").get_many(KEYS)
+
+
+@pytest.mark.parametrize("field", ["dump_dir", "data_dir"])
+async def test_siblings_of_two_names_may_share_a_volume(folder: Path, field: str) -> None:
+    config = ClusterConfig.local(partition_count=8, **{field: str(folder / "volume")})
+
+    for run in (1, 2):
+        for app in ("shop", "sessions"):
+            async with Node(config.with_changes(discovery=Siblings(app, folder))) as node:
+                assert run == await node.map("map").incr("runs")
+                await node.consistent.counter("runs").add(1)
+                assert run == await node.consistent.counter("runs").get()
 
 
 def test_a_hand_over_leaves_time_for_a_dump() -> None:
