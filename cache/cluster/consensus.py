@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from cache.cluster.consistent.caller import GroupCaller
-from cache.cluster.consistent.earlier_log import reject_earlier_log
+from cache.cluster.consistent.earlier_log import reject_earlier_log, reject_other_folder
 from cache.cluster.consistent.group import Group
 from cache.cluster.consistent.shared_group import SharedGroup
 from cache.cluster.membership.service import MembershipService
@@ -32,7 +32,9 @@ class ConsensusService:
         callers: Mapping[str, GroupCaller | SharedGroup],
         membership: MembershipService,
         log_folder: Path | None,
+        log_link: Path | None,
     ) -> None:
+        self._log_link = log_link
         self._unchecked_folder = log_folder
         self.host = host
         self._giving_up = giving_up
@@ -66,6 +68,8 @@ class ConsensusService:
     def group(self, name: str) -> Group:
         """Return the group that holds the object `name`."""
         if self._unchecked_folder is not None:
+            if self._log_link is not None:
+                reject_other_folder(self._unchecked_folder, self._log_link)
             reject_earlier_log(self._unchecked_folder, has_peers=not self._shared)
             self._unchecked_folder = None
         return self._callers[group_of(name, list(self.host.groups))]

@@ -18,7 +18,7 @@ from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.consistent.shared_group import SharedGroup
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.discovery.hosts import majority_of
-from cache.cluster.discovery.siblings import host_label
+from cache.cluster.discovery.siblings import Siblings, host_label
 from cache.cluster.dumps.service import Dumps, dump_folder
 from cache.cluster.entry_events.owner import EventOwner
 from cache.cluster.environment import Environment
@@ -360,6 +360,7 @@ def _consensus(
         giving_up=GivingUp(host, rpc, len(set(config.peers)) if lists_hosts else None),
         callers={name: caller(name) for name in host.groups},
         log_folder=context.finder.log_folder,
+        log_link=config.discovery.log_link() if isinstance(config.discovery, Siblings) else None,
         membership=membership,
     )
 

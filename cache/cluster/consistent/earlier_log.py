@@ -1,4 +1,4 @@
-"""Detects the state that siblings leave behind when `peers` is added or removed, or `groups` changes.
+"""Detects the state that siblings leave behind when `peers`, `groups` or `data_dir` changes.
 
 Siblings use a shared log without `peers`, and Raft with them. Neither reads the other's state, so counters
 and ids would restart unnoticed.
@@ -42,3 +42,23 @@ def reject_earlier_log(folder: Path, *, has_peers: bool) -> None:
     if has_peers:
         with suppress(OSError):  # The other hosts can serve locks while this disk is full.
             (folder / RAFT_USED).touch(0o600)
+
+
+def reject_other_folder(folder: Path, link: Path) -> None:
+    """Point `link` to `folder`. Raise `UnavailableError` if it points to another folder that still exists.
+
+    Creating a link is atomic, so only one of two processes with different folders succeeds.
+    """
+    with suppress(OSError):  # The log reports a faulty disk itself.
+        if link.is_symlink() and not link.exists():
+            link.unlink(missing_ok=True)
+        if not link.exists():
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            link.symlink_to(folder.resolve())
+    with suppress(OSError):
+        if link.exists() and not (folder.exists() and link.samefile(folder)):
+            raise UnavailableError(
+                f"this host keeps its consistent structures in {link.readlink()}; with a second log, locks"
+                " would have two holders and counters would restart. Undo the change of `data_dir`, or stop"
+                f" all processes and either move that folder to {folder} or remove it"
+            )

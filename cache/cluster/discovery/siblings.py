@@ -88,6 +88,10 @@ class Siblings(Discovery):
         root = runtime_folder() if self.directory is None else Path(self.directory)
         return root / f"{self.app}.consistent"
 
+    def log_link(self) -> Path:
+        """Return the link to the log folder in use. All siblings see it, whatever their `data_dir`."""
+        return self.folder().with_name(f"{self.app}.consistent-link")
+
     def dump_folder(self, config: ClusterConfig) -> Path:
         """Return the folder for this application's dumps. Other applications may share the configured one."""
         given = config.dump_dir or config.data_dir
@@ -248,7 +252,9 @@ class SiblingsPresence(Presence, StreamPaths):
         return found if host is None else [host, *found]
 
     def _touch_log(self) -> None:
-        """Touch the host member's log, because cleaners remove old temporary files."""
+        """Touch the link and the host member's log, because cleaners remove old temporary files."""
+        with suppress(OSError):
+            os.utime(self._siblings.log_link(), follow_symlinks=False)
         if self._host_member is not None and self._host_member.data_dir is not None:
             for path in Path(self._host_member.data_dir).glob("*"):
                 with suppress(FileNotFoundError):  # SQLite removes its journals by itself.

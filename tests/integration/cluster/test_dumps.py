@@ -1107,6 +1107,28 @@ async def test_siblings_of_two_names_may_share_a_volume(folder: Path, field: str
                 assert run == await node.consistent.counter("runs").get()
 
 
+@pytest.mark.parametrize(("before", "after"), [(None, "b"), ("a", None), ("a", "b")])
+async def test_a_change_of_data_dir_begins_no_second_log(
+    folder: Path, before: str | None, after: str | None
+) -> None:
+    """Calls fail during the reload and after it, until the operator has moved the log."""
+    old_dir, new_dir = (name and str(folder / name) for name in (before, after))
+    async with worker(folder, partition_count=8, data_dir=old_dir) as old:
+        counter = old.consistent.counter("c")
+        async with worker(folder, partition_count=8, data_dir=new_dir) as new:
+            with pytest.raises(CacheError, match="change of `data_dir`"):
+                await new.consistent.counter("c").add(1)
+        await counter.add(5)
+
+    async with worker(folder, partition_count=8, data_dir=new_dir) as new:
+        with pytest.raises(CacheError, match="change of `data_dir`"):
+            await new.consistent.counter("c").add(1)
+        siblings = Siblings("shop", folder)
+        siblings.log_folder(old_dir).rename(siblings.log_folder(new_dir))
+
+        assert 5 == await new.consistent.counter("c").get()
+
+
 def test_a_hand_over_leaves_time_for_a_dump() -> None:
     """Before blocking code gives up, and before gunicorn or Kubernetes kill the process."""
     assert ClusterConfig.lan().leave_timeout + 5 <= EXIT_TIMEOUT < 30

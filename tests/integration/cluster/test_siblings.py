@@ -84,7 +84,8 @@ def config(folder: Path, **overrides: Any) -> ClusterConfig:  # Any: field value
 
 def files(folder: Path) -> list[str]:
     """Return what the files of the application are, by how their names end."""
-    return sorted(path.suffix or path.name for path in folder.glob("*/*"))
+    paths = {path.resolve() for path in folder.glob("*/*")}  # A link leads to the log, too.
+    return sorted(path.suffix or path.name for path in paths)
 
 
 def of_members(count: int) -> list[str]:
