@@ -72,6 +72,8 @@ class Header(_Record, frozen=True, tag=1):
     """Names of the dumps of the members that ran while the writer left, if there are other hosts."""
     awaited: dict[str, float] = {}
     """The `AwaitedDumps.report` of the writer. Downtime does not count against its seconds."""
+    memory_bytes: int = 0
+    """Memory that the writer needed for the dumped replicas."""
 
     def age(self, boot: str, clock: Clock) -> float:
         """Return the seconds since the dump was written.

@@ -303,9 +303,10 @@ class Dumps:
         """Load all dumps into the replicas of this member, which forms the cluster and owns nothing yet.
 
         Returns:
-            The number of entries loaded; 0 if only another host can tell whether the dumps are valid.
+            The number of entries loaded; 0 if only another host can tell whether the dumps are valid, or
+            if they need the memory of several members.
         """
-        if not knows_last_run([self._progress()]):
+        if not knows_last_run([self._progress()]) or self._members_needed() > 1:
             return 0
         self._history = self._history_of_dumps()
         self._replication.budget.expect(self._config.partition_count)
@@ -321,6 +322,32 @@ class Dumps:
             self._keep(dump, count)
             loaded += count
         return loaded
+
+    def _members_needed(self) -> int:
+        """Return the number of members that held the dumped entries, or 1 if they fit into this one."""
+        limit = self._config.limits.memory_bytes_max
+        filled = [dump for dump in self._found if dump.header.memory_bytes]
+        if limit is None or not filled:
+            return 1
+        count = len({name for dump in filled for name in (dump.path.stem, *dump.header.others)})
+        mean_bytes = sum(dump.header.memory_bytes for dump in filled) / len(filled)
+        return count if mean_bytes * count / min(self._config.replica_count, count) > limit else 1
+
+    def _has_room(self) -> bool:
+        """Return whether the partitions are spread over enough members to take the found dumps."""
+        needed, table = self._members_needed(), self._replication.partitions.table
+        return needed == 1 or (
+            len(self._others()) + 1 >= needed
+            and self._settled_version() != UNSETTLED
+            and all(len(row.replicas) <= self._config.replica_count for row in table.rows)
+        )
+
+    def _warn_of_few_members(self) -> None:
+        logger.warning(
+            "dumps.few_members members=%d before=%d: entries beyond limits.memory_bytes_max are evicted."
+            " Start all members within join_timeout=%.0f s, or raise it",
+            *(len(self._others()) + 1, self._members_needed(), self._config.join_timeout),
+        )
 
     def _history_of_dumps(self, others: Sequence[StartProgress] = ()) -> DeleteHistory:
         """Return the delete history of a cluster that starts now with the dumps here and of `others`."""
@@ -437,9 +464,14 @@ class Dumps:
             busy_deadline=late_at + config.leave_timeout,
         )
         while True:
-            await self._ask_others(is_late=self._clock.monotonic() >= late_at)
+            is_late = self._clock.monotonic() >= late_at
+            await self._ask_others(is_late=is_late)
             self.find()  # After the requests, because members that are gone by now have dumped.
-            await self._bring()
+            if start.is_ordinary_join or self._has_room():
+                await self._bring()
+            elif is_late:
+                self._warn_of_few_members()
+                await self._bring()
             now, others = self._clock.monotonic(), [member.id for member in self._others()]
             start.advance(self._progress(), now, others=others, is_folder_busy=self.others_load())
             if start.is_over:
@@ -714,6 +746,7 @@ class Dumps:
             owned=[] if self._awaited.is_waiting(now) else owned,
             others=sorted(self._this_run),
             awaited=self._awaited.report(now),
+            memory_bytes=sum(copy.memory_bytes for copy in copies.values()),
         )
         try:
             with create(folder, name) as file:

@@ -1129,6 +1129,36 @@ async def test_a_change_of_data_dir_begins_no_second_log(
         assert 5 == await new.consistent.counter("c").get()
 
 
+@pytest.mark.slow
+async def test_a_restart_keeps_more_entries_than_one_worker_can_hold(
+    folder: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The first worker waits for the others. If they do not come, it evicts with a warning."""
+    settings = {"partition_count": 20, "limits": LimitsConfig(memory_bytes_max=2_000_000)}
+    workers = [worker(folder, **settings) for _ in range(5)]
+    await asyncio.gather(*(one.start() for one in workers))
+
+    async def is_balanced() -> bool:
+        return all(one._services.replication.budget.copies == 8 for one in workers)
+
+    await eventually(is_balanced, within=15.0, what="balanced partitions")
+    await workers[0].map("shop").set_many(dict.fromkeys(KEYS, bytes(8000)))
+    size = await workers[0].map("shop").size()
+    assert size * 8000 > 2_000_000
+    await asyncio.gather(*(one.close() for one in workers))
+
+    workers = [worker(folder, join_timeout=20.0, **settings) for _ in range(5)]
+    await asyncio.gather(*(one.start() for one in workers))
+    kept = await workers[0].map("shop").size()
+    await asyncio.gather(*(one.close() for one in workers))
+
+    assert size == kept
+    assert "dumps.few_members" not in caplog.text
+    async with worker(folder, join_timeout=0.2, **settings) as alone:
+        assert 0 < await alone.map("shop").size() < size
+    assert 1 == caplog.text.count("dumps.few_members")
+
+
 def test_a_hand_over_leaves_time_for_a_dump() -> None:
     """Before blocking code gives up, and before gunicorn or Kubernetes kill the process."""
     assert ClusterConfig.lan().leave_timeout + 5 <= EXIT_TIMEOUT < 30
