@@ -62,6 +62,7 @@ nav:
       - kubernetes.md
   - Cache data:
       - decorator.md
+      - values.md
       - operations.md
       - policies.md
       - near_cache.md

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from cache.opening import open_cache as open  # noqa: A004  # `cache.open`, as `gzip.open`
     from cache.serializers import SignedPickle
     from cache.sync import SyncCache, SyncLock
+    from cache.value_types import ValueType
 
 __version__ = "0.1.0"
 
@@ -84,6 +85,7 @@ __all__ = [
     "SyncLock",
     "UnavailableError",
     "UnknownProcessorError",
+    "ValueType",
     "WrongLoopError",
     "WrongTypeError",
     "accelerated",
@@ -101,6 +103,7 @@ def __getattr__(name: str) -> object:
         "ClusterCache": ("cache.cluster.opened", "ClusterCache"),
         "Loaded": ("cache.flights", "Loaded"),
         "SignedPickle": ("cache.serializers", "SignedPickle"),
+        "ValueType": ("cache.value_types", "ValueType"),
         "Cached": ("cache.decorator", "Cached"),
         "LocalCache": ("cache.local", "LocalCache"),
         "NullCache": ("cache.local", "NullCache"),

@@ -1,7 +1,8 @@
 """Encodes and decodes keys and values. Decoding never runs code, because it does not use pickle.
 
 A key is one type byte (`s` text, `b` bytes, `i` integer) followed by its canonical form. A value is 0
-followed by raw bytes, 1 followed by MessagePack, or 3 followed by a serializer's output (see `cache.values`).
+followed by raw bytes, 1 followed by MessagePack, 3 followed by a serializer's output (see `cache.values`), or
+4 followed by MessagePack with extension types (see `cache.extensions`).
 A value with tags is 2, the length of the tags in two bytes, the tags as MessagePack, and then the value.
 """
 
@@ -14,6 +15,7 @@ from typing import Final, TypeVar, cast
 import msgpack
 
 from cache.errors import CodecError, WrongTypeError
+from cache.extensions import pack, unpack, without_numpy
 
 K = TypeVar("K")
 
@@ -22,6 +24,7 @@ RAW_TAG: Final = 0
 PACKED: Final = b"\x01"
 TAGGED: Final = b"\x02"
 SERIALIZED: Final = b"\x03"
+EXTENDED: Final = b"\x04"
 TAGS_LENGTH_BYTES: Final = 2
 DEPTH_MAX: Final = 100
 """Maximum nesting of lists and maps that is searched to explain an encoding error."""
@@ -122,14 +125,32 @@ def encode_value(value: object) -> bytes:
     if type(value) is bytes:
         return RAW + value
     try:
-        packed: bytes = msgpack.packb(value, use_bin_type=True)
+        packed: bytes = msgpack.packb(value, strict_types=True)
+    except (TypeError, ValueError, OverflowError, RecursionError):
+        pass
+    else:
+        return PACKED + packed
+    try:
+        return EXTENDED + pack(value)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise CodecError(_explain(value, "$", 0) or f"value cannot be stored: {error}") from error
-    return PACKED + packed
+
+
+class Unstorable:
+    """Wraps a value, so that `encode_value` rejects it with `reason`."""
+
+    def __init__(self, value: object, reason: str) -> None:
+        self.value = value
+        self.reason = reason
+
+
+def naming_key(key: object, error: CodecError) -> CodecError:
+    """Return the error of a value with its key, if that is not None, in the message."""
+    return CodecError(str(error) if key is None else f"key {key!r:.200}: {error}")
 
 
 def decode_value(encoded: bytes) -> object:
-    """Decode a value; the inverse of `encode_value`, except that tuples become lists.
+    """Decode a value; the inverse of `encode_value`. An instance of a subclass becomes its base type.
 
     Raises:
         CodecError: the bytes are not an encoded value.
@@ -140,7 +161,9 @@ def decode_value(encoded: bytes) -> object:
         return decode_value(_split(encoded)[1])
     try:
         if encoded[:1] == PACKED:
-            return _unpack(encoded[1:])
+            return msgpack.unpackb(encoded[1:], strict_map_key=False)
+        if encoded[:1] == EXTENDED:
+            return unpack(encoded[1:])
     except (ValueError, TypeError, RecursionError, msgpack.exceptions.UnpackException) as error:
         raise CodecError(f"damaged value: {error}") from error
     if encoded[:1] == SERIALIZED:
@@ -158,7 +181,7 @@ def decode_counter(encoded: bytes) -> object:
     """
     if untagged(encoded)[:1] == SERIALIZED:
         raise WrongTypeError("incr needs a number, the key holds a serialized value")
-    return decode_value(encoded)
+    return without_numpy(decode_value(encoded))
 
 
 def with_tags(encoded: bytes, tags: Sequence[str]) -> bytes:
@@ -222,23 +245,6 @@ def _split(encoded: bytes) -> tuple[bytes, bytes]:
     return encoded[start:end], encoded[end:]
 
 
-def _unpack(packed: bytes) -> object:
-    try:
-        return msgpack.unpackb(packed, raw=False, strict_map_key=False)
-    except TypeError:  # Tuple keys of a map decode as lists, which are not hashable.
-        return msgpack.unpackb(
-            packed, raw=False, strict_map_key=False, object_pairs_hook=_with_tuple_keys
-        )
-
-
-def _with_tuple_keys(pairs: list[tuple[object, object]]) -> dict[object, object]:
-    return {_frozen(key): value for key, value in pairs}
-
-
-def _frozen(key: object) -> object:
-    return tuple(_frozen(part) for part in key) if isinstance(key, list) else key
-
-
 def check_key(encoded: bytes, limit: int) -> None:
     """Raise `CodecError` when an encoded key is over its limit."""
     if len(encoded) > limit:
@@ -255,14 +261,7 @@ def _explain(value: object, path: str, depth: int) -> str | None:
     """Return what is wrong with a value and where, or None when nothing is found."""
     if depth > DEPTH_MAX:
         return f"{path[:200]}: nested deeper than {DEPTH_MAX} levels, or inside itself"
-    if value is None or isinstance(value, (bool, float, bytes, bytearray, memoryview)):
-        return None
-    if isinstance(value, int):
-        fits = -(2**63) <= value < 2**64
-        return None if fits else f"{path}: {value} does not fit 64 bits"
-    if isinstance(value, str):
-        return None if _is_text(value) else f"{path}: text that is not valid Unicode"
-    if isinstance(value, (list, tuple)):
+    if isinstance(value, (list, tuple, set, frozenset)):
         inner = ((f"{path}[{index}]", item) for index, item in enumerate(value))
     elif isinstance(value, dict):
         for key in value:
@@ -270,20 +269,24 @@ def _explain(value: object, path: str, depth: int) -> str | None:
                 return problem
         inner = ((f"{path}.{key}", item) for key, item in value.items())
     else:
-        return (
-            f"{path}: {type(value).__name__} is not a MessagePack type; store plain data, for example "
-            'isoformat() or model_dump(mode="json"). A cache opened with serializer=SignedPickle(key) '
-            "takes other objects, too"
-        )
+        return _explain_scalar(value, path)
     for where, item in inner:
         if problem := _explain(item, where, depth + 1):
             return problem
     return None
 
 
-def _is_text(value: str) -> bool:
+def _explain_scalar(value: object, path: str) -> str | None:
+    if isinstance(value, Unstorable):
+        return value.reason
     try:
-        value.encode()
+        pack(value)
     except UnicodeEncodeError:
-        return False
-    return True
+        return f"{path}: text that is not valid Unicode"
+    except (TypeError, ValueError, OverflowError):
+        return (
+            f"{path}: {type(value).__name__} cannot be stored as it is. Declare a dataclass, model or enum "
+            "with value_type= or the cached function's return annotation. Convert other objects, or open "
+            "the cache with serializer=SignedPickle(key)"
+        )
+    return None

@@ -14,7 +14,6 @@ import math
 import queue
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine
-from copy import deepcopy
 from typing import Any, Final, Protocol, TypeVar, runtime_checkable
 
 from cache.background import check_may_wait, loop_thread, submit, wait_for
@@ -244,8 +243,9 @@ class LocalEngine:
             del self._flights.loading[key]
 
     def _out(self, value: Any) -> Any:
-        copies = isinstance(self.root, LocalCache) and self.root.copies_values
-        return deepcopy(value) if copies else value
+        if isinstance(self.root, LocalCache) and self.root.copies_values:
+            return self.root.copy_value(value)
+        return value
 
     def stats(self, cache: Cache[Any]) -> CacheStats:
         """Return the statistics of the cache."""

@@ -218,6 +218,10 @@ class Cache(ABC, Generic[V]):
         """Return `value` as a read would return it, without I/O. Raises `CodecError` like a write."""
         return value
 
+    def _needs_types(self) -> bool:
+        """Return whether the cache encodes values without a serializer, and so rejects unknown classes."""
+        return False
+
     def _root(self) -> Cache[V]:
         """Return the cache behind any namespaces."""
         return self

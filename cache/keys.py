@@ -9,6 +9,7 @@ from typing import Final, TypeVar
 from cache.codec import decode_key, encode_key
 from cache.durations import Default
 from cache.errors import CodecError, WrongTypeError
+from cache.extensions import without_numpy
 
 Key = str | bytes | int
 K = TypeVar("K", bound=Key)
@@ -62,6 +63,8 @@ def add_whole(start: object, delta: int) -> int:
     Raises:
         WrongTypeError: `start` is not an integer, or the sum does not fit in 64 bits.
     """
+    if type(start) is not int:
+        start = without_numpy(start)
     if not isinstance(start, int) or isinstance(start, bool):
         raise WrongTypeError(f"incr needs a whole number, the key holds {type(start).__name__}")
     total = start + delta

@@ -45,13 +45,17 @@ LOCAL_OPTIONS: Final[Mapping[str, Option]] = {
     "policy": choice("s3fifo", "lru", "wtinylfu"),
     "jitter": SHARE,
     "copy": FLAG,
+    "strict": FLAG,
+    "serializer": OBJECT,
     "weigh": OBJECT,
     "clock": OBJECT,
     "rng": OBJECT,
 }
 
 
-def open_cache(target: str | ClusterConfig, **options: Any) -> Cache[Any]:
+def open_cache(
+    target: str | ClusterConfig, *, value_type: object = None, **options: Any
+) -> Cache[Any]:
     """Return the cache that a URL or a configuration describes.
 
     Each call returns a new cache and starts nothing. A `cluster://` cache joins its cluster, and a
@@ -63,6 +67,7 @@ def open_cache(target: str | ClusterConfig, **options: Any) -> Cache[Any]:
     Args:
         target: a URL (see `docs/modes.md` for all schemes and options), or a node's configuration together
             with the name of a map, as in `map="users"`.
+        value_type: the type of all values, such as a dataclass or `list[User]`; see `ValueType`.
         options: URL options as keywords. They override those in the URL. Text is parsed as in a URL; other
             values are passed on unchanged (`ttl=timedelta(hours=1)`, `tls=TlsConfig(…)`).
 
@@ -74,6 +79,12 @@ def open_cache(target: str | ClusterConfig, **options: Any) -> Cache[Any]:
     <LocalCache 0 entries>
     """
     # Any: values are whatever the caller stores; options are checked by name and by their receiver.
+    if value_type is not None:
+        from cache.value_types import ValueType  # noqa: PLC0415  # heavy
+
+        if options.get("serializer") is not None:
+            raise ConfigError("value_type and serializer: give one of them")
+        options["serializer"] = ValueType(value_type)
     if not isinstance(target, str):
         from cache.cluster.urls import from_config  # noqa: PLC0415  # heavy
 

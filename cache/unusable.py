@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any, Final, Protocol
 
 from cache.errors import CodecError
-from cache.keys import K
+from cache.keys import K, Key
 from cache.sharing import IMMUTABLE, check_reusable
 
 logger = logging.getLogger(__name__)
@@ -22,7 +22,7 @@ Decode = Callable[[bytes], object]
 class Codec(Protocol):
     """Encodes and decodes the values of one cache."""
 
-    def encode(self, value: object, tags: tuple[str, ...]) -> bytes:
+    def encode(self, value: object, tags: tuple[str, ...], *, key: Key | None) -> bytes:
         """Encode a value with its tags."""
 
     @property
@@ -75,7 +75,13 @@ class Unusable:
         return {key: value for key, raw in items if (value := self.read(decode, raw)) is not ABSENT}
 
     def loaded(
-        self, codec: Codec, value: object, tags: tuple[str, ...], min_ttl: float = 0
+        self,
+        codec: Codec,
+        value: object,
+        tags: tuple[str, ...],
+        min_ttl: float = 0,
+        *,
+        key: Key | None = None,
     ) -> LoadResult:
         """Return a loaded value as later reads return it, or unchanged if it cannot be stored.
 
@@ -85,7 +91,7 @@ class Unusable:
         """
         check_reusable(value)
         try:
-            raw = codec.encode(value, tags)
+            raw = codec.encode(value, tags, key=key)
             return LoadResult(codec.decode(raw), raw)
         except CodecError as error:
             if min_ttl == math.inf:

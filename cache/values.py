@@ -13,6 +13,7 @@ from cache.codec import SERIALIZED, decode_value, encode_value, untagged
 from cache.errors import CodecError, SignatureError
 from cache.keys import INT64_MAX, INT64_MIN
 from cache.serializers import Serializer, SignedPickle
+from cache.value_types import ValueType
 
 _NEVER_PICKLED: Final = (bytes, str, float, bool, type(None))
 
@@ -27,7 +28,11 @@ class ValueCodec:
     def __init__(self, serializer: Serializer | None, name: str) -> None:
         self.encode: Callable[[object], bytes] = encode_value
         self.decode: Callable[[bytes], object] = decode_value
-        if serializer is not None:
+        if isinstance(
+            serializer, ValueType
+        ):  # Its output has no marker, so that owners can read it.
+            self.encode, self.decode = serializer.encode, serializer.decode
+        elif serializer is not None:
             self._serializer, self._name = serializer, name
             self._bypassing = _NEVER_PICKLED if type(serializer) is SignedPickle else (float,)
             self.encode, self.decode = self._serialize, self._deserialize

@@ -30,6 +30,7 @@ from cache.codec import (
     TAGGED,
     check_value,
     encode_key,
+    naming_key,
     untagged,
     with_tags,
 )
@@ -37,6 +38,7 @@ from cache.durations import Default, parse_ttl
 from cache.errors import CodecError, ConfigError
 from cache.keys import INT64_MAX, INT64_MIN, Key, Ttl
 from cache.serializers import Serializer
+from cache.value_types import ValueType
 from cache.values import ValueCodec
 
 SLOTS: Final = 16_384
@@ -159,20 +161,26 @@ class Values:
     """Encodes and decodes values like `ValueCodec`, but stores integers as digits."""
 
     def __init__(self, serializer: Serializer | None, context: str) -> None:
-        self._is_plain = serializer is None
+        self.is_plain = serializer is None
+        self._type = serializer if isinstance(serializer, ValueType) else None
         codec = ValueCodec(serializer, context)
         self._encode, self._decode = codec.encode, codec.decode
 
-    def encode(self, value: object, tags: Sequence[str] = ()) -> bytes:
-        """Return the bytes of a value with its tags.
+    def encode(self, value: object, tags: Sequence[str] = (), *, key: Key | None = None) -> bytes:
+        """Return the bytes of a value with its tags. An error names `key`.
 
         Raises:
             CodecError: it cannot be stored, or is over `VALUE_BYTES_MAX`.
         """
         if isinstance(value, int) and self._is_counted(value):
+            if self._type is not None:
+                self._type.rebuild(value)  # Rejects a number that no read could return.
             encoded = b"%d" % value
         else:
-            encoded = self._encode(value)
+            try:
+                encoded = self._encode(value)
+            except CodecError as error:
+                raise naming_key(key, error) from error
         if tags:
             encoded = with_tags(encoded, tags)
         if len(encoded) > VALUE_BYTES_MAX:
@@ -181,7 +189,7 @@ class Values:
 
     def _is_counted(self, value: int) -> bool:
         """Return whether to store a value as digits. With a serializer, subclasses of `int` are not."""
-        is_number = type(value) is int or (self._is_plain and not isinstance(value, bool))
+        is_number = type(value) is int or (self.is_plain and not isinstance(value, bool))
         return is_number and INT64_MIN <= value <= INT64_MAX
 
     def decode(self, encoded: bytes) -> object:
@@ -194,9 +202,10 @@ class Values:
             encoded = untagged(encoded)
         if encoded[:1] >= b" ":
             try:
-                return int(encoded)
+                number = int(encoded)
             except ValueError as error:
                 raise CodecError("the key holds data that this cache did not store") from error
+            return number if self._type is None else self._type.rebuild(number)
         return self._decode(encoded)
 
 

@@ -83,7 +83,7 @@ class RedisCache(ConnectedCache[V]):
         Loss is reported by: nothing. Evicted or lost keys are absent.
         Tested by: tests/contract, tests/integration/servers/test_redis.py.
 
-    Values may be MessagePack types, None, `bytes`, or anything that the serializer accepts. Integers are
+    Values may be the types in `docs/values.md`, or anything that the serializer accepts. Integers are
     always stored as digits, so that the server can increment them.
 
     Args:
@@ -308,7 +308,7 @@ class RedisCache(ConnectedCache[V]):
         self, key: Key, value: V, ttl: Ttl, tags: Iterable[str], condition: str
     ) -> bool:
         checked_tags = check_tags(tags) if tags else ()
-        encoded = self._values.encode(value, checked_tags)
+        encoded = self._values.encode(value, checked_tags, key=key)
         left = self._ttl_word(ttl)
         state = self._here()
         if not condition:
@@ -441,7 +441,9 @@ class RedisCache(ConnectedCache[V]):
         loaded = await load.run(factory, lambda: load.state.flights.outdate(key))
         try:
             checked_tags = check_tags((*load.tags, *loaded.tags))
-            result = self._unusable.loaded(self._values, loaded.value, checked_tags, min_ttl)
+            result = self._unusable.loaded(
+                self._values, loaded.value, checked_tags, min_ttl, key=key
+            )
             left = milliseconds(ttl if loaded.ttl is DEFAULT else loaded.ttl, self._ttl)
         except ValueError:
             load.give_up()
@@ -515,7 +517,9 @@ class RedisCache(ConnectedCache[V]):
         checked_tags, left = check_tags(tags), self._ttl_word(ttl)
         packed = msgpack.packb(checked_tags) if checked_tags else b""
         keys = list(items)
-        encoded = [self._values.encode(value, checked_tags) for value in items.values()]
+        encoded = [
+            self._values.encode(value, checked_tags, key=key) for key, value in items.items()
+        ]
         state = await self._begun(self._here())
         parts = batches_of(self._layout, keys, [len(each) for each in encoded])
         for key in keys:
@@ -641,6 +645,9 @@ class RedisCache(ConnectedCache[V]):
             buckets = [each for each, (_, more) in zip(buckets, replies, strict=True) if more]
         self._deletes += removed
         return removed
+
+    def _needs_types(self) -> bool:
+        return self._values.is_plain
 
     def stats(self) -> CacheStats:
         """Return this object's operation counts, and the server figures from the last call of `size`.

@@ -27,13 +27,13 @@ def get(key: str, map_name: str, *, as_json: bool, target: Target) -> None:
     """Print the value of KEY; exit with 1 if it is absent.
 
     Text and bytes are printed unchanged, other values as JSON. With --json everything is JSON, with bytes
-    as {"base64": …}.
+    as {"base64": …}, sets as arrays, and dates, decimals and the like as text.
     """
     found, value = run(_get(target, map_name, key))
     if not found:
         fail(f"no key {key!r} in map {map_name!r}", NOT_FOUND)
     if as_json or not isinstance(value, str | bytes):
-        click.echo(json.dumps(value, ensure_ascii=False, default=_json_bytes))
+        click.echo(json.dumps(_for_json(value), ensure_ascii=False))
     elif isinstance(value, str):
         click.echo(value)
     else:
@@ -46,12 +46,25 @@ async def _get(target: Target, map_name: str, key: str) -> tuple[bool, object]:
     return key in found, found.get(key)
 
 
-def _json_bytes(value: object) -> object:
+def _for_json(value: object) -> object:
     import base64
 
-    if isinstance(value, bytes):
-        return {"base64": base64.b64encode(value).decode()}
-    raise TypeError(f"{type(value).__name__} has no JSON form")
+    match value:
+        case None | str() | int() | float():
+            return value
+        case bytes():
+            return {"base64": base64.b64encode(value).decode()}
+        case dict():
+            return {
+                key if isinstance(key, str | int | None) else str(key): _for_json(item)
+                for key, item in value.items()
+            }
+        case list() | tuple():
+            return [_for_json(item) for item in value]
+        case set() | frozenset():
+            return sorted(map(_for_json, value), key=str)
+        case _:
+            return value.isoformat() if hasattr(value, "isoformat") else str(value)
 
 
 @click.command("set")

@@ -153,6 +153,9 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
         state = "closed" if self._closed else "not open" if self._open_map is None else "open"
         return f"<{type(self).__name__} {self.name!r} at {self._where()} {state}>"
 
+    def _needs_types(self) -> bool:
+        return self._serializer is None
+
     @abstractmethod
     def _where(self) -> str:
         """Return the address to show in `repr`."""

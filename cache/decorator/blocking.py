@@ -85,6 +85,8 @@ class BlockingCalls(Decisions[Future[Any]]):
             else:
                 read = cache._peek if self._peeks else cache.get
                 found = read(key, MISSING)
+                if plan.result is not None:
+                    found = plan.result.rebuild(found)
                 if found is not MISSING:
                     with self._lock:
                         self.counts.hits += 1
@@ -97,6 +99,8 @@ class BlockingCalls(Decisions[Future[Any]]):
         except FAULTS as error:
             call = Call(args, kwargs, plan.copy, key)
             return run_at_once(self._serve_after_failed_read(call, error))
+        if plan.result is not None:
+            entry = plan.result.rebuild_entry(entry)
         if entry is None:
             return run_at_once(self._serve_missing(Call(args, kwargs, plan.copy, key)))
         with self._lock:

@@ -64,7 +64,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
         self.cache = cache
         self._peeks = hasattr(cache, "_peek")
         # A cache that never waits offers its `get` without a coroutine too, as `LocalCache` does.
-        nowait = None if self._needs_entry else getattr(cache, "get_nowait", None)
+        nowait = None if self._needs_entry or plan.result else getattr(cache, "get_nowait", None)
         self.get_nowait: Callable[[Key, Any], Any] | None = nowait
         entry_nowait = getattr(cache, "get_entry_nowait", None)
         self._get_entry_nowait: Callable[[Key], CacheEntry[Any] | None] | None = entry_nowait
@@ -88,6 +88,8 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
             elif not self._needs_entry:
                 read = cache._peek if self._peeks else cache.get
                 found = await within(read(call.key, MISSING), self._timeout, call.copy_arguments)
+                if self.plan.result is not None:
+                    found = self.plan.result.rebuild(found)
                 if found is not MISSING:
                     self.counts.hits += 1
                     return private_copy(found) if self.plan.copies_hits else found
@@ -99,6 +101,8 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
                 entry = await within(read(call.key), self._timeout, call.copy_arguments)
         except FAULTS as error:
             return await self._serve_after_failed_read(call, error)
+        if self.plan.result is not None:
+            entry = self.plan.result.rebuild_entry(entry)
         if entry is None:
             return await self._serve_missing(call)
         freshness = self._policy.judge(entry)

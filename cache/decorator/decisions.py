@@ -14,12 +14,13 @@ A call binds its arguments, builds its key and reads the cache. Then:
 from __future__ import annotations
 
 import inspect
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from weakref import WeakSet
 
 from cache.decorator.arguments import Arguments
@@ -31,6 +32,9 @@ from cache.errors import CodecError, ConfigError
 from cache.flights import Loaded
 from cache.keys import Key
 from cache.sharing import check_reusable, private_copy
+
+if TYPE_CHECKING:
+    from cache.decorator.results import ResultType
 
 Args = tuple[Any, ...]  # Any: arguments and results of functions of any kind, in this whole module
 Kwargs = dict[str, Any]
@@ -83,6 +87,13 @@ class Plan:
             self.root, "copies_values", self.root is not None
         )
         """Whether a hit needs a copy. A remote cache decodes a new object for each read."""
+        self.result: ResultType | None = None
+        """Converts results by the return annotation. None if the cache takes them as they are."""
+        if self.root is not None and self.root._needs_types():
+            from cache.decorator.results import ResultType  # noqa: PLC0415  # heavy
+
+            result = ResultType(function, self.name)
+            self.result = result if result.is_needed() else None
         self._arguments = Arguments(function, self.name, is_method=is_method)
         keys = KeyMaker(
             function, self._arguments, settings.key, is_method=is_method, is_local=is_local
@@ -137,6 +148,8 @@ class Plan:
         try:
             check_reusable(loaded.value)
             value = self.for_caller(loaded.value)
+            if self.result is not None:
+                value = self.result.to_data(value)
         except CodecError as error:
             if inspect.iscoroutine(loaded.value):
                 loaded.value.close()
@@ -210,7 +223,7 @@ class Decisions(ABC, Generic[Refresh]):
             self.counts.misses += 1
         load = Load(call)
         try:
-            return self.plan.for_caller(await self._get_or_set(call, load, 0.0))
+            return self.plan.for_caller(await self._fetch(call, load, 0.0))
         except FAULTS as error:
             if not self.plan.is_fault(error):
                 raise
@@ -238,7 +251,42 @@ class Decisions(ABC, Generic[Refresh]):
         if self.plan.root is not None:
             with suppress(CodecError):
                 value = self.plan.root._as_read(value)
+        result = self.plan.result
+        if result is not None and (value := result.rebuild(value)) is MISSING:
+            raise CodecError(
+                f"{self.plan.name}(): the result no longer passes its class's validators"
+            )
         return self.plan.for_caller(value)
+
+    async def _fetch(self, call: Call, load: Load, min_ttl: float) -> Any:
+        """Return the stored or loaded result. Replace a value that does not fit the return annotation."""
+        try:
+            data = await self._get_or_set(call, load, min_ttl)
+        except CodecError as error:
+            if load.loaded is None:
+                raise
+            raise CodecError(f"{self.plan.name}(): {error}") from error
+        # A cache that encodes values returns the loaded object itself if it could not store it.
+        if load.loaded is not None and data is load.loaded.value and self.plan.root is not None:
+            try:
+                self.plan.root._as_read(data)
+            except CodecError as error:
+                self._policy.log_unstorable(call.key, error)
+        result = self.plan.result
+        value = data if result is None else result.rebuild(data)
+        if value is not MISSING:
+            return value
+        with self._lock:
+            self._policy.cache_failed(
+                CodecError("a stored value does not fit the return annotation")
+            )
+        if min_ttl < math.inf:
+            with suppress(CodecError):
+                return await self._fetch(call, load, math.inf)
+        if load.loaded is not None:  # The new result could not be stored.
+            return self._unstored(load.loaded.value)
+        # This call shared the load of a process that has another version of the class.
+        return self._unstored(await self._call_without_cache(call))
 
     async def _probe(self, key: Key) -> None:
         """Read `key`, and stop skipping the cache unless the read gets no response.
@@ -285,7 +333,7 @@ class Decisions(ABC, Generic[Refresh]):
     async def _reload(self, call: Call, min_ttl: float) -> Any:
         """Reload a value that has under `min_ttl` seconds left. The old one stays during the load."""
         load = Load(call)
-        value = await self._get_or_set(call, load, min_ttl)
+        value = await self._fetch(call, load, min_ttl)
         if load.loaded is not None and not load.loaded.store:
             await self._delete(call.key)  # The stored value is outdated, and nothing replaces it.
         return value

@@ -101,6 +101,7 @@ class Policy:
         self.probe_at = 0.0
         self._unanswered_count = 0
         self._unanswered_call = 0  # The number of the last call whose read got no response.
+        self._has_logged_unstorable = False
         self._function_name = function_name
         self._grace, self._early = settings.grace, settings.early
         self._logged_at = -math.inf
@@ -173,6 +174,17 @@ class Policy:
                 self._function_name,
                 type(error).__name__,
                 self.counts.failures,
+            )
+
+    def log_unstorable(self, key: Key, error: Exception) -> None:
+        """Log the function's first result that cannot be stored. The cache does not know the function."""
+        if not self._has_logged_unstorable:
+            self._has_logged_unstorable = True
+            logger.warning(
+                "decorator.result_unstorable function=%s key=%.200r error=%s",
+                self._function_name,
+                key,
+                error,
             )
 
     def read_failed(self, error: Exception) -> None:

@@ -16,11 +16,12 @@ from contextlib import suppress
 from contextvars import Context
 from copy import deepcopy
 from random import Random
-from typing import Any, Final, Literal, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast, overload
 
 from cache.clock import Clock, SystemClock
+from cache.codec import check_key, check_value, encode_key, naming_key
 from cache.durations import DEFAULT, Default, parse_ttl
-from cache.errors import ClosedError, ConfigError
+from cache.errors import ClosedError, CodecError, ConfigError
 from cache.flights import Factory, Flight, Loaded, SingleFlight
 from cache.forks import watch
 from cache.interface import Cache, CacheEntry, CacheStats, V
@@ -38,11 +39,17 @@ from cache.local.eviction import POLICIES, USES_MAX, Entry
 from cache.local.store import Store
 from cache.sharing import REUSABLE, check_reusable
 
+if TYPE_CHECKING:
+    from cache.serializers import Serializer
+
 D = TypeVar("D")
 
 PolicyName = Literal["s3fifo", "lru", "wtinylfu"]
 
 NEVER: Final = math.inf
+
+STRICT_KEY_BYTES_MAX: Final = 64 * 2**10
+STRICT_VALUE_BYTES_MAX: Final = 64 * 2**20
 
 SWEEP_INTERVAL: Final = 1.0
 """Seconds between two sweeps of an idle cache. Equals the width of the timing wheel's buckets."""
@@ -72,6 +79,8 @@ class LocalCache(Cache[V]):
         clock: the source of time.
         rng: the randomness for `jitter`.
         copy: deep-copy values on writes and reads. Costs approximately 5 µs per small dict.
+        strict: accept and return values as a cluster with default limits does, for tests.
+        serializer: the serializer of that cluster's map. It has no effect without `strict`.
 
     Raises:
         ConfigError: an argument is out of range.
@@ -90,6 +99,8 @@ class LocalCache(Cache[V]):
         clock: Clock | None = None,
         rng: Random | None = None,
         copy: bool = False,
+        strict: bool = False,
+        serializer: Serializer | None = None,
     ) -> None:
         _check_bounds(max_entries, max_bytes)
         if policy not in POLICIES:
@@ -109,7 +120,9 @@ class LocalCache(Cache[V]):
         )
         self._ttl = _check_ttl("ttl", ttl)
         self._clock: Clock = clock or SystemClock()
-        self.copies_values = copy
+        self.copies_values = copy or strict
+        self.copy_value: Callable[[V], V] = _round_trip(serializer) if strict else deepcopy
+        self._is_strict, self._serializer = strict, serializer
         self.flights: SingleFlight[V] = SingleFlight()
         self._closed = False
         self.flights.survive_forks()
@@ -122,7 +135,7 @@ class LocalCache(Cache[V]):
         watch(self, LocalCache._in_child)
         self._fast_hits = 0
         # The fast path of reads finds nothing if a read has more to do than to return the value.
-        self._lookup = (self._store.entries if idle is None and not copy else {}).get
+        self._lookup = (self._store.entries if idle is None and not self.copies_values else {}).get
         self._record = chosen.record
 
     def __repr__(self) -> str:
@@ -202,7 +215,7 @@ class LocalCache(Cache[V]):
             return default if entry is None else self._out(entry)
 
     def _out(self, entry: Entry[V]) -> V:
-        return deepcopy(entry[0]) if self.copies_values else entry[0]
+        return self.copy_value(entry[0]) if self.copies_values else entry[0]
 
     @overload
     async def get(self, key: Key) -> V | None: ...
@@ -266,10 +279,18 @@ class LocalCache(Cache[V]):
             check_reusable(value)
         if self.flights.loading:
             self.flights.outdate(key)
-        kept = deepcopy(value) if self.copies_values else value
+        kept = self._copy_in(key, value) if self.copies_values else value
         self._store.put(key, kept, expires_at=expires_at, now=now, tags=tags)
         if self._timer is None and (expires_at != NEVER or self._has_max_idle):
             self._schedule_sweep(now)
+
+    def _copy_in(self, key: Key, value: V) -> V:
+        if self._is_strict:
+            check_key(encode_key(key), STRICT_KEY_BYTES_MAX)
+        try:
+            return self.copy_value(value)
+        except CodecError as error:
+            raise naming_key(key, error) from error
 
     async def set(
         self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
@@ -304,6 +325,8 @@ class LocalCache(Cache[V]):
             key = check_plain_key(key)
             expires_at = self._expires_at(ttl, now)
             if (self._store.peek(key, now) is not None) is not present:
+                if self._is_strict:  # A cluster rejects the value before it looks at the key.
+                    self._copy_in(key, value)
                 return False
             self._put(key, value, expires_at, now, checked_tags)
             return True
@@ -386,7 +409,7 @@ class LocalCache(Cache[V]):
                 self._put(key, loaded.value, self._store.expires_at(own, now), now, all_tags)
 
         value = await self.flights.run(key, factory, keep, checked_tags)
-        return deepcopy(value) if self.copies_values else value
+        return self.copy_value(value) if self.copies_values else value
 
     def _lasts(self, key: Key, min_ttl: float, now: float) -> bool:
         """Return whether `key` has at least `min_ttl` seconds left. Always False for `math.inf`."""
@@ -410,6 +433,8 @@ class LocalCache(Cache[V]):
             plain = [(check_plain_key(key), value) for key, value in items.items()]
             seconds = self._ttl if isinstance(ttl, Default) else parse_ttl(ttl)
             checked_tags = check_tags(tags)
+            if self._is_strict:  # A cluster stores nothing if it rejects one value.
+                plain = [(key, self._copy_in(key, value)) for key, value in plain]
             for key, value in plain:
                 self._put(key, value, self._store.expires_at(seconds, now), now, checked_tags)
 
@@ -450,6 +475,9 @@ class LocalCache(Cache[V]):
             keys = [key for tag in checked_tags for key in self._store.tagged(tag)]
             return sum([self._store.delete(key, now) is not None for key in keys])
 
+    def _needs_types(self) -> bool:
+        return self._is_strict and self._serializer is None
+
     def _outdate_loads(self, prefix: str) -> None:
         with self._lock:
             self.flights.outdate_all(prefix)
@@ -478,6 +506,20 @@ class LocalCache(Cache[V]):
                 self._timer.cancel()
             self._timer = None
         await self.flights.close()
+
+
+def _round_trip(serializer: Serializer | None) -> Callable[[Any], Any]:  # Any: of every type
+    """Return a function that encodes and decodes a value."""
+    from cache.values import ValueCodec  # noqa: PLC0415  # heavy
+
+    codec = ValueCodec(serializer, "local")
+
+    def copy(value: object) -> object:
+        encoded = codec.encode(value)
+        check_value(encoded, STRICT_VALUE_BYTES_MAX)
+        return codec.decode(encoded)
+
+    return copy
 
 
 def _sweep(reference: weakref.ref[LocalCache[Any]]) -> None:  # Any: values are not looked at

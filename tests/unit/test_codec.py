@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import enum
 from contextlib import suppress
-from datetime import UTC, datetime
 
 import pytest
 from hypothesis import given
@@ -121,11 +120,6 @@ def test_a_value_comes_back_as_it_was(value: object) -> None:
     assert repr(value) == repr(decode_value(encode_value(value)))
 
 
-def test_a_tuple_comes_back_as_a_list() -> None:
-    """MessagePack has one kind of sequence."""
-    assert [1, [2]] == decode_value(encode_value((1, (2,))))
-
-
 @given(st.binary())
 def test_bytes_are_stored_untouched(value: bytes) -> None:
     """One tag byte and the bytes themselves."""
@@ -137,24 +131,15 @@ def test_bytes_are_stored_untouched(value: bytes) -> None:
     [
         (object(), r"^\$: object"),
         ({"a": [1, object()]}, r"^\$\.a\[1\]: object"),
-        ({"a": {"b": {1, 2}}}, r"^\$\.a\.b: set"),
-        ([2**64], r"^\$\[0\]: 18446744073709551616 does not fit"),
-        ([-(2**63) - 1], r"^\$\[0\]: .* does not fit"),
+        ({"a": {"b": {1j}}}, r"^\$\.a\.b\[0\]: complex"),
         (["ok", "\ud800"], r"^\$\[1\]: text that is not valid"),
-        ({"a": {2**70: 1}}, r"^\$\.a key \d+: .* does not fit"),
+        ({"a": {1j: 1}}, r"^\$\.a key 1j: complex"),
     ],
 )
 def test_what_cannot_be_stored_is_named_by_its_path(value: object, where: str) -> None:
     """The culprit in a large document is found without a debugger."""
     with pytest.raises(CodecError, match=where):
         encode_value(value)
-
-
-def test_what_is_no_plain_data_is_refused_with_the_remedy() -> None:
-    """Dates are what newcomers store first."""
-    remedy = r"datetime is not a MessagePack type; store plain data.*isoformat.*SignedPickle\(key\)"
-    with pytest.raises(CodecError, match=remedy):
-        encode_value({"x": [datetime.now(UTC)]})
 
 
 def test_a_value_inside_itself_is_refused() -> None:

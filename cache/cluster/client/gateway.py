@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Final
 
+import msgpack
+
 from cache.cluster.client.member import pack, unpack
 from cache.cluster.client.messages import (
     Call,
@@ -147,10 +149,10 @@ class Gateway:
         return Called(result=pack(result))
 
     def _on_inspect(self, message: Inspect, peer: Peer) -> Reply:
-        return Inspected(result=pack(self._inspect(message.what)))
+        return Inspected(result=msgpack.packb(self._inspect(message.what)))
 
     async def _on_drain(self, message: Drain, peer: Peer) -> Reply:
-        return Inspected(result=pack(await self._drain()))
+        return Inspected(result=msgpack.packb(await self._drain()))
 
 
 async def call_method(

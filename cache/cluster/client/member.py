@@ -6,7 +6,6 @@ reach no other member.
 
 from __future__ import annotations
 
-from datetime import timedelta
 from typing import Any, Final
 
 import msgpack
@@ -16,6 +15,8 @@ from cache.cluster.ids import Address
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.registry import Request
 from cache.errors import CodecError, RemoteProtocolError
+from cache.extensions import pack as pack_value
+from cache.extensions import unpack as unpack_value
 
 CALL_TIMEOUT: Final = 10.0
 """Seconds a call may take. This exceeds a member's default `operation_timeout`, so that its error arrives."""
@@ -76,21 +77,14 @@ class RemoteMember:
 def pack(value: object) -> bytes:
     """Encode the arguments or the result of a request."""
     try:
-        packed: bytes = msgpack.packb(value, use_bin_type=True, default=_convert)
+        return pack_value(value)
     except (TypeError, ValueError, OverflowError) as error:
         raise CodecError(f"a value cannot be encoded as MessagePack: {error}") from error
-    return packed
-
-
-def _convert(value: object) -> object:
-    if isinstance(value, timedelta):
-        return value.total_seconds()
-    raise TypeError(f"{type(value).__name__} is not a MessagePack type")
 
 
 def unpack(packed: bytes) -> Any:  # Any: MessagePack values
     """Decode the output of `pack`."""
     try:
-        return msgpack.unpackb(packed, raw=False, strict_map_key=False)
+        return unpack_value(packed)
     except (TypeError, ValueError, msgpack.exceptions.UnpackException) as error:
         raise RemoteProtocolError(f"the peer sent invalid MessagePack: {error}") from error

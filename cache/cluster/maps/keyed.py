@@ -132,7 +132,11 @@ class KeyOperations(OwnedReads[V]):
         Returns:
             Whether the condition held; always True without one.
         """
-        raw = self._access.encode(value, check_tags(tags)) if tags else self._access.encode(value)
+        raw = (
+            self._access.encode(value, check_tags(tags), key=key)
+            if tags
+            else self._access.encode(value, key=key)
+        )
         if self._flights.loading:
             self._flights.outdate(key)
         if keep_ttl or if_absent or if_present or if_version is not None:
@@ -166,8 +170,8 @@ class KeyOperations(OwnedReads[V]):
 
         Values are compared as they are stored, types included: 1 is neither 1.0 nor True.
         """
-        raw = self._access.encode(value, check_tags(tags))
-        condition = if_equal(self._access.encode(expected))
+        raw = self._access.encode(value, check_tags(tags), key=key)
+        condition = if_equal(self._access.encode(expected, key=key))
         seconds = self._updates.lifetime(ttl, None, keep_ttl=keep_ttl)
         self._flights.outdate(key)
         stored = await self._updates.set(key, raw, condition, seconds, keep_ttl=keep_ttl)
@@ -184,7 +188,7 @@ class KeyOperations(OwnedReads[V]):
         keep_ttl: bool = False,
     ) -> V | None:
         """Store `value` and return the previous value, or None if the key was absent."""
-        raw = self._access.encode(value, check_tags(tags))
+        raw = self._access.encode(value, check_tags(tags), key=key)
         seconds = self._updates.lifetime(ttl, None, keep_ttl=keep_ttl)
         self._flights.outdate(key)
         before = await self._updates.exchange(key, raw, seconds, keep_ttl=keep_ttl)
@@ -219,7 +223,7 @@ class KeyOperations(OwnedReads[V]):
         self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
     ) -> bool:
         """Store `value` only if `key` is absent; return whether it was."""
-        raw = self._access.encode(value, check_tags(tags))
+        raw = self._access.encode(value, check_tags(tags), key=key)
         stored = await self._access.modify(Modification.ADD, key, raw, ttl) is not None
         self._counts.sets += stored
         return stored
@@ -228,7 +232,7 @@ class KeyOperations(OwnedReads[V]):
         self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
     ) -> bool:
         """Store `value` only if `key` is present; return whether it was."""
-        raw = self._access.encode(value, check_tags(tags))
+        raw = self._access.encode(value, check_tags(tags), key=key)
         stored = await self._access.modify(Modification.REPLACE, key, raw, ttl) is not None
         self._counts.sets += stored
         return stored
@@ -288,7 +292,7 @@ class KeyOperations(OwnedReads[V]):
                 raise KeyError(key)
             self._counts.sets += 1
             return total
-        start = b"" if initial is None else self._access.encode(initial)
+        start = b"" if initial is None else self._access.encode(initial, key=key)
         raw = await self._access.modify(Modification.INCREMENT, key, start, ttl, number=delta)
         if raw is None:
             raise KeyError(key)

@@ -25,6 +25,7 @@ from cache.cluster.routing.outcomes import ALONE_MAX, BATCH_SHARE
 from cache.cluster.routing.router import READ_PATIENCE
 from cache.cluster.routing.state import CLOSED, MapState
 from cache.cluster.routing.updates import Updates
+from cache.codec import decode_value
 from cache.durations import DEFAULT
 from cache.errors import CodecError
 from cache.interface import Cache
@@ -36,7 +37,7 @@ V = TypeVar("V")
 class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
     """A map of the cluster; get one from `Node.map`.
 
-    Keys are `str`, `bytes` or `int`. Values are any MessagePack type, `bytes` (stored unchanged) or None.
+    Keys are `str`, `bytes` or `int`. `docs/values.md` lists the types of values.
 
     Guarantees:
         Consistency: the operations on a key run one after the other on its owner, and every member reads
@@ -151,7 +152,9 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
         """
         columns = self._access.columns(items)
         checked_tags = check_tags(tags)
-        encoded = {key: self._access.encode(value, checked_tags) for key, value in items.items()}
+        encoded = {
+            key: self._access.encode(value, checked_tags, key=key) for key, value in items.items()
+        }
         for key in columns.keys if self._flights.loading else ():
             self._flights.outdate(key)
         seconds = self._access.seconds(ttl)
@@ -216,6 +219,9 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
 
     def _as_read(self, value: object) -> object:
         return self._access.decode(self._access.encode(value))
+
+    def _needs_types(self) -> bool:
+        return self._access.decode is decode_value
 
     def stats(self) -> MapStats:
         """Return this member's operation counts and the size of its replicas. Visits every local key.

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, Final
 
 from cache.cluster.owner.processors import MutableEntry, Processor
-from cache.codec import decode_counter, decode_value, untagged
+from cache.codec import decode_counter, decode_value, encode_value, untagged
 from cache.errors import CodecError, ConfigError, RemoteProtocolError, WrongTypeError
 from cache.windows import COUNT_HIT, slide
 
@@ -71,7 +72,7 @@ def add_float(entry: MutableEntry, delta: float, initial: float | None) -> float
     start = initial if (raw := entry.raw) is None else decode_counter(raw)
     if isinstance(start, bool) or not isinstance(start, (int, float)):
         raise WrongTypeError(f"incr needs a number, the key holds {type(start).__name__}")
-    total = float(start) + delta
+    total = float(start) + delta if abs(start) <= sys.float_info.max else math.inf
     if not math.isfinite(total):
         raise WrongTypeError("incr would leave the range of finite numbers; nothing was changed")
     entry.set(total)
@@ -136,9 +137,14 @@ def _is_same(one: object, other: object) -> bool:
         return len(one) == len(other) and all(
             key in other and _is_same(value, other[key]) for key, value in one.items()
         )
-    if isinstance(one, list) and isinstance(other, list):
+    if isinstance(one, (list, tuple)) and isinstance(other, (list, tuple)):
         return len(one) == len(other) and all(map(_is_same, one, other))
-    return one == other
+    # Python's `==` takes {1} for {True}, and the two instants of a repeated hour for one.
+    return (
+        one == other
+        if isinstance(one, (str, int, float))
+        else encode_value(one) == encode_value(other)
+    )
 
 
 BUILTIN: Final[Mapping[str, Processor]] = MappingProxyType(

@@ -107,7 +107,7 @@ def kind_of(name: str, value: Any) -> int:  # Any: checked here
     rank = rank_of(value)
     if rank is None:
         raise ConfigError(
-            f"{name}={value!r:.80}: compare with None, a bool, a number (not NaN), text or bytes, or "
-            "an interval of them"
+            f"{name}={value!r:.80}: compare with None, a bool, a number (not NaN), text, bytes, a date, "
+            "a datetime, a timedelta or a UUID, or an interval of them"
         )
     return rank[0]

@@ -1,8 +1,9 @@
 """Indexes on fields of the dictionaries that one map stores in one partition. Pure.
 
 A field is a path of names, joined by dots. It is indexed if it holds None, a bool, a number other than NaN,
-text or bytes. These types never mix: 1 equals 1.0 but not True, and a range contains only values of the type
-of its bounds. Missing fields, and values that are not dictionaries, are not indexed.
+text, bytes, a date, a datetime, a timedelta or a UUID. These types never mix: 1 equals 1.0 but not True, and
+a range contains only values of the type of its bounds.
+Missing fields, and values that are not dictionaries, are not indexed.
 
 The first query on a field builds its index, a slice at a time. After that, each change updates the index
 atomically. An update reads the field's previous value from the old entry, which saves a reverse table.
@@ -10,9 +11,11 @@ atomically. An update reads the field's previous value from the old entry, which
 
 from __future__ import annotations
 
+import datetime as dt
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from decimal import Decimal
 from typing import Any, Final
 
 from cache.cluster.queries.messages import ConditionRecord
@@ -20,6 +23,7 @@ from cache.cluster.queries.postings import Postings
 from cache.cluster.replication.entries import Entry
 from cache.codec import decode_value
 from cache.errors import CodecError, RemoteProtocolError
+from cache.extensions import ORDERED, without_numpy
 
 IDLE_SECONDS: Final = 600.0
 """Seconds without a query after which a partition's indexes are discarded. The next query rebuilds them."""
@@ -37,6 +41,7 @@ Rank = tuple[int, Any]
 """The sort key of a value: (number of its type, value)."""
 
 MISSING: Final = object()
+EPOCH: Final = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 
 
 def rank_of(value: object) -> Rank | None:
@@ -45,11 +50,26 @@ def rank_of(value: object) -> Rank | None:
         return (0, 0)
     if isinstance(value, bool):
         return (1, value)
-    if isinstance(value, (int, float)):
-        return None if math.isnan(value) else (2, value)
+    if isinstance(value, int):
+        return (2, value)
+    if isinstance(value, float):  # numpy's subclass overflows in comparisons with big integers.
+        return None if math.isnan(value) else (2, float(value))
     if isinstance(value, str):
         return (3, value)
-    return (4, value) if isinstance(value, bytes) else None
+    return (4, value) if isinstance(value, bytes) else _rank_of_extension(value)
+
+
+def _rank_of_extension(value: object) -> Rank | None:
+    if isinstance(value, Decimal):
+        return None if value.is_nan() else (2, value)
+    if isinstance(value, dt.datetime):
+        # Python compares two times of one zone by their wall clocks, which is no order of instants.
+        return (5, value) if value.utcoffset() is None else (6, value - EPOCH)
+    for number, kind in enumerate(ORDERED, 7):
+        if isinstance(value, kind):
+            return (number, value)
+    plain = without_numpy(value)
+    return None if plain is value else rank_of(plain)
 
 
 def field_of(value: object, names: Sequence[str]) -> object:

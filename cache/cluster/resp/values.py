@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from cache.cluster.resp.replies import CommandError
+from cache.extensions import without_numpy
 
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 STRING: Final = b"string"
@@ -43,9 +44,13 @@ def as_text(value: object) -> bytes | None:
         case bool() | None:
             return None
         case int() | float():
-            return str(value).encode()
+            try:
+                return str(value).encode()
+            except ValueError:  # Python converts no more than 4,300 digits.
+                return None
         case _:
-            return None
+            plain = without_numpy(value)
+            return None if plain is value else as_text(plain)
 
 
 def text_of(value: object) -> bytes:

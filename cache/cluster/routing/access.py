@@ -24,10 +24,11 @@ from cache.codec import (
     decode_items,
     decode_value,
     encode_key,
+    naming_key,
     with_tags,
 )
 from cache.durations import DEFAULT
-from cache.errors import CacheError
+from cache.errors import CacheError, CodecError
 from cache.keys import K, Key, Ttl
 from cache.serializers import Serializer
 from cache.values import ValueCodec
@@ -153,13 +154,16 @@ class MapAccess:
         """Return the owner of a key according to this member's table."""
         return self.router.owner(self.locate(key)[1])
 
-    def encode(self, value: object, tags: Sequence[str] = ()) -> bytes:
-        """Encode a value together with its tags.
+    def encode(self, value: object, tags: Sequence[str] = (), *, key: Key | None = None) -> bytes:
+        """Encode a value together with its tags. An error names `key`.
 
         Raises:
             CodecError: the value cannot be encoded or is too large.
         """
-        encoded = self._encode_value(value)
+        try:
+            encoded = self._encode_value(value)
+        except CodecError as error:
+            raise naming_key(key, error) from error
         if tags:
             encoded = with_tags(encoded, tags)
         if len(encoded) > self._value_limit:

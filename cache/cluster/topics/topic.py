@@ -28,7 +28,7 @@ def check_topic(name: str, what: str = "topic") -> None:
 class Topic:
     """A topic whose messages are delivered at most once; get one from `Node.topic`.
 
-    Values are those of maps: any MessagePack type, or `bytes`, kept as they are.
+    Values are those of maps: see `docs/values.md`.
 
     Guarantees:
         Consistency: a subscriber receives the messages of one publishing member on one topic in the order

@@ -13,7 +13,7 @@ import pytest
 from cache.clock import SystemClock
 from cache.cluster import Node
 from cache.cluster.client.client import ClusterClient, member_at
-from cache.cluster.client.member import RemoteMember
+from cache.cluster.client.member import RemoteMember, unpack
 from cache.cluster.client.messages import Call, Called, Drain, Inspect, Inspected
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address, MemberId
@@ -69,7 +69,7 @@ class FakeMember:
     def _on_call(self, message: Call, _: Peer) -> Reply | Awaitable[Reply]:
         if self.error is not None:
             raise self.error
-        arguments = msgpack.unpackb(message.arguments, strict_map_key=False)
+        arguments = unpack(message.arguments)
         self.calls.append((message.map, message.method, arguments))
         return Called(msgpack.packb(self.result, use_bin_type=True))
 
@@ -125,7 +125,7 @@ async def test_time_to_live_may_be_a_timedelta(member: FakeMember, client: Remot
     """The client accepts the same types as the map."""
     await client.call("m", "touch", key="k", ttl=timedelta(minutes=1))
 
-    assert member.calls[0][2] == {"key": "k", "ttl": 60.0}
+    assert member.calls[0][2] == {"key": "k", "ttl": timedelta(minutes=1)}
 
 
 async def test_an_error_at_the_member_is_raised_here(

@@ -88,10 +88,10 @@ def test_values_go_through_the_serializer() -> None:
         register = consistent(replicas, replicas.client()).register(
             "x", serializer=SignedPickle(b"k" * 32)
         )
-        await register.set({1, 2})
-        assert {1, 2} == await register.get()
+        await register.set(range(2))
+        assert range(2) == await register.get()
         with pytest.raises(CodecError):
-            await consistent(replicas, replicas.client()).register("x").set({1, 2})
+            await consistent(replicas, replicas.client()).register("x").set(range(2))
 
     play(scene, names=("a",))
 

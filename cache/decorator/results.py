@@ -1,0 +1,99 @@
+"""`ResultType`: converts a function's results by its return annotation, for a cache that encodes values."""
+
+from __future__ import annotations
+
+import inspect
+import operator
+import typing
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import cached_property, partial, reduce
+from types import SimpleNamespace, UnionType
+from typing import Any
+
+from cache.codec import Unstorable, decode_value
+from cache.decorator.policy import MISSING
+from cache.entries import CacheEntry
+from cache.errors import CodecError, ConfigError
+from cache.flights import Loaded
+from cache.value_types import ValueType, names_class
+
+# Any: results and annotations of every kind, in this whole module.
+
+UNRESOLVED: typing.Final = (NameError, AttributeError, TypeError, SyntaxError)
+"""The errors of an annotation that only a type checker can evaluate."""
+
+
+class ResultType:
+    """Converts the results of one function to storable data and back."""
+
+    def __init__(self, function: Callable[..., Any], name: str) -> None:
+        self._function = function
+        self._name = name
+
+    def is_needed(self) -> bool:
+        """Return whether the annotation names a class to convert, or one that is not defined yet."""
+        try:
+            return self._resolve() is not None
+        except UNRESOLVED:
+            return True
+
+    def to_data(self, value: object) -> object:
+        """Return a result as the cache stores it, or as `Unstorable` if it does not fit the annotation."""
+        try:
+            return value if self._type is None else decode_value(self._type.encode(value))
+        except CodecError as error:
+            return Unstorable(value, str(error))
+
+    def rebuild(self, data: object) -> Any:
+        """Return the result that `data` stands for, or `MISSING` if it does not fit the annotation."""
+        if isinstance(data, Unstorable):
+            return data.value
+        try:
+            return data if self._type is None or data is MISSING else self._type.rebuild(data)
+        except CodecError:
+            return MISSING
+
+    def rebuild_entry(self, entry: CacheEntry[Any] | None) -> CacheEntry[Any] | None:
+        """Return an entry with its value rebuilt, or None if that does not fit the annotation."""
+        if entry is None or (value := self.rebuild(entry.value)) is MISSING:
+            return None
+        return CacheEntry(value, entry.ttl)
+
+    @cached_property
+    def _type(self) -> ValueType | None:
+        try:
+            return self._resolve()
+        except UNRESOLVED:
+            return None
+
+    def _resolve(self) -> ValueType | None:
+        inner = inspect.unwrap(self._function)
+        while isinstance(inner, partial):
+            inner = inspect.unwrap(inner.func)
+        if not inspect.isroutine(inner):
+            inner = type(inner).__call__
+        # The annotations of parameters stay unevaluated, because they often need `TYPE_CHECKING`.
+        returned = {"return": getattr(inner, "__annotations__", {}).get("return")}
+        hints = typing.get_type_hints(
+            SimpleNamespace(__annotations__=returned), getattr(inner, "__globals__", {})
+        )
+        annotation = _stored_type(hints["return"])
+        try:
+            return ValueType(annotation) if names_class(annotation) else None
+        except ConfigError as error:
+            if isinstance(error.__cause__, NameError):  # A field names a class that comes later.
+                raise error.__cause__ from None
+            raise ConfigError(
+                f"{self._name}: its return annotation is no usable {error}; simplify it, or open the "
+                "cache with serializer=SignedPickle(key)"
+            ) from error
+
+
+def _stored_type(annotation: Any) -> Any:
+    """Remove `Loaded` and `Awaitable` from a return annotation."""
+    kind, parts = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
+    if kind in (Loaded, Awaitable, Coroutine):
+        return _stored_type(parts[-1]) if parts else Any
+    if kind in (typing.Union, UnionType):
+        return reduce(operator.or_, map(_stored_type, parts))
+    return annotation

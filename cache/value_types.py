@@ -1,0 +1,179 @@
+"""`ValueType`: stores instances of an application's classes as their fields, and rebuilds them.
+
+The reader supplies the class, so stored bytes never select code. A write rebuilds its value once and compares
+the two, because a type that does not describe the value would otherwise lose data in silence.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import typing
+from typing import Any, Final
+
+import msgspec
+
+from cache.codec import decode_value, encode_value
+from cache.errors import CodecError, ConfigError
+from cache.sharing import IMMUTABLE, RECORD_MARKS
+
+# Any: values and annotations of every kind, in this whole module.
+
+CLASS_MARKS: Final = (*RECORD_MARKS, "__struct_fields__", "_fields", "__members__")
+"""Attributes of dataclasses, attrs classes, models, structs, named tuples and enums."""
+
+
+class ValueType:
+    """Serializes values of one type, or None: `node.map("users", serializer=ValueType(User))`.
+
+    `cache.open(url, value_type=User)` is the short form. Queries, entry processors and readers without the
+    type see an instance as a dict of its fields.
+
+    Args:
+        annotation: a dataclass, attrs class, Pydantic model, msgspec struct, named tuple or enum, or a type
+            that contains these, such as `list[User]`.
+
+    Raises:
+        ConfigError: msgspec cannot convert to the type.
+    """
+
+    def __init__(self, annotation: Any) -> None:
+        self._annotation = annotation
+        self._name = annotation.__qualname__ if isinstance(annotation, type) else repr(annotation)
+        if isinstance(annotation, str):
+            raise ConfigError(f"value_type={self._name}: pass the type itself, not its name")
+        try:
+            msgspec.msgpack.Decoder(annotation)
+        except (TypeError, NameError) as error:
+            raise ConfigError(f"value_type={self._name}: {error}") from error
+
+    def __repr__(self) -> str:
+        return f"ValueType({self._name})"
+
+    def encode(self, value: object, context: str = "") -> bytes:
+        """Encode a value, or raise `CodecError` if it would not come back the same."""
+        try:
+            encoded = encode_value(_to_data(value))
+            problem = _difference(value, self.decode(encoded, context), "$")
+        except (TypeError, AttributeError, ArithmeticError, RecursionError) as error:
+            problem = f"the value cannot be converted ({error})"
+        if problem:
+            raise CodecError(
+                f"{problem} with the type {self._name}; declare the value's exact type, or open the cache "
+                "with serializer=SignedPickle(key)"
+            )
+        return encoded
+
+    def decode(self, encoded: bytes, context: str = "") -> object:  # See `Serializer`.
+        """Decode a value, or raise `CodecError` if it does not fit the type."""
+        return self.rebuild(decode_value(encoded))
+
+    def rebuild(self, data: object) -> object:
+        """Convert a value that was read without the type, or raise `CodecError` if it does not fit."""
+        if data is None:
+            return None
+        try:
+            return msgspec.convert(data, self._annotation, dec_hook=_rebuild_model)
+        except Exception as error:  # The validators of a class may raise anything.
+            raise CodecError(f"the value does not fit the type {self._name}: {error}") from error
+
+
+def names_class(annotation: Any, seen: tuple[object, ...] = ()) -> bool:
+    """Return whether a type contains a class whose instances come back only through `ValueType`."""
+    if annotation in seen:
+        return False
+    kind = typing.get_origin(annotation) or annotation
+    parts = typing.get_args(annotation)
+    if typing.is_typeddict(kind) or hasattr(kind, "__required_keys__"):
+        parts += tuple(typing.get_type_hints(kind).values())
+    elif isinstance(kind, enum.Enum) or any(hasattr(kind, mark) for mark in CLASS_MARKS):
+        return True
+    # `NewType` and the `type` statement wrap another type.
+    parts += tuple(getattr(kind, at) for at in ("__supertype__", "__value__") if hasattr(kind, at))
+    return any(names_class(part, (*seen, annotation)) for part in parts)
+
+
+def _fields(value: Any) -> dict[str, Any] | None:
+    """Return the fields of a dataclass, attrs instance, model or struct, and None for other values."""
+    kind = type(value)
+    if hasattr(kind, "__pydantic_fields_set__"):
+        return {name: getattr(value, name) for name in kind.model_fields} | (
+            value.model_extra or {}
+        )
+    if isinstance(value, msgspec.Struct):
+        return {one.encode_name: getattr(value, one.name) for one in msgspec.structs.fields(value)}
+    if dataclasses.is_dataclass(kind):
+        return {one.name: getattr(value, one.name) for one in dataclasses.fields(value)}
+    if hasattr(kind, "__attrs_attrs__"):
+        return {one.name: getattr(value, one.name) for one in kind.__attrs_attrs__}
+    return None
+
+
+def _to_data(value: Any) -> Any:
+    """Replace instances by their fields. `msgspec.to_builtins` would also change sets and dict keys."""
+    kind = type(value)
+    if kind in IMMUTABLE:
+        return value
+    if isinstance(value, enum.Enum):
+        return _to_data(value.value)
+    if (fields := _fields(value)) is not None:
+        return _to_data(value.root if getattr(kind, "__pydantic_root_model__", False) else fields)
+    if isinstance(value, (dict, list, tuple, set, frozenset)):
+        return _items_to_data(value)
+    is_url = kind.__module__.startswith("pydantic") and hasattr(kind, "unicode_string")
+    return str(value) if is_url else value
+
+
+def _items_to_data(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {_to_data(key): _to_data(item) for key, item in value.items()}
+    items = [_to_data(item) for item in value]
+    if isinstance(value, (list, tuple)):
+        return items if isinstance(value, list) else tuple(items)
+    try:
+        return set(items) if isinstance(value, set) else frozenset(items)
+    except TypeError:  # A set cannot hold the dicts of frozen instances.
+        return sorted(items, key=encode_value)
+
+
+def _rebuild_model(kind: Any, data: object) -> object:
+    if not hasattr(kind, "__pydantic_fields_set__"):
+        return data  # msgspec checks that this is an instance of `kind`.
+    try:
+        return kind.model_validate(data, strict=False, by_alias=False, by_name=True)
+    except (
+        ValueError
+    ) as error:  # Pydantic's own message repeats the value, which must not be logged.
+        first = error.errors()[0]  # type: ignore[attr-defined]  # A `ValidationError`
+        raise ValueError(f"{first['type']} in {'.'.join(map(str, first['loc']))}") from None
+
+
+def _difference(given: Any, rebuilt: Any, path: str) -> str | None:
+    """Describe the first part of `given` that `rebuilt` does not preserve."""
+    kind, other = type(given), type(rebuilt)
+    if kind is not other and (
+        any(hasattr(kind, mark) for mark in CLASS_MARKS) or _fields(rebuilt) is not None
+    ):
+        return f"{path}: {kind.__name__} would come back as {other.__name__}"
+    parts, others = _parts(given), _parts(rebuilt)
+    if parts is None or others is None:
+        # NaN differs from itself, and so does a time in a repeated hour from its fixed offset.
+        is_same = given == rebuilt or encode_value(given) == encode_value(_to_data(rebuilt))
+        return None if is_same else f"{path}: {kind.__name__} would come back changed"
+    for name, part in parts.items():
+        if name not in others:
+            return f"{path}.{name} would be lost"
+        if problem := _difference(part, others[name], f"{path}.{name}"):
+            return problem
+    is_grown = kind is other and len(others) > len(parts)
+    return f"{path}: {kind.__name__} would come back longer" if is_grown else None
+
+
+def _parts(value: Any) -> dict[Any, Any] | None:
+    if type(value) in IMMUTABLE:
+        return None
+    if (fields := _fields(value)) is not None:
+        return fields | (getattr(value, "__pydantic_private__", None) or {})
+    if isinstance(value, (list, tuple)):
+        return dict(enumerate(value))
+    return value if isinstance(value, dict) else None
