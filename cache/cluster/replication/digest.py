@@ -1,25 +1,28 @@
-"""Digests of a partition. Replicas with equal digests are equal, except for one accident in 2^64.
+"""Digests of a partition. Replicas with equal digests are equal, except for a hash collision.
 
-A digest is the XOR of a 64-bit hash of each (map, key, version), updated with every change. Values are not
+    digest = sum of hash(map, key) * (1 + hlc + origin * _ORIGIN_FACTOR) over all entries, modulo PRIME
+
+The sum is linear in the version, so an overwrite updates it with one hash and one product. Values are not
 hashed, because equal versions have equal values. 64 buckets by key narrow down a difference. Their digests
 are computed on request, so that writes do not pay for them.
 
-The hash of map and key seeds the hash of the version, and its top bits select the bucket. Its remainder
-selects the partition.
+The top bits of a key's hash select its bucket, and its remainder selects the partition. With 1024 partitions
+that leaves 48 random bits, so at most one difference in 2^48 goes unnoticed.
 
 The owner removes an entry without a new version when it is idle or has reached its store
 (`Rules.ends_early`). A replica that missed this has the same version, so the digest of such a map also covers
 whether the entry is a tombstone.
+
+Source: Carter and Wegman, Universal Classes of Hash Functions, 1979.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from functools import lru_cache, reduce
+from functools import lru_cache
 from itertools import repeat
-from operator import xor
-from struct import Struct
-from typing import Final
+from operator import mul
+from typing import Final, Literal
 
 from xxhash import xxh3_64_intdigest
 
@@ -31,27 +34,26 @@ BUCKET_COUNT: Final = 64
 _BUCKET_SHIFT: Final = 58
 """Shifts a hash to a number below `BUCKET_COUNT`."""
 
-_pack: Final = Struct("<QQ").pack
+PRIME: Final = 2**64 - 59
+
+_ORIGIN_FACTOR: Final = 0x9E3779B97F4A7C15
+"""2^64 divided by the golden ratio. It keeps the versions of different origins far apart."""
+
 _seed_of: Final = lru_cache(maxsize=256)(map_seed)
-
-
-def key_hash(map_name: str, key: bytes) -> int:
-    """Return the hash of a key of a map."""
-    return xxh3_64_intdigest(key, _seed_of(map_name))
 
 
 def bucket_of(map_name: str, key: bytes) -> int:
     """Return the bucket of a key."""
-    return key_hash(map_name, key) >> _BUCKET_SHIFT
+    return xxh3_64_intdigest(key, _seed_of(map_name)) >> _BUCKET_SHIFT
 
 
 def entry_digest(map_name: str, key: bytes, hlc: int, origin: int) -> int:
-    """Return the digest of one entry, which does not depend on its value or expiry."""
-    return xxh3_64_intdigest(_pack(hlc, origin), key_hash(map_name, key))
+    """Return the term of one entry in the sum, which does not depend on its value or expiry."""
+    return xxh3_64_intdigest(key, _seed_of(map_name)) * (1 + hlc + origin * _ORIGIN_FACTOR)
 
 
 def _key_hashes(map_name: str, keys: Iterable[bytes]) -> Iterator[int]:
-    """Return `key_hash` of each key, without a Python call for each."""
+    """Return the hash of each key, without a Python call for each."""
     return map(xxh3_64_intdigest, keys, repeat(map_seed(map_name)))
 
 
@@ -59,33 +61,37 @@ def _entry_digests(
     hashes: Iterable[int], hlcs: Iterable[int], origins: Iterable[int]
 ) -> Iterator[int]:
     """Return `entry_digest` of each entry from its key hash, without a Python call for each."""
-    return map(xxh3_64_intdigest, map(_pack, hlcs, origins), hashes)
+    versions = zip(hlcs, origins, strict=True)
+    return map(mul, hashes, [1 + hlc + origin * _ORIGIN_FACTOR for hlc, origin in versions])
 
 
 class Digest:
     """Digest of one partition."""
 
-    __slots__ = ("total",)
+    __slots__ = ("_sum",)
 
     def __init__(self) -> None:
-        self.total = 0
+        self._sum = 0
 
-    def toggle(self, map_name: str, key: bytes, hlc: int, origin: int) -> None:
-        """Add an entry to the digest, or remove it if it is included."""
-        self.total ^= entry_digest(map_name, key, hlc, origin)
+    @property
+    def total(self) -> int:
+        """The digest of all entries, in 64 bits."""
+        return self._sum % PRIME
+
+    def count(self, map_name: str, key: bytes, hlc: int, origin: int, sign: Literal[1, -1]) -> None:
+        """Add an entry to the digest, or remove it if `sign` is -1."""
+        self._sum += sign * entry_digest(map_name, key, hlc, origin)
 
     def replace(self, map_name: str, key: bytes, old: Entry, new: Entry) -> None:
-        """Replace one version of an entry with another. Faster than calling `toggle` twice."""
-        hashed = xxh3_64_intdigest(key, _seed_of(map_name))
-        before, after = _pack(old.hlc, old.origin), _pack(new.hlc, new.origin)
-        self.total ^= xxh3_64_intdigest(before, hashed) ^ xxh3_64_intdigest(after, hashed)
+        """Replace one version of an entry with another. Faster than calling `count` twice."""
+        step = new.hlc - old.hlc + (new.origin - old.origin) * _ORIGIN_FACTOR
+        self._sum += xxh3_64_intdigest(key, _seed_of(map_name)) * step
 
     def add(
         self, map_name: str, keys: Iterable[bytes], hlcs: Iterable[int], origins: Iterable[int]
     ) -> None:
-        """Add many entries of one map. Faster than calling `toggle` for each."""
-        digests = _entry_digests(_key_hashes(map_name, keys), hlcs, origins)
-        self.total = reduce(xor, digests, self.total)
+        """Add many entries of one map. Faster than calling `count` for each."""
+        self._sum += sum(_entry_digests(_key_hashes(map_name, keys), hlcs, origins))
 
 
 def add_to_buckets(
@@ -99,4 +105,5 @@ def add_to_buckets(
     hashes = list(_key_hashes(map_name, keys))
     digests = _entry_digests(hashes, hlcs, origins)
     for hashed, digest in zip(hashes, digests, strict=True):
-        buckets[hashed >> _BUCKET_SHIFT] ^= digest
+        buckets[hashed >> _BUCKET_SHIFT] += digest
+    buckets[:] = [total % PRIME for total in buckets]

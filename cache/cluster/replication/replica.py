@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence, Sized
 from collections.abc import Set as AbstractSet
 from itertools import islice
 from operator import itemgetter
-from typing import Final
+from typing import Final, Literal
 
 from cache.cluster.config.maps import HIDDEN, LOCKS
 from cache.cluster.hlc import made_stamp
@@ -185,13 +185,13 @@ class PartitionReplica:
             self.entry_count += 1
             self._tombstones[map_name] += value is None
             self._count(len(key) + len(value or b""), ENTRY_BYTES)
-            self._sign(map_name, key, entry)
+            self._sign(map_name, key, entry, 1)
         elif held.hlc < hlc or (held.hlc == hlc and held.origin < entry.origin):
             if self.recent is not None:
                 self.recent.forget(map_name, key, held)
             if self.bookkeeping:
-                self._sign(map_name, key, held)
-                self._sign(map_name, key, entry)
+                self._sign(map_name, key, held, -1)
+                self._sign(map_name, key, entry, 1)
             else:
                 self._digest.replace(map_name, key, held, entry)
             if value is None or held.value is None:
@@ -319,8 +319,8 @@ class PartitionReplica:
         self._tombstones[map_name] += (entry.value is None) - (held.value is None)
         self._count(len(entry.value or b"") - len(held.value or b""))
         if self.bookkeeping:
-            self._sign(map_name, key, held)
-            self._sign(map_name, key, entry)
+            self._sign(map_name, key, held, -1)
+            self._sign(map_name, key, entry, 1)
             self._update_bookkeeping(map_name, key, held, entry)
         if self.listener is not None:
             self.listener(map_name, key, held, entry, cause)
@@ -549,10 +549,10 @@ class PartitionReplica:
         is_plain = books is None or not books.rules.ends_early
         return entry.origin if is_plain else 2 * entry.origin + (entry.value is None)
 
-    def _sign(self, map_name: str, key: bytes, entry: Entry) -> None:
-        """Add an entry to the digest, or remove it if it is included."""
+    def _sign(self, map_name: str, key: bytes, entry: Entry, sign: Literal[1, -1]) -> None:
+        """Add an entry to the digest, or remove it if `sign` is -1."""
         origin = self._origin(map_name, entry) if self.bookkeeping else entry.origin
-        self._digest.toggle(map_name, key, entry.hlc, origin)
+        self._digest.count(map_name, key, entry.hlc, origin, sign)
 
     # -- time --------------------------------------------------------------------------------
 
@@ -640,7 +640,7 @@ class PartitionReplica:
         self._emptied = self._emptied or not self._maps[map_name]
         if self.bookkeeping:
             self._update_bookkeeping(map_name, key, entry, None)
-        self._sign(map_name, key, entry)
+        self._sign(map_name, key, entry, -1)
         self.entry_count -= 1
         self._count(-len(key) - len(entry.value or b""), -ENTRY_BYTES)
         if self._views:

@@ -1,9 +1,8 @@
-"""Digests: what they depend on, what they do not, and that toggling undoes itself."""
+"""Digests: what they depend on, what they do not, and that removing undoes adding."""
 
 from __future__ import annotations
 
-from functools import reduce
-from operator import xor
+from itertools import product
 from random import Random
 
 import pytest
@@ -14,6 +13,7 @@ from xxhash import xxh3_64_intdigest
 from cache.cluster.partitions.table import map_seed, partitions_of
 from cache.cluster.replication.digest import (
     BUCKET_COUNT,
+    PRIME,
     Digest,
     add_to_buckets,
     bucket_of,
@@ -37,7 +37,7 @@ ITEMS = st.lists(
 def digest_of(items: list[Item]) -> int:
     digest = Digest()
     for item in items:
-        digest.toggle(*item)
+        digest.count(*item, 1)
     return digest.total
 
 
@@ -63,23 +63,41 @@ def test_replacing_is_taking_out_and_adding(items: list[Item], hlc: int, origin:
     one, two = Digest(), Digest()
 
     for name, key, old_hlc, old_origin in items:
-        one.toggle(name, key, old_hlc, old_origin)
-        one.toggle(name, key, hlc, origin)
+        one.count(name, key, old_hlc, old_origin, -1)
+        one.count(name, key, hlc, origin, 1)
         two.replace(name, key, Entry(b"", old_hlc, old_origin, 0.0), Entry(None, hlc, origin, 1.0))
 
     assert one.total == two.total
 
 
 @given(ITEMS)
-def test_toggling_twice_takes_everything_out(items: list[Item]) -> None:
+def test_removing_undoes_adding(items: list[Item]) -> None:
     """The digest of nothing is 0."""
-    assert 0 == digest_of(items + items)
+    digest = Digest()
+
+    for item in items:
+        digest.count(*item, 1)
+    for item in items:
+        digest.count(*item, -1)
+
+    assert 0 == digest.total
+
+
+def test_differences_in_several_keys_do_not_cancel() -> None:
+    """Consecutive versions of similar keys are the likeliest to cancel in a linear sum."""
+    versions = list(product(range(3), range(3)))
+    digests = {
+        digest_of([("m", b"%d" % key, *version) for key, version in enumerate(chosen)])
+        for chosen in product(versions, repeat=4)
+    }
+
+    assert len(versions) ** 4 == len(digests)
 
 
 @given(ITEMS)
 def test_the_total_is_that_of_the_buckets(items: list[Item]) -> None:
     """A difference in the total is found in some bucket."""
-    assert reduce(xor, buckets_of(items)) == digest_of(items)
+    assert sum(buckets_of(items)) % PRIME == digest_of(items)
 
 
 @pytest.mark.slow
@@ -87,7 +105,7 @@ def test_the_total_is_that_of_the_buckets(items: list[Item]) -> None:
 def test_an_entry_changes_only_the_bucket_of_its_key(map_name: str, key: bytes) -> None:
     """Buckets narrow a difference down."""
     expected = [0] * BUCKET_COUNT
-    expected[bucket_of(map_name, key)] = entry_digest(map_name, key, 5, 6)
+    expected[bucket_of(map_name, key)] = entry_digest(map_name, key, 5, 6) % PRIME
 
     assert expected == buckets_of([(map_name, key, 5, 6)])
 
@@ -112,11 +130,9 @@ def test_map_and_key_have_a_border() -> None:
 
 def test_the_formula_is_part_of_the_wire() -> None:
     """Members of two releases compare digests: changing the formula breaks rolling upgrades."""
-    version = b"\x07\x00\x00\x00\x00\x00\x00\x00" + b"\x03\x00\x00\x00\x00\x00\x00\x00"
-
     hashed = xxh3_64_intdigest(b"k", xxh3_64_intdigest(b"m"))
 
-    assert xxh3_64_intdigest(version, hashed) == entry_digest("m", b"k", 7, 3)
+    assert hashed * (8 + 3 * 0x9E3779B97F4A7C15) % (2**64 - 59) == digest_of([("m", b"k", 7, 3)])
     assert hashed // 2**58 == bucket_of("m", b"k")
 
 
@@ -159,6 +175,6 @@ def test_adding_many_is_adding_each(items: list[Item]) -> None:
 
 def test_every_bit_of_an_origin_counts() -> None:
     """Loads have origins of 63 bits; see `cache.cluster.hlc`."""
-    digests = {entry_digest("m", b"k", 1, 1 << bit) for bit in range(64)}
+    digests = {entry_digest("m", b"k", 1, 1 << bit) % PRIME for bit in range(64)}
 
     assert 64 == len(digests)

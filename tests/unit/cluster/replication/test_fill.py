@@ -6,15 +6,13 @@ import gc
 import math
 import sys
 from dataclasses import dataclass, field
-from functools import reduce
-from operator import xor
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from cache.cluster.config.maps import QUEUE, MapPolicy, Policies
-from cache.cluster.replication.digest import BUCKET_COUNT
+from cache.cluster.replication.digest import BUCKET_COUNT, PRIME
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.recent import RecentReads
 from cache.cluster.replication.replica import PartitionReplica
@@ -106,7 +104,7 @@ def test_it_is_as_if_they_had_come_one_after_the_other(
         assert one_by_one(one, name, pairs) == at_once(two, name, pairs)
 
     assert summary(one) == summary(two)
-    assert reduce(xor, two.bucket_digests()) == two.digest()
+    assert sum(two.bucket_digests()) % PRIME == two.digest()
     for now in (20.5, 40.5, 20.5 + LIFETIME, 40.5 + LIFETIME):
         assert one.sweep(now, 99) == two.sweep(now, 99)
         assert summary(one) == summary(two)

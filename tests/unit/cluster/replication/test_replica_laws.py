@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from cache.cluster.config.maps import QUEUE
 from cache.cluster.replication.differences import difference
-from cache.cluster.replication.digest import BUCKET_COUNT, bucket_of, entry_digest
+from cache.cluster.replication.digest import BUCKET_COUNT, PRIME, bucket_of, entry_digest
 from cache.cluster.replication.entries import Entry, entry_of, to_record
 from cache.cluster.replication.messages import EntryRecord, KeyVersion
 from cache.cluster.replication.replica import PartitionReplica
@@ -167,9 +167,9 @@ def test_the_digest_is_that_of_all_entries_tombstones_included(updates: list[Upd
     replica = replica_of(updates)
     total = 0
     for (map_name, key), entry in content(replica).items():
-        total ^= entry_digest(map_name, key, entry.hlc, entry.origin)
+        total += entry_digest(map_name, key, entry.hlc, entry.origin)
 
-    assert total == replica.digest()
+    assert total % PRIME == replica.digest()
 
 
 def test_an_older_version_is_refused() -> None:
