@@ -38,8 +38,7 @@ class LoopGuard:
             ForkedProcessError: in a child process.
             WrongLoopError: in another thread, or when the loop was closed.
         """
-        is_here = get_ident() == self._thread
-        if is_here and not self._is_closed():
+        if get_ident() == self._thread and not self._is_closed():
             return
         if self._thread is None:
             raise ForkedProcessError(
@@ -48,7 +47,7 @@ class LoopGuard:
             )
         if self._loop is None:
             return
-        if not is_here:
+        if get_ident() != self._thread:
             raise WrongLoopError(
                 f"node {self._name} lives on another event loop, in another thread; use "
                 "`cache.SyncCache` from threads, or one node for each loop"

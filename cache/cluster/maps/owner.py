@@ -258,7 +258,8 @@ class MapOwner:
         elif not ownership.holders:
             operation = 0  # The local caller gets the response at once and never retries.
         expires_at = expiry_of(message.ttl, replication.policies.of(name).ttl, self._now())
-        entry = Entry(message.value, replication.stamp(), replication.origin, expires_at)
+        stamp = replication.hlc.stamp(self._clock.wall())
+        entry = Entry(message.value, stamp, replication.origin, expires_at)
         pending = self._commits.commit(ownership, [(name, key, entry)], plain=operation)
         if self._leases.granted:
             self._leases.outdate((message.partition, name, key))

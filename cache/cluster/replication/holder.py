@@ -8,12 +8,12 @@ replaced and has not noticed can therefore change nothing.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from operator import attrgetter
 from typing import Final
 
 from cache.cluster.replication.entries import entries_of, for_each
 from cache.cluster.replication.handover import Handover
 from cache.cluster.replication.messages import (
+    STORED,
     Buckets,
     CopyEntries,
     Digests,
@@ -49,8 +49,6 @@ from cache.metrics import Metrics
 GROWN_OLD: Final = "{} was stalled, so the times to live in this request may be out of date"
 DAMAGED: Final = "a version is a century ahead of this member's clock, so it is corrupt"
 
-_hlc_of: Final = attrgetter("hlc")
-
 
 class Holder:
     """Handles the replication requests of other members."""
@@ -73,27 +71,28 @@ class Holder:
         rpc.register(FetchEntries, self._on_fetch_entries)
 
     def _on_replicate(self, message: Replicate, peer: Peer) -> Reply:
-        self._check_partition(message.partition)
-        if self._replication.stalled and any(is_mortal(r.value, r.ttl) for r in message.entries):
-            raise OverloadedError(GROWN_OLD.format(self._replication.member))
-        self._check_epoch(message.partition, message.epoch, peer)
-        self._raise_fence(message.partition, message.epoch)
-        latest = max(map(_hlc_of, message.entries)) if message.entries else 0
-        for victim in message.evicted:
-            latest = max(latest, victim.hlc)
-        if not self._replication.hlc.observe(latest, self._replication.clock.wall()):
+        replication, partition, entries = self._replication, message.partition, message.entries
+        self._check_partition(partition)
+        if replication.stalled and any(is_mortal(r.value, r.ttl) for r in entries):
+            raise OverloadedError(GROWN_OLD.format(replication.member))
+        self._check_epoch(partition, message.epoch, peer)
+        self._raise_fence(partition, message.epoch)
+        latest = 0
+        for version in entries + message.evicted:
+            latest = max(latest, version.hlc)
+        if not replication.hlc.observe(latest, replication.clock.wall()):
             raise RemoteProtocolError(DAMAGED)
-        replica = self._replication.copy_of(message.partition)
-        newer = self._replication.apply_records(replica, message.entries, observed=True)
+        replica = replication.copy_of(partition)
+        newer = replication.apply_records(replica, entries, observed=True)
         for victim in message.evicted:
             replica.drop(victim)
         if message.finished_below:
-            self._replication.callers.advance(message.finished_below)
-        if message.plain and message.entries:
-            replica.operations.recent[message.plain] = message.entries[0].key
+            replication.callers.advance(message.finished_below)
+        if message.plain and entries:
+            replica.operations.recent[message.plain] = entries[0].key
         if message.operations:
-            self._replication.remember(replica, message.operations)
-        return Replicated(newer, replica.operations.about(newer) if newer else [])
+            replication.remember(replica, message.operations)
+        return Replicated(newer, replica.operations.about(newer)) if newer else STORED
 
     def _on_replicate_each(self, message: ReplicateEach, peer: Peer) -> Reply:
         replication, name = self._replication, message.map

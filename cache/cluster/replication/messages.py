@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 
@@ -103,6 +103,11 @@ class ReplicatedEach(WireMessage, frozen=True, tag=193):
     refused: list[tuple[int, Failure]]
     newer: list[tuple[int, Replicated]]
     """Writes of keys of which a later version is held here."""
+
+
+STORED: Final = Replicated([], [])
+ALL_STORED: Final = ReplicatedEach([], [])
+"""The responses of a holder that stored every write of a message."""
 
 
 class CopyEntries(WireMessage, frozen=True, tag=194):

@@ -109,14 +109,12 @@ class PendingWrite:
         """Whether the outcome is known. Holders beyond the quorum may still be in `waiting`."""
         self.error: CacheError | None = None
         self._ended = ended
-        self._watchers: list[Ended] | None = None  # Allocated on first use.
+        self._watchers: list[Ended] = []
 
     def watch(self, ended: Ended) -> None:
         """Call `ended` as soon as the outcome is known, which may be immediately."""
         if self.is_over:
             ended(self.error)
-        elif self._watchers is None:
-            self._watchers = [ended]
         else:
             self._watchers.append(ended)
 
@@ -143,7 +141,7 @@ class PendingWrite:
     def _end(self, error: CacheError | None) -> None:
         self.is_over, self.error = True, error
         self._ended(self)
-        for ended in self._watchers or ():
+        for ended in self._watchers:
             ended(error)
 
     def changes_key(self, map_name: str, key: bytes) -> bool:

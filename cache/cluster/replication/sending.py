@@ -17,6 +17,8 @@ from cache.cluster.ids import Address, MemberId
 from cache.cluster.replication.entries import Entry, remaining, to_record
 from cache.cluster.replication.handover import Handover
 from cache.cluster.replication.messages import (
+    ALL_STORED,
+    STORED,
     EntryRecord,
     Replicate,
     Replicated,
@@ -55,10 +57,6 @@ UNSENDABLE: Final = (CodecError, RemoteProtocolError)
 """Errors for a message that is too large or malformed. The holder is healthy and would reject it again.
 Anti-entropy later sends the missing entries in smaller messages.
 """
-
-STORED: Final = Replicated([], [])
-ALL_STORED: Final = ReplicatedEach([], [])
-"""The responses of a holder that stored every write of a message."""
 
 TIMEOUT_MIN: Final = 0.001
 
@@ -271,17 +269,14 @@ class Sender:
 
     def _message(self, pending: PendingWrite) -> Replicate:
         now, ownership = self._clock.monotonic(), pending.ownership
-        operations, plain = list(pending.operations), pending.operation
-        latest = operations[-1].id if operations else plain
-        return Replicate(
-            partition=ownership.partition,
-            epoch=ownership.epoch,
-            entries=[to_record(name, key, entry, now) for name, key, entry in pending.changes],
-            operations=operations,
-            evicted=list(pending.evicted),
-            plain=plain,
-            finished_below=self._replication.callers.lowest(latest),
+        operations, plain, entries = [*pending.operations], pending.operation, []
+        for name, key, entry in pending.changes:  # A comprehension costs a call before Python 3.12.
+            entries.append(to_record(name, key, entry, now))
+        finished_below = self._replication.callers.lowest(
+            operations[-1].id if operations else plain
         )
+        partition, epoch, evicted = ownership.partition, ownership.epoch, [*pending.evicted]
+        return Replicate(partition, epoch, entries, operations, evicted, plain, finished_below)
 
     def _send(self, holder: MemberId, pending: PendingWrite, message: Replicate) -> None:
         if self._gathered:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -208,23 +208,20 @@ class Router:
                 except RETRIED as error:
                     request = Set(map_name, partition, key, value, ttl, 0)
                     await self._retry_set(request, self._now(), error)
-                else:
-                    if type(answer) is not Done:
-                        pending = cast("Awaitable[Reply]", answer)
-                        await self._confirm_set(request, pending, began_at or self._now())
+                    return
+                if type(answer) is Done:
+                    return
+                began_at = began_at or self._now()
+                operations.under_way[operation] = None
+                try:
+                    await answer  # type: ignore[misc]  # Any other answer waits for the backups.
+                except RETRIED as error:
+                    await self._retry_set(request, began_at, error)
+                finally:
+                    operations.end(operation)
         finally:
             if self.on_write is not None:
                 self.on_write(Set(map_name, partition, key, value, ttl, 0))
-
-    async def _confirm_set(self, request: Set, answer: Awaitable[Reply], began_at: float) -> None:
-        """Wait until the backups confirm a write that was applied here, and retry it if they do not."""
-        self.operations.under_way[request.operation] = None
-        try:
-            await answer
-        except RETRIED as error:
-            await self._retry_set(request, began_at, error)
-        finally:
-            self.operations.end(request.operation)
 
     async def _retry_set(
         self, request: Set, began_at: float, failed: CacheError | None = None

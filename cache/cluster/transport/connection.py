@@ -294,13 +294,14 @@ class Connection(asyncio.Protocol):
         batch has a single frame again.
         """
         size = len(body)
+        header = frames.HEADER.pack(frames.ENVELOPE_BYTES + size, kind, request_id)
         if size > JOIN_BYTES_MAX:
-            self._batch += (frames.encode_header(kind, request_id, size), body)
+            self._batch += (header, body)
         elif self._flush_is_due or not is_lone or not self._was_alone:
-            self._batch.append(frames.encode_frame(kind, request_id, body))
+            self._batch.append(header + body)
         else:
             if self.stream is not None and not self.stream.is_closing():
-                frame, sealer = frames.encode_frame(kind, request_id, body), self._sealer
+                frame, sealer = header + body, self._sealer
                 self.stream.write(frame if sealer is None else sealer.seal(frame) + frame)
             return
         self.batch_bytes += size + frames.HEADER_BYTES
