@@ -35,7 +35,6 @@ from benchmarks.bench_storage import bare
 from benchmarks.support import (
     MissingServerError,
     Operation,
-    free_port,
     measure,
     print_table,
     run,
@@ -43,6 +42,7 @@ from benchmarks.support import (
 )
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.config.consistent import ConsistentConfig
+from tests.ports import free_port
 
 MEMBERS: Final = 3
 WRITERS: Final = 64

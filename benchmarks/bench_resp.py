@@ -22,13 +22,13 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from benchmarks.support import (
     MissingServerError,
-    free_port,
     print_table,
     redis_server,
     run,
     write_json,
 )
 from cache.demo.processes import ProcessGroup
+from tests.ports import free_port
 
 SECRET: Final = "benchmark"
 CLIENTS: Final = 50

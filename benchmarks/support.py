@@ -13,7 +13,6 @@ import json
 import os
 import platform
 import shutil
-import socket
 import statistics
 import sys
 import time
@@ -22,6 +21,8 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NoReturn
+
+from tests.ports import free_port
 
 START_TIMEOUT: Final = 20.0
 """Seconds until a started server must answer."""
@@ -36,14 +37,6 @@ def optional(name: str) -> Any | None:  # Any: a module that may be missing
         return importlib.import_module(name)
     except ImportError:
         return None
-
-
-def free_port() -> int:
-    """Return a TCP port on loopback that nobody uses now."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
 
 
 def pin(pid: int, placement: str, *, index: int) -> None:

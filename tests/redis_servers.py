@@ -17,25 +17,12 @@ from typing import IO, Any, Final
 import hiredis
 import pytest
 
+from tests.ports import free_port
+
 START_TIMEOUT: Final = 30.0
 IS_MISSING: Final = shutil.which("redis-server") is None
 WHY_MISSING: Final = "no redis-server on PATH"
 SLOTS: Final = 16_384
-
-
-def free_port(*, with_bus: bool = False) -> int:
-    """Return a port that is free now; servers of a cluster use the one 10,000 above it, too."""
-    while True:
-        with socket.socket() as probe, socket.socket() as bus:
-            probe.bind(("127.0.0.1", 0))
-            port: int = probe.getsockname()[1]
-            if not with_bus:
-                return port
-            try:
-                bus.bind(("127.0.0.1", port + 10_000))
-            except (OSError, OverflowError):
-                continue
-            return port
 
 
 class RedisServer:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import socket
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -16,6 +15,7 @@ import pytest
 import trustme
 
 from tests.integration.waiting import eventually
+from tests.ports import free_port
 
 
 class Etcd:
@@ -32,7 +32,7 @@ class Etcd:
             pytest.skip("no etcd binary on PATH (Debian: etcd-server)")
         self._program = program
         self._folder = folder
-        self._ports = [_free_port(), _free_port()]
+        self._ports = [free_port(), free_port()]
         self._process: asyncio.subprocess.Process | None = None
         self._files = None if authority is None else issue(authority, authority, folder / "server")
 
@@ -112,13 +112,6 @@ def issue(by: trustme.CA, trusted: trustme.CA, folder: Path) -> dict[str, str]:
     trusted.cert_pem.write_to_path(folder / "ca.pem")
     files = {"ca": "ca.pem", "certificate": "cert.pem", "key": "key.pem"}
     return {name: str(folder / file) for name, file in files.items()}
-
-
-def _free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
 
 
 @asynccontextmanager

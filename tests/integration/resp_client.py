@@ -10,7 +10,8 @@ from types import TracebackType
 from typing import Final, Self
 
 from cache.cluster.ids import Address, parse_address
-from tests.integration.waiting import eventually, free_port
+from tests.integration.waiting import eventually
+from tests.ports import free_port
 
 REPLY_TIMEOUT: Final = 20.0
 
@@ -75,7 +76,7 @@ async def redis_server(*options: str) -> AsyncIterator[Address]:
     """Run a redis-server without persistence on a free port of loopback; yield its address."""
     binary = shutil.which("redis-server")
     assert binary is not None, "the mark `redis` skips tests where there is none"
-    port = free_port("127.0.0.1")
+    port = free_port()
     arguments = ["--port", f"{port}", "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]
     process = await asyncio.create_subprocess_exec(
         binary, *arguments, *options, stdout=asyncio.subprocess.DEVNULL

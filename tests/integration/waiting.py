@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections.abc import Awaitable, Callable
 
 from cache.testing import TestCluster
@@ -30,11 +29,3 @@ async def equal_copies(cluster: TestCluster, *, within: float) -> None:
         return not await compare_copies(cluster)
 
     await cluster.eventually(are_equal, within=within, what="equal copies")
-
-
-def free_port(host: str) -> int:
-    """Return a TCP port that nobody uses now."""
-    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
-        probe.bind((host, 0))
-        port: int = probe.getsockname()[1]
-        return port

@@ -27,6 +27,7 @@ from cache.errors import (
     UnavailableError,
     WrongTypeError,
 )
+from tests.ports import free_port
 
 MEMBERS = [
     {
@@ -99,14 +100,6 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> type[FakeClient]:
 
 def run(*arguments: str) -> Result:
     return CliRunner().invoke(cli, list(arguments))
-
-
-@pytest.fixture
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
 
 
 # -- usage ---------------------------------------------------------------------------------------
@@ -231,12 +224,14 @@ def test_a_member_that_cannot_be_reached_exits_with_3(
 @pytest.mark.parametrize(
     "command", [["members"], ["stats"], ["raft", "info"], ["drain"], ["get", "k"], ["incr", "k"]]
 )
-def test_a_refused_connection_exits_with_3_in_one_line(free_port: int, command: list[str]) -> None:
+def test_a_refused_connection_exits_with_3_in_one_line(command: list[str]) -> None:
     """Really nobody there."""
-    result = run(*command, "--at", f"127.0.0.1:{free_port}")
+    port = free_port()
+
+    result = run(*command, "--at", f"127.0.0.1:{port}")
 
     assert result.exit_code == 3
-    assert f"cannot connect to 127.0.0.1:{free_port}" in result.stderr
+    assert f"cannot connect to 127.0.0.1:{port}" in result.stderr
     assert len(result.stderr.strip().splitlines()) == 1
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -27,6 +26,7 @@ from cache.testing.running import WorldName
 from tests.integration.cluster.test_discovery import Board
 from tests.integration.dns_server import name_server
 from tests.integration.waiting import eventually
+from tests.ports import free_port
 
 NAME = "cache.test."
 SRV = "_cache._tcp.test."
@@ -51,14 +51,6 @@ class Hosts(Lookup):
 
     async def services(self, name: str) -> Sequence[tuple[str, int]]:
         raise AssertionError("a port was given")
-
-
-def free_port() -> int:
-    """Return a port that is free at all of `HOSTS`."""
-    with socket.socket(type=socket.SOCK_DGRAM) as probe:
-        probe.bind(("127.0.0.11", 0))
-        port: int = probe.getsockname()[1]
-        return port
 
 
 async def start_together(cluster: TestCluster, count: int, discovery: Discovery, port: int) -> None:
@@ -93,7 +85,7 @@ def test_nodes_that_start_at_the_same_instant_are_one_cluster(
     world: WorldName, count: int, kind: str, tmp_path: Path
 ) -> None:
     """One begins it, long before `join_timeout`, and the others join: nothing is to be merged."""
-    port = free_port()
+    port = free_port(HOSTS[0])
     discovery = every_kind(count, port, tmp_path)[kind]
 
     async def scenario(cluster: TestCluster) -> None:
@@ -125,7 +117,7 @@ def test_nodes_that_learn_of_each_other_by_registering_are_one_cluster(
 @cluster_test("simulated", "sockets", size=0)
 async def test_a_name_that_does_not_exist_yet_holds_nobody_up(cluster: TestCluster) -> None:
     """Each serves alone, the name appears, and they become one cluster; then it is gone again."""
-    port, hosts = free_port(), Hosts()
+    port, hosts = free_port(HOSTS[0]), Hosts()
     for host in HOSTS[:3]:
         bind = format_address(host, port)
         await cluster.add_member(peers=(), bind=bind, discovery=DnsPeers(NAME, port, lookup=hosts))
@@ -143,7 +135,7 @@ async def test_a_name_that_does_not_exist_yet_holds_nobody_up(cluster: TestClust
 @cluster_test("simulated", "sockets", size=0)
 async def test_a_file_that_changes_is_followed(cluster: TestCluster) -> None:
     """A file that is missing, broken or changed is a matter of the next round."""
-    port = free_port()
+    port = free_port(HOSTS[0])
     binds = [format_address(host, port) for host in HOSTS[:2]]
     with TemporaryDirectory() as folder:
         path = Path(folder, "peers")
@@ -171,7 +163,7 @@ async def failed_rounds(cluster: TestCluster, count: int) -> bool:
 async def test_nodes_with_one_srv_name_are_one_cluster(count: int) -> None:
     """Each listens on a port of its own, which the records tell; a real name server on loopback."""
     async with name_server() as server, AsyncExitStack() as stack:
-        ports = [free_port() for _ in range(count)]
+        ports = [free_port(HOSTS[0]) for _ in range(count)]
         hosts = HOSTS[:count]
         server.records[SRV] = {
             "SRV": [f"0 0 {port} m{index}.test." for index, port in enumerate(ports)]
@@ -192,7 +184,7 @@ async def test_nodes_with_one_srv_name_are_one_cluster(count: int) -> None:
 async def test_a_name_server_that_is_silent_stops_no_node() -> None:
     """It starts alone, serves, and finds the others once there are answers."""
     async with name_server() as server, AsyncExitStack() as stack:
-        port = free_port()
+        port = free_port(HOSTS[0])
         server.is_silent = True
         discovery = DnsPeers(NAME, port, nameservers=(server.address,))
         nodes = [

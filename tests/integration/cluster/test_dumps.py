@@ -45,7 +45,8 @@ from cache.cluster.wire.registry import Reply
 from cache.codec import encode_key
 from cache.errors import CacheError, ConfigError
 from cache.keys import Key
-from tests.integration.waiting import eventually, free_port
+from tests.integration.waiting import eventually
+from tests.ports import free_port
 
 KEYS: Final = {f"key-{number}": number for number in range(300)}
 HOUR: Final = 3600.0
@@ -215,7 +216,7 @@ async def test_hosts_that_were_all_off_for_hours_wait_for_each_others_entries(
     folder: Path,
 ) -> None:
     """Each host's own member serves at once, but holds no data: it does not count."""
-    port = free_port("127.0.0.1")
+    port = free_port()
 
     def host(number: int, seconds: float) -> Node:
         config = ClusterConfig.local(

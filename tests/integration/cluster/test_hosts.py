@@ -25,7 +25,8 @@ from cache.cluster.ids import PROCESS_TAG
 from cache.testing import TestCluster, cluster_test
 from cache.testing.worlds.lan import Lan, why_unavailable
 from tests.integration.cluster.test_siblings import Worker, all_do, workers
-from tests.integration.waiting import eventually, free_port
+from tests.integration.waiting import eventually
+from tests.ports import free_port
 
 SECRET: Final = "a shared secret"
 WORKERS: Final = 2
@@ -106,7 +107,7 @@ def folder() -> Iterator[Path]:
 @asynccontextmanager
 async def team(folder: Path, count: int, **settings: Any) -> AsyncIterator[Team]:  # Any: fields
     """Run hosts of two workers each; none of them has started its cache yet."""
-    port = free_port("127.0.0.1")
+    port = free_port()
     peers = [f"127.0.0.{number}:{port}" for number in range(1, count + 1)]
     async with AsyncExitStack() as stack:
         made = Team()
@@ -194,7 +195,7 @@ def lone_worker(folder: Path, port: int) -> Node:
 
 async def test_a_host_whose_own_member_was_drained_gets_another_one(folder: Path) -> None:
     """Its only worker runs it again: other hosts find this one at the same address as before."""
-    async with lone_worker(folder, free_port("127.0.0.1")) as node:
+    async with lone_worker(folder, free_port()) as node:
         [before] = [one for one in node.members() if not one.holds_data]
 
         async with member_at(before.address, secret=SECRET) as operator:
@@ -236,7 +237,7 @@ async def test_a_port_that_another_program_has_is_a_warning(
 
 
 async def test_the_redis_port_is_taken_over_as_well(folder: Path) -> None:
-    port = f"127.0.0.1:{free_port('127.0.0.1')}"
+    port = f"127.0.0.1:{free_port()}"
     async with team(folder, 1, resp_bind=port) as hosts:
         [host] = hosts.hosts
         await host.start()
@@ -291,7 +292,7 @@ async def test_a_redis_port_that_another_program_has_is_a_warning(
 async def test_a_configured_port_is_taken_over_too() -> None:
     """`cluster://HOST:PORT/MAP` in every worker: one listens there, and later comers find the others."""
     async with workers(3) as team:
-        url = f"cluster://127.0.0.1:{free_port('127.0.0.1')}/shop?preset=local"
+        url = f"cluster://127.0.0.1:{free_port()}/shop?preset=local"
         first, second, late = team
         address = await first.do("open", url=url)
         await second.do("open", url=url)
@@ -313,7 +314,7 @@ async def test_a_configured_port_is_taken_over_too() -> None:
 
 async def test_workers_keep_to_their_range_of_ports(folder: Path) -> None:
     """Those that a firewall lets through; one port more than there are workers."""
-    first = free_port("127.0.0.1")
+    first = free_port()
     ports = range(first, first + WORKERS + 1)
     async with team(folder, 2, port_range=f"{ports[0]}-{ports[-1]}") as hosts:
         await hosts.start()
@@ -403,7 +404,7 @@ async def test_the_successor_of_a_ports_holder_joins_the_other_workers(
     monkeypatch.setattr(
         "cache.cluster.takeover.INTERVAL", 3600.0
     )  # The successor gets the port first.
-    url = f"cluster://127.0.0.1:{free_port('127.0.0.1')}/shop?preset=local"
+    url = f"cluster://127.0.0.1:{free_port()}/shop?preset=local"
     async with cache.open(url) as holder, cache.open(url) as other:
         await other.incr("visits", 100)
         await holder.close()

@@ -13,7 +13,7 @@ import pytest
 
 from cache.cluster import ClusterConfig, ConsistentConfig, Node, Siblings
 from cache.errors import RejectedError, UnavailableError
-from tests.integration.waiting import free_port
+from tests.ports import free_port
 
 pytestmark = pytest.mark.slow
 
@@ -41,7 +41,7 @@ def worker(folder: Path, host: int, peers: list[str], *, groups: int = 1) -> Nod
 
 @pytest.mark.parametrize("grows", [True, False])
 async def test_a_change_of_peers_restarts_no_counter_unnoticed(folder: Path, grows: bool) -> None:
-    peers = [f"127.0.0.1:{free_port('127.0.0.1')}"]
+    peers = [f"127.0.0.1:{free_port()}"]
     async with worker(folder, 1, [] if grows else peers) as node:
         await node.consistent.counter("c").add(5)
 
@@ -70,7 +70,7 @@ async def test_a_reload_with_other_groups_is_rejected(
 
 
 async def test_a_sole_voter_is_given_up_only_once_it_is_back_without_its_log(folder: Path) -> None:
-    port = free_port("127.0.0.1")
+    port = free_port()
     peers = [f"127.0.0.{host}:{port}" for host in (1, 2)]
     async with AsyncExitStack() as stack:
         voter, other = await asyncio.gather(

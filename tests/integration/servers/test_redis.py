@@ -36,7 +36,7 @@ from cache.errors import (
 )
 from cache.flights import Loaded
 from cache.interface import Cache
-from tests.integration.waiting import free_port
+from tests.ports import free_port
 from tests.redis_servers import (
     IS_MISSING,
     WHY_MISSING,
@@ -112,7 +112,7 @@ WRITES = sorted(calls_on(library.open("null://")))
 @pytest.mark.parametrize("scheme", ["redis", "redis+cluster"])
 async def test_where_nobody_listens_nothing_was_applied(scheme: str) -> None:
     """Reads and writes alike, at once."""
-    async with lazily(opened(f"{scheme}://127.0.0.1:{free_port('127.0.0.1')}")) as cache:
+    async with lazily(opened(f"{scheme}://127.0.0.1:{free_port()}")) as cache:
         for call in (cache.get, cache.delete):
             with pytest.raises(UnavailableError, match=r"(cannot connect|Connect call failed)"):
                 await call("k")
@@ -308,7 +308,7 @@ async def test_a_replica_takes_no_writes(own_server: RedisServer) -> None:
     """After a failover behind a fixed name, say: nothing was applied."""
     async with opened(own_server.url) as cache:
         await cache.set("k", 1)
-        own_server.execute("REPLICAOF", "127.0.0.1", free_port("127.0.0.1"))
+        own_server.execute("REPLICAOF", "127.0.0.1", free_port())
 
         with pytest.raises(UnavailableError, match="replica"):
             await cache.set("k", 2)
@@ -733,7 +733,7 @@ async def test_tls_is_spoken_and_certificates_are_checked(tmp_path: Path) -> Non
     own.cert_chain_pems[0].write_to_path(certificate)
     own.private_key_pem.write_to_path(key)
     authority.cert_pem.write_to_path(ca)
-    port = free_port("127.0.0.1")
+    port = free_port()
     files = ("--tls-cert-file", certificate, "--tls-key-file", key, "--tls-ca-cert-file", ca)
     server = RedisServer("--tls-port", str(port), "--tls-auth-clients", "no", *files)
     url = f"rediss://localhost:{port}"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import socket
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -18,6 +17,7 @@ import aiohttp
 import pytest
 
 from tests.integration.waiting import eventually
+from tests.ports import free_port
 
 EXAMPLES: Final = Path(__file__).resolve().parents[3] / "examples" / "workers"
 WORKERS: Final = 4
@@ -91,9 +91,7 @@ class Server:
 
 @asynccontextmanager
 async def serving(name: str, runtime: Path) -> AsyncIterator[Server]:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_port()
     log = runtime.with_suffix(".log")
     arguments = [argument.format(port=port) for argument in SERVERS[name]]
     with log.open("wb") as output:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import multiprocessing
 import signal
-import socket
 import time
 from multiprocessing.process import BaseProcess
 from multiprocessing.synchronize import Event
@@ -12,6 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple
 
+from tests.ports import free_port
 from tests.simulations.reloads import worker
 
 SECRET_VARIABLE: Final = "RELOADS_SECRET"
@@ -49,8 +49,7 @@ class Supervisor:
     """The workers of one run. Each host is a loopback address and a subfolder of `folder`."""
 
     def __init__(self, layout: Layout, folder: Path, rng: Random) -> None:
-        with socket.create_server(("127.0.0.2", 0)) as probe:
-            port = probe.getsockname()[1]
+        port = free_port("127.0.0.2")
         addresses = [f"127.0.0.{host + 2}:{port}" for host in range(layout.host_count)]
         self._urls = [
             layout.url.format(folder=folder / str(host), address=address, peers=",".join(addresses))

@@ -11,7 +11,7 @@ import pytest
 
 from cache.cluster.ids import Address, parse_address
 from cache.cluster.transport.sockets import SocketTransport
-from tests.redis_servers import free_port
+from tests.ports import free_port
 from tests.unit.cluster.transport.support import RawPeer, eventually
 
 
