@@ -1,6 +1,7 @@
 """Collects the messages of all features into the unions that a connection decodes. Pure.
 
-A new message needs an unused tag and a place in one of these unions.
+A new message needs an unused tag and a place in one of these unions. A new request also needs a row in
+`tests/unit/cluster/wire/test_request_kinds.py`.
 """
 
 from __future__ import annotations
