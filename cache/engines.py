@@ -26,6 +26,7 @@ from cache.forks import watch
 from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache, NamespacedCache
 from cache.keys import Key, Ttl, check_plain_key, check_tags
 from cache.local import LocalCache, NullCache
+from cache.sharing import private_error
 from cache.waits import CURRENT, Waits
 
 logger = logging.getLogger(__name__)
@@ -204,7 +205,7 @@ class LocalEngine:
             with flight.waits.awaited():
                 flight.done.wait()
             if flight.error is not None:
-                raise flight.error
+                raise private_error(flight.error)
             if flight.value is not MISSING:
                 return self._out(flight.value)
         try:
@@ -215,7 +216,7 @@ class LocalEngine:
                 self._keep(cache, key, loaded, own, ttl=ttl, tags=tags)
             own.value = loaded.value
         except Exception as error:
-            own.error = error
+            own.error = private_error(error)  # This thread's caller may change the original.
             raise
         finally:
             with self.lock:

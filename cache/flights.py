@@ -14,6 +14,7 @@ from cache.durations import DEFAULT
 from cache.errors import CacheError, ClosedError
 from cache.forks import watch
 from cache.keys import Key, Ttl, has_prefix
+from cache.sharing import private_error
 from cache.tasks import cancel_and_wait
 from cache.waits import CURRENT, Waits
 
@@ -148,12 +149,17 @@ class SingleFlight(Generic[V]):
                     raise ClosedError("the cache was closed during the load") from None
                 raise CacheError("the load was cancelled from inside; nothing stored") from None
             raise
+        except Exception as error:
+            if flight.waiter_count == 1:  # The other waiters have made their copies.
+                raise
+            own = private_error(error)
         finally:
             flight.waiter_count -= 1
             if flight.waiter_count == 0 and not flight.task.done():
                 self._detach(key, flight)  # New callers must not join a cancelled load.
                 if not flight.task.get_loop().is_closed():
                     flight.task.cancel()
+        raise own
 
     def _discard_dead(self) -> None:
         """Discard the loads of closed loops, because they never end."""

@@ -12,10 +12,11 @@ from collections.abc import AsyncIterator, Coroutine, Iterator
 from copy import copy, deepcopy
 from decimal import Decimal
 from io import IOBase
+from types import MemberDescriptorType
 from typing import Any, Final
 from uuid import UUID
 
-from cache.errors import CodecError
+from cache.errors import CacheError, CodecError
 
 IMMUTABLE: Final = frozenset(
     {str, bytes, int, float, bool, type(None), dt.date, dt.datetime, Decimal, UUID}
@@ -76,6 +77,40 @@ def private_copy(value: Any, copies: Copies | None = None) -> Any:
     return _copy_object(value, copies)
 
 
+def private_error(error: Exception) -> Exception:
+    """Copy an error for one of several callers, because web frameworks change errors and send them.
+
+    The cache's own errors stay shared, because the decorator recognises them by identity.
+    """
+    if isinstance(error, CacheError):
+        return error
+    try:
+        made: Exception = _copy_attributes(error, {})
+    except Exception:  # noqa: BLE001  # A failed copy must not hide the error.
+        return error
+    return made
+
+
+def _bare_error(error: Exception, copies: Copies) -> Exception:
+    """Copy the built-in fields of an error. `copy` would call `__init__` with the wrong arguments."""
+    kind = type(error)
+    bases: list[Any] = [base for base in kind.__mro__ if base.__module__ == "builtins"]
+    args = error.args
+    if isinstance(error, ExceptionGroup):
+        args = (error.message, [private_error(inner) for inner in error.exceptions])
+        bases = [ExceptionGroup, BaseException]  # The fields of a group are read-only.
+    made: Exception = bases[0].__new__(kind, *args)
+    copies[id(error)] = made
+    object.__setattr__(made, "args", private_copy(args, copies))
+    for name in ("__traceback__", "__context__", "__cause__"):
+        object.__setattr__(made, name, getattr(error, name))
+    for base in bases:
+        for field in vars(base).values():
+            if isinstance(field, MemberDescriptorType) and field.__get__(error) is not None:
+                field.__set__(made, field.__get__(error))
+    return made
+
+
 def _copy_items(value: Any, made: Any, copies: Copies) -> Any:
     copies[id(value)] = made
     # Subclasses such as multi-dicts show other items than they hold, so this uses the base class.
@@ -108,8 +143,11 @@ def _copy_attributes(value: Any, copies: Copies) -> Any:
     kind = type(value)
     try:
         state: Any = object.__getstate__(value)
-        made = copies[id(value)] = object.__new__(kind)
-    except TypeError:  # The class extends a built-in type, such as `Exception`.
+        made = _bare_error(value, copies) if isinstance(value, Exception) else object.__new__(kind)
+        copies[id(value)] = made
+    except TypeError:  # The class extends a built-in type.
+        if isinstance(value, Exception):
+            return value
         made = copies[id(value)] = copy(value)
         state = getattr(value, "__dict__", None)
     attributes, slots = state if isinstance(state, tuple) else (state, {})

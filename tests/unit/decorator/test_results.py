@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import copy
 import io
+import threading
 from collections import OrderedDict, defaultdict, deque
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, make_dataclass
 from typing import Any, NamedTuple
 
@@ -18,7 +20,7 @@ from starlette.responses import JSONResponse, StreamingResponse
 from cache import SyncCache
 from cache.errors import CodecError
 from cache.local import LocalCache
-from tests.unit.decorator.support import UNAVAILABLE, reading, world
+from tests.unit.decorator.support import UNAVAILABLE, reading, turns, world
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,3 +121,73 @@ def test_a_response_never_collects_cookies(response: Any) -> None:
 def test_a_result_that_works_once_is_rejected(value: object) -> None:
     with pytest.raises(CodecError, match=r"lambda.*only once"):
         returning(value)()
+
+
+class RowError(OSError):
+    def __init__(self, *, row: int) -> None:
+        super().__init__(2, f"no row {row}", "file")
+        self.detail = {"row": row}
+
+
+async def errors_of_waiters(error: Exception) -> list[Any]:
+    async with world() as here:
+        read, here.source.error = reading(here), error
+        here.source.open.clear()
+        calls = asyncio.gather(read(), read(), read(), return_exceptions=True)
+        await turns()
+        here.source.open.set()
+        return list(await calls)
+
+
+async def test_a_raised_response_collects_no_cookies_of_others() -> None:
+    errors = await errors_of_waiters(web.HTTPNotFound(text="gone"))
+
+    for user, error in zip("abc", errors, strict=True):
+        error.set_cookie(user, "token")
+
+    assert [(e.text, *e.cookies) for e in errors] == [("gone", user) for user in "abc"]
+
+
+@pytest.mark.parametrize(
+    "error",
+    [KeyError("k"), RowError(row=1), ImportError("m", name="n"), ExceptionGroup("g", [OSError()])],
+)
+async def test_each_waiter_gets_an_equal_error_of_its_own(error: Exception) -> None:
+    error.__cause__ = ValueError()
+
+    errors = await errors_of_waiters(error)
+
+    assert len(set(map(id, errors))) == 3
+    for own in errors:
+        assert (repr(own), str(own), vars(own)) == (repr(error), str(error), vars(error))
+        assert own.__cause__ is error.__cause__
+
+
+async def test_an_error_that_cannot_be_copied_is_shared() -> None:
+    error = ValueError(iter([]))
+
+    assert await errors_of_waiters(error) == [error] * 3
+
+
+def test_each_waiting_thread_gets_its_own_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    local: LocalCache[Any] = LocalCache()
+    store, joined, waiters = SyncCache(local), threading.Event(), []
+
+    def fail() -> None:
+        flight: Any = local.flights.loading["k"]
+        wait = flight.done.wait
+
+        def join() -> None:
+            joined.set()
+            wait()
+
+        monkeypatch.setattr(flight.done, "wait", join)
+        waiters.append(threads.submit(store.get_or_set, "k", int))
+        assert joined.wait(10)
+        raise RowError(row=1)
+
+    with ThreadPoolExecutor(1) as threads, pytest.raises(RowError) as caught:
+        store.get_or_set("k", fail)
+    caught.value.detail.clear()
+
+    assert vars(waiters[0].exception()) == {"detail": {"row": 1}}
