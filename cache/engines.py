@@ -41,6 +41,9 @@ SyncFactory = Callable[[], Any]
 Method = Callable[..., Coroutine[Any, Any, R]]
 """A method of an async cache."""
 
+Outcome = Loaded[Any] | Exception
+"""The result or error of a factory. An error travels as a result, because futures reject `StopIteration`."""
+
 Reader = Callable[..., Any]
 """A blocking `get(key, default)`."""
 
@@ -279,8 +282,8 @@ class FactoryRelay:
     def __init__(self, loop: asyncio.AbstractEventLoop, factory: SyncFactory) -> None:
         self._loop = loop
         self._factory = factory
-        self._requests: queue.SimpleQueue[asyncio.Future[Loaded[Any]] | None] = queue.SimpleQueue()
-        self._waiting: asyncio.Future[Loaded[Any]] | None = None  # Used only on the loop.
+        self._requests: queue.SimpleQueue[asyncio.Future[Outcome] | None] = queue.SimpleQueue()
+        self._waiting: asyncio.Future[Outcome] | None = None  # Used only on the loop.
         self._waits: Waits  # `request` sets it before it wakes the thread.
         self._left = False  # Used only on the loop.
 
@@ -291,7 +294,10 @@ class FactoryRelay:
         self._waits = CURRENT.get() or Waits("")  # A custom cache may load without a flight.
         self._waiting = self._loop.create_future()
         self._requests.put(self._waiting)
-        return await self._waiting
+        outcome = await self._waiting
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
 
     def finished(self, _: object) -> None:
         """Make `serve` return. Any thread may call this."""
@@ -300,33 +306,24 @@ class FactoryRelay:
     def serve(self) -> None:
         """Run the factory on each request, until `finished` is called."""
         while (request := self._requests.get()) is not None:
-            loaded: Loaded[Any] | None = None
-            error: Exception | None = None
             try:
                 with self._waits.running():
-                    loaded = run_factory(self._factory)
+                    outcome: Outcome = run_factory(self._factory)
             except Exception as raised:  # noqa: BLE001  # it reaches the caller through the cache
-                error = raised
-            self._loop.call_soon_threadsafe(_settle, request, loaded, error)
+                outcome = raised
+            self._loop.call_soon_threadsafe(_settle, request, outcome)
 
     def leave(self) -> None:
         """Fail current and later requests, because the thread was interrupted. Runs on the loop."""
         self._left = True
         if self._waiting is not None:
             error = CacheError("the loading thread was interrupted; nothing stored")
-            _settle(self._waiting, None, error)
+            _settle(self._waiting, error)
 
 
-def _settle(
-    request: asyncio.Future[Loaded[Any]], loaded: Loaded[Any] | None, error: Exception | None
-) -> None:
-    if request.done():
-        return
-    if error is not None:
-        request.set_exception(error)
-    else:
-        assert loaded is not None, "a factory makes something or raises"
-        request.set_result(loaded)
+def _settle(request: asyncio.Future[Outcome], outcome: Outcome) -> None:
+    if not request.done():
+        request.set_result(outcome)
 
 
 class LoopEngine:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import threading
 from collections import defaultdict
@@ -10,9 +11,10 @@ from typing import Any
 
 import pytest
 
-from cache import SyncCache
+from cache import LocalCache, SyncCache
 from cache.decorator import BlockingCache, BlockingCached, cached
 from cache.durations import DEFAULT, Default, parse_ttl
+from cache.engines import LoopEngine
 from cache.errors import ConfigError
 from cache.flights import Loaded
 from cache.interface import CacheEntry
@@ -274,3 +276,13 @@ def test_stop_iteration_of_the_function_reaches_the_caller_unchanged() -> None:
 
     with pytest.raises(StopIteration):
         first([])
+
+
+async def test_stop_iteration_ends_a_load_on_an_event_loop() -> None:
+    async with LocalCache[int]() as local:
+        engine = LoopEngine(local, asyncio.get_running_loop(), may_block_loop=False)
+        empty = iter(()).__next__
+        load = asyncio.to_thread(engine.load, local, "k", empty, ttl=1, tags=(), min_ttl=0)
+
+        with pytest.raises(RuntimeError, match="StopIteration"):
+            await asyncio.wait_for(load, WAIT)
