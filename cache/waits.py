@@ -14,7 +14,7 @@ Source: edge chasing, in "Distributed Deadlock Detection" (Chandy, Misra, Haas, 
 from __future__ import annotations
 
 from contextlib import ExitStack
-from contextvars import ContextVar
+from contextvars import Context, ContextVar, copy_context
 from hashlib import blake2b
 from typing import Final
 
@@ -96,3 +96,10 @@ def current_waits() -> Waits:
     waits = CURRENT.get()
     assert waits is not None, "only a load asks"
     return waits
+
+
+def detached_context() -> Context:
+    """Return a copy of the context variables, for work that the current load does not wait for."""
+    context = copy_context()
+    context.run(CURRENT.set, None)
+    return context

@@ -21,6 +21,7 @@ from cache.entries import CacheEntry
 from cache.flights import Loaded
 from cache.keys import Key, Ttl
 from cache.sharing import IMMUTABLE, private_copy
+from cache.waits import detached_context
 
 REFRESH_THREADS: Final = 4
 """Maximum concurrent reloads of one function. Further reloads wait for a thread."""
@@ -155,7 +156,7 @@ class BlockingCalls(Decisions[Future[Any]]):
                 return None
             if self._threads is None:
                 self._threads = ThreadPoolExecutor(REFRESH_THREADS, "cache.refresh")
-            refresh = self._threads.submit(lambda: run_at_once(work()))
+            refresh = self._threads.submit(detached_context().run, lambda: run_at_once(work()))
             self._refreshes[key] = refresh
         refresh.add_done_callback(partial(self._forget, key))
         return refresh

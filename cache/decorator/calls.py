@@ -6,7 +6,6 @@ import asyncio
 import inspect
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
-from contextvars import copy_context
 from functools import partial
 from typing import Any, Final, Protocol, runtime_checkable
 
@@ -17,7 +16,7 @@ from cache.entries import CacheEntry
 from cache.flights import Flight, Loaded, SingleFlight
 from cache.keys import Key, Ttl
 from cache.sharing import IMMUTABLE, private_copy
-from cache.waits import CURRENT
+from cache.waits import detached_context
 
 TASK_NAME: Final = "cache.refresh"
 
@@ -158,8 +157,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
         refreshes = self._refreshes.setdefault(loop, {})
         task = refreshes.get(key)
         if task is None and len(refreshes) < REFRESHES_MAX:
-            context = copy_context()
-            context.run(CURRENT.set, None)  # A load that causes a reload does not depend on it.
+            context = detached_context()
             task = refreshes[key] = loop.create_task(work(), name=TASK_NAME, context=context)
             task.add_done_callback(partial(_forget, refreshes, key))
         return task

@@ -7,6 +7,7 @@ import os
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
+from contextvars import ContextVar
 from typing import Any
 
 import pytest
@@ -286,3 +287,15 @@ async def test_stop_iteration_ends_a_load_on_an_event_loop() -> None:
 
         with pytest.raises(RuntimeError, match="StopIteration"):
             await asyncio.wait_for(load, WAIT)
+
+
+def test_a_reload_has_the_context_variables_of_its_caller(here: World) -> None:
+    tenant = ContextVar("tenant", default="public")
+    read = cached(here.cache, key="k", ttl=10, stale=100, soft_timeout=WAIT)(lambda: [tenant.get()])
+    here.made.append(read)
+    read()
+    here.cache.clock.now += 11
+
+    tenant.set("acme")
+
+    assert read() == ["acme"]
