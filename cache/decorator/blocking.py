@@ -133,8 +133,8 @@ class BlockingCalls(Decisions[Future[Any]]):
         factory, ttl, tags = partial(self._load, load), self._policy.row_ttl(), self.plan.tags(call)
         return self.cache.get_or_set(call.key, factory, ttl=ttl, tags=tags, min_ttl=min_ttl)
 
-    async def _read(self, key: Key) -> None:
-        getattr(self.cache, "_peek", self.cache.get)(key, None)
+    async def _read(self, key: Key) -> Any:
+        return getattr(self.cache, "_peek", self.cache.get)(key, MISSING)
 
     async def _delete(self, key: Key) -> None:
         self.cache.delete(key)

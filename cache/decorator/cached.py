@@ -143,7 +143,7 @@ class Cached(Decorated[AsyncCalls], Generic[P, R]):
     async def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Remove the value for these arguments; return whether it was present.
 
-        A running load is not stored, so later calls get a value that was loaded after this call.
+        A running load is not stored. Calls in other processes may still join it.
 
         Raises:
             CacheError: the cache failed, and the value may still be present.
@@ -333,7 +333,7 @@ def cached(
 
     Guarantees:
         Consistency: eventual. A value is at most as old as `ttl` and `stale` allow. After `invalidate` or the
-        invalidation of a tag, no call returns a value that was loaded before.
+        invalidation of a tag, a running load is not stored. Calls in other processes may still join it.
         One load: concurrent callers that miss the same key share one call of the function, across all
         processes that share the cache. Cancelling one caller does not affect the others. An error of the
         function reaches all waiting callers and is not stored.

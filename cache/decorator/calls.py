@@ -137,8 +137,10 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
         factory, ttl, tags = partial(self._load, load), self._policy.row_ttl(), self.plan.tags(call)
         return await self.cache.get_or_set(call.key, factory, ttl=ttl, tags=tags, min_ttl=min_ttl)
 
-    async def _read(self, key: Key) -> None:
-        await within(getattr(self.cache, "_peek", self.cache.get)(key, None), self._timeout)
+    async def _read(self, key: Key) -> Any:
+        return await within(
+            getattr(self.cache, "_peek", self.cache.get)(key, MISSING), self._timeout
+        )
 
     async def _delete(self, key: Key) -> None:
         await self.cache.delete(key)
@@ -186,7 +188,9 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
 
     async def invalidate_all(self) -> int:
         """Remove the values of all calls; return how many."""
-        return await self.cache.invalidate_tags(*self.plan.group_tags())
+        tags = self.plan.group_tags()
+        self._flights.outdate_all()
+        return await self.cache.invalidate_tags(*tags)
 
     async def refresh(self, args: Args, kwargs: Kwargs) -> Any:
         """Reload the value of a call and return it."""

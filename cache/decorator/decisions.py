@@ -317,10 +317,14 @@ class Decisions(ABC, Generic[Refresh]):
                 value = await self._try_reload(call, min_ttl)
         elif may_reload:
             call.copy_arguments()
-            refresh = self._run_soon(call.key, partial(self._try_reload, call, min_ttl))
+
+            async def reload() -> tuple[Call, Any]:
+                return call, await self._try_reload(call, min_ttl)
+
+            refresh = self._run_soon(call.key, reload)
             soft_timeout = policy.settings.soft_timeout
             if soft_timeout > 0 and refresh is not None and freshness is Freshness.STALE:
-                value = await self._wait_for(refresh, soft_timeout)
+                value = await self._await_reload(call, refresh, soft_timeout)
         with self._lock:
             if value is not MISSING:
                 self.counts.misses += 1
@@ -329,6 +333,22 @@ class Decisions(ABC, Generic[Refresh]):
             else:
                 self.counts.stale += 1
         return self.plan.for_caller(entry.value if value is MISSING else value)
+
+    async def _await_reload(self, call: Call, refresh: Refresh, seconds: float) -> Any:
+        """Return the value after a background reload, or `MISSING` if there is none within `seconds`."""
+        if (outcome := await self._wait_for(refresh, seconds)) is MISSING:
+            return MISSING
+        starter, value = outcome
+        if starter is call or value is MISSING:
+            return value
+        # The reload began before this call. Only the cache knows whether it was invalidated in between.
+        try:
+            value = await self._read(call.key)
+        except FAULTS as error:
+            with self._lock:
+                self._policy.cache_failed(error)
+            return MISSING
+        return value if self.plan.result is None else self.plan.result.rebuild(value)
 
     async def _reload(self, call: Call, min_ttl: float) -> Any:
         """Reload a value that has under `min_ttl` seconds left. The old one stays during the load."""
@@ -362,8 +382,8 @@ class Decisions(ABC, Generic[Refresh]):
         """Call the function and store nothing."""
 
     @abstractmethod
-    async def _read(self, key: Key) -> None:
-        """Read `key` from the cache, and discard the value."""
+    async def _read(self, key: Key) -> Any:
+        """Return the stored value of `key`, or `MISSING`."""
 
     @abstractmethod
     def _run_soon(self, key: Key | None, work: Work) -> Refresh | None:
@@ -374,4 +394,4 @@ class Decisions(ABC, Generic[Refresh]):
 
     @abstractmethod
     async def _wait_for(self, refresh: Refresh, seconds: float) -> Any:
-        """Return the value of a reload, or `MISSING` if it fails, is cancelled or takes over `seconds`."""
+        """Return the result of background work, or `MISSING` if it is cancelled or takes over `seconds`."""

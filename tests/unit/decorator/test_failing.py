@@ -169,3 +169,15 @@ async def test_invalidate_does_not_hide_a_failure(here: World) -> None:
 
     with pytest.raises(UnavailableError):
         await read.invalidate()
+
+
+async def test_invalidate_all_outdates_a_load_without_the_cache(here: World) -> None:
+    read, here.cache.read_error = reading(here, tags=["all"]), UNAVAILABLE
+    here.source.open.clear()
+    first = asyncio.ensure_future(read())
+    await turns()
+
+    await read.invalidate_all()
+    here.source.open.set()
+
+    assert (await read(), await first) == ("it#2", "it#1")

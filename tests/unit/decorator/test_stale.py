@@ -392,3 +392,30 @@ async def test_only_the_arguments_of_the_key_and_the_tags_are_copied() -> None:
         found = await shared(given, given, given, given, c=given, d=given)
 
     assert found == [False, True, False, False, True, False]
+
+
+@pytest.mark.parametrize("way", ["invalidate", "tag", "delete", "none"])
+async def test_a_soft_timeout_never_returns_an_invalidated_reload(here: World, way: str) -> None:
+    read = reading(here, ttl=10, stale=100, soft_timeout="1h", tags=["t"])
+    await read()
+    await here.pass_time(11)
+    slow, fast = asyncio.Event(), here.source.open
+    here.source.open = slow
+    first = asyncio.ensure_future(read())
+    await turns()
+    here.source.open = fast
+    if way != "none":
+        ways: Any = {
+            "tag": (here.cache.invalidate_tags, "t"),
+            "delete": (here.cache.delete, "read:it"),
+        }
+        remove, name = ways.get(way, (read.invalidate, "it"))
+        await remove(name)
+        assert await read() == "it#3"
+        await here.pass_time(11)
+
+    later = asyncio.ensure_future(read())
+    await turns()
+    slow.set()
+
+    assert (await first, await later) == ("it#2", "it#2" if way == "none" else "it#3")
