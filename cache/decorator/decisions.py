@@ -100,9 +100,8 @@ class Plan:
         )
         self.bind, self.key = self._arguments.bind, keys.make
         self._tags = [Template("tags", tag, self._arguments) for tag in settings.tags]
-        fields = set(keys.names).union(*(tag.names for tag in self._tags))
-        self.copy = partial(self._arguments.copy, fields)
-        """Copies the arguments that make the key or the tags."""
+        self.copy = partial(self._arguments.copy, set(keys.names))
+        """Copies the arguments that make the key."""
         self._function_errors: WeakSet[BaseException] = WeakSet()
 
     def call(self, args: Args, kwargs: Kwargs) -> Call:

@@ -1,11 +1,13 @@
 """Builds the cache keys and tags of decorated calls.
 
 A template is text with fields: `{user_id}`, or `{user.id}` for an attribute. Calls, indexing and format
-specifications are not supported. A text value is inserted unchanged, and any other value as in a default key.
+specifications are not supported. A scalar is inserted as in an f-string, because applications write the same
+tag or key with one. A key inserts other values as a default key does, and a tag rejects them.
 So 7 and "7" give the same key in a template, but different default keys.
 
 A separator inside a value could give two calls the same key: `{a}:{b}` with ("x:y", "z") and ("x", "y:z").
-The first character of each separator is therefore escaped as %XX inside values.
+The first character of each separator is therefore escaped as %XX inside the values of a key. Tags are not
+escaped, because a shared tag only invalidates more.
 """
 
 from __future__ import annotations
@@ -14,11 +16,13 @@ import inspect
 import string
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from datetime import datetime
+from enum import Enum
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final
 
-from cache.decorator.arguments import Arguments, canonical_text, shorten
+from cache.decorator.arguments import ATOMS, Arguments, canonical_text, shorten
 from cache.decorator.identity import Instances, module_name
 from cache.errors import CodecError, ConfigError
 from cache.keys import Key
@@ -41,7 +45,7 @@ class Field:
         self._read = attrgetter(path) if path else None
         self._escapes = escapes
 
-    def text(self, values: Values) -> str:
+    def text(self, values: Values, write: Callable[[object], str]) -> str:
         """Return the text before the field, followed by the field's value.
 
         Raises:
@@ -50,7 +54,7 @@ class Field:
         value = values[self._place]
         if self._read is not None:
             value = self._read(value)
-        text = value if type(value) is str else canonical_text(value)
+        text = value if type(value) is str else write(value)
         if self._escapes:
             text = text.translate(self._escapes)
         return self._before + text
@@ -66,6 +70,7 @@ class Template:
     def __init__(self, what: str, text: str, arguments: Arguments) -> None:
         self._function_name = arguments.function_name
         self._title = f"{arguments.function_name}: {what}={text!r}"
+        self._write = _tag_text if what == "tags" else _key_text
         literals, names = [""], list[str]()
         try:
             for literal, name, form, conversion in string.Formatter().parse(text):
@@ -79,7 +84,7 @@ class Template:
             raise ConfigError(f"{self._title}: {error}") from None
         self.names = tuple(names)
         """The field names, without braces."""
-        escapes = self._escapes(literals[1:-1])
+        escapes = {} if what == "tags" else self._escapes(literals[1:-1])
         parameters = [name.partition(".")[0] for name in names]
         self._fields = tuple(
             Field(literal, name, arguments.names.index(parameter), escapes)
@@ -131,10 +136,12 @@ class Template:
         try:
             if self._only_place is not None:  # Inlines `Field.text` for the usual template.
                 value = values[self._only_place]
-                return f"{self._start}{value if type(value) is str else canonical_text(value)}{self._end}"
+                if type(value) is not str and type(value) is not int:
+                    value = self._write(value)
+                return f"{self._start}{value}{self._end}"
             if len(self._fields) == 1:
-                return self._fields[0].text(values) + self._end
-            return "".join([field.text(values) for field in self._fields]) + self._end
+                return self._fields[0].text(values, self._write) + self._end
+            return "".join([field.text(values, self._write) for field in self._fields]) + self._end
         except (CodecError, ValueError):  # ValueError: a number of over 4,300 digits
             for field in self._fields:
                 self._check(field, values)
@@ -142,9 +149,34 @@ class Template:
 
     def _check(self, field: Field, values: Values) -> None:
         try:
-            field.text(values)
+            field.text(values, self._write)
         except (CodecError, ValueError) as error:
+            if self._write is _tag_text:
+                raise CodecError(
+                    f"{self._title}: {{{field.name}}} {error}; name an attribute, as in "
+                    f"{{{field.name}.id}}, or return Loaded(value, tags=...)"
+                ) from error
             raise unfit(self._function_name, f"{{{field.name}}}", field.name, error) from error
+
+
+def _key_text(value: object) -> str:
+    if type(value) in ATOMS and type(value) is not datetime:
+        return f"{value}"
+    exact = canonical_text(value)  # It rejects a datetime whose text omits its zone.
+    return f"{value}" if _is_scalar(value) else exact
+
+
+def _tag_text(value: object) -> str:
+    if not _is_scalar(value):
+        raise CodecError(f"is {type(value).__qualname__}, which has no stable text for a tag")
+    return f"{value}"
+
+
+def _is_scalar(value: object) -> bool:
+    """Return whether an f-string identifies `value`. An enum's own label may be ambiguous or translated."""
+    if isinstance(value, Enum):
+        return f"{value}" in (f"{value.value}", value.name, f"{type(value).__name__}.{value.name}")
+    return type(value) in ATOMS
 
 
 def unfit(function_name: str, what: str, name: str, error: Exception) -> CodecError:

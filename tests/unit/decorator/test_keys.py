@@ -18,7 +18,7 @@ from cache.decorator import cached
 from cache.decorator.arguments import Arguments, canonical_text, copy_containers
 from cache.decorator.keys import Template
 from cache.errors import CodecError, ConfigError
-from cache.local import NullCache
+from cache.local import LocalCache, NullCache
 
 CACHE: NullCache[Any] = NullCache()  # Any: functions of several types
 
@@ -343,3 +343,29 @@ def test_a_lambda_needs_a_key() -> None:
     """Every lambda of a module has the same name."""
     with pytest.raises(ConfigError, match="no name of its own"):
         cached(CACHE)(lambda a: a)
+
+
+class Plan(enum.StrEnum):
+    PRO = "pro"
+
+
+@pytest.mark.parametrize("value", [7, b"a", None, Plan.PRO, *DISTINCT[-7:]], ids=repr)
+async def test_an_f_string_names_the_tag_and_the_key_of_a_template(value: object) -> None:
+    async with LocalCache[Any]() as store:
+        read = cached(store, key="p:{user_id}", tags=["user:{user_id}"])(profile)
+        await read(value)
+
+        assert read.key_for(value) == f"p:{value}"
+        assert await store.invalidate_tags(f"user:{value}") == 1
+
+
+async def test_an_f_string_names_a_tag_with_its_separator_in_a_value() -> None:
+    async with LocalCache[Any]() as store:
+        await cached(store, tags=["{user_id}-{part}"])(profile)("a-b", "5%")
+
+        assert await store.invalidate_tags("a-b-5%") == 1
+
+
+async def test_a_tag_rejects_a_value_without_a_stable_text() -> None:
+    with pytest.raises(CodecError, match="is set, which has no stable text"):
+        await cached(CACHE, tags=["user:{user_id}"])(profile)({"a", "b"})

@@ -380,12 +380,12 @@ async def test_a_reload_uses_the_arguments_that_made_its_key(here: World, read_w
         assert await total([1, 2]) == 3
 
 
-async def test_only_the_arguments_of_the_key_and_the_tags_are_copied() -> None:
+async def test_only_the_arguments_of_the_key_are_copied() -> None:
     """Any other argument may be large, and would slow down every hit that waits."""
     given = [1]
     async with LocalCache[Any]() as local:
 
-        @cached(local, ttl="1m", key="{a}:{rest}", tags=["{named}"])
+        @cached(local, ttl="1m", key="{a}:{rest}:{named}")
         async def shared(a: object, b: object, *rest: object, c: object, **named: object) -> Any:
             return [one is given for one in (a, b, *rest, c, *named.values())]
 
