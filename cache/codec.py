@@ -30,6 +30,10 @@ DEPTH_MAX: Final = 100
 """Maximum nesting of lists and maps that is searched to explain an encoding error."""
 
 
+class UnusableKeyError(CodecError):
+    """A key or tag has the right type, but a length or a character that the cache cannot store."""
+
+
 def encode_key(key: str | bytes | int) -> bytes:
     """Return the canonical bytes of a key.
 
@@ -40,7 +44,7 @@ def encode_key(key: str | bytes | int) -> bytes:
         try:
             return b"s" + key.encode()
         except UnicodeEncodeError as error:
-            raise CodecError(f"key {key!r} is not valid text: {error}") from error
+            raise UnusableKeyError(f"key {key!r} is not valid text: {error}") from error
     if type(key) is bytes:
         return b"b" + key
     if isinstance(key, int) and not isinstance(key, bool):
@@ -248,7 +252,7 @@ def _split(encoded: bytes) -> tuple[bytes, bytes]:
 def check_key(encoded: bytes, limit: int) -> None:
     """Raise `CodecError` when an encoded key is over its limit."""
     if len(encoded) > limit:
-        raise CodecError(f"key of {len(encoded)} bytes is over limits.key_bytes_max={limit}")
+        raise UnusableKeyError(f"key of {len(encoded)} bytes is over limits.key_bytes_max={limit}")
 
 
 def check_value(encoded: bytes, limit: int) -> None:

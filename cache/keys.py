@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from datetime import timedelta
 from typing import Final, TypeVar
 
-from cache.codec import decode_key, encode_key
+from cache.codec import UnusableKeyError, decode_key, encode_key
 from cache.durations import Default
 from cache.errors import CodecError, WrongTypeError
 from cache.extensions import without_numpy
@@ -87,11 +87,12 @@ def check_tags(tags: Iterable[str]) -> tuple[str, ...]:
         raise CodecError(f"{len(unique)} tags; a value has at most {TAGS_MAX}")
     for tag in unique:
         if not isinstance(tag, str) or not tag:
-            raise CodecError(f"tag {tag!r}: tags are text and not empty")
+            kind = UnusableKeyError if isinstance(tag, str) else CodecError
+            raise kind(f"tag {tag!r}: tags are text and not empty")
         try:
             size = len(tag.encode())
         except UnicodeEncodeError as error:
-            raise CodecError(f"tag {tag[:32]!r} is not valid text: {error}") from error
+            raise UnusableKeyError(f"tag {tag[:32]!r} is not valid text: {error}") from error
         if size > TAG_BYTES_MAX:
-            raise CodecError(f"tag {tag[:32]!r}... has {size} bytes; at most {TAG_BYTES_MAX}")
+            raise UnusableKeyError(f"tag {tag[:32]!r}... has {size} bytes; at most {TAG_BYTES_MAX}")
     return unique

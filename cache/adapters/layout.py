@@ -28,6 +28,7 @@ from xxhash import xxh3_64_intdigest
 
 from cache.codec import (
     TAGGED,
+    UnusableKeyError,
     check_value,
     encode_key,
     naming_key,
@@ -64,7 +65,7 @@ def name_of(key: Key) -> bytes:
     encoded = encode_key(key)
     name = encoded[1:] if encoded[:1] == b"s" and encoded[1:2] != b"\x00" else b"\x00" + encoded
     if len(name) > KEY_BYTES_MAX:
-        raise CodecError(f"key of {len(name)} bytes; at most {KEY_BYTES_MAX}")
+        raise UnusableKeyError(f"key of {len(name)} bytes; at most {KEY_BYTES_MAX}")
     return name
 
 

@@ -262,7 +262,7 @@ class Decisions(ABC, Generic[Refresh]):
         try:
             data = await self._get_or_set(call, load, min_ttl)
         except CodecError as error:
-            if load.loaded is None:
+            if load.loaded is None or isinstance(error, FAULTS):
                 raise
             raise CodecError(f"{self.plan.name}(): {error}") from error
         # A cache that encodes values returns the loaded object itself if it could not store it.

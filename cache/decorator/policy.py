@@ -18,6 +18,7 @@ import math
 from dataclasses import dataclass
 from typing import Any, Final
 
+from cache.codec import UnusableKeyError
 from cache.decorator.options import Settings
 from cache.durations import Default, parse_ttl
 from cache.entries import CacheEntry
@@ -27,7 +28,7 @@ from cache.keys import Key, Ttl
 
 logger = logging.getLogger(__name__)
 
-FAULTS: Final = (RejectedError, IndeterminateError)
+FAULTS: Final = (RejectedError, IndeterminateError, UnusableKeyError)
 """Errors that mean the cache failed. The decorator then calls the function without the cache."""
 
 NO_RESPONSE: Final = (UnavailableError, NotOwnerError, IndeterminateError)

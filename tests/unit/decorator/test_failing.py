@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from cache import SyncCache
 from cache.decorator import cached
 from cache.errors import (
     CodecError,
@@ -181,3 +182,14 @@ async def test_invalidate_all_outdates_a_load_without_the_cache(here: World) -> 
     here.source.open.set()
 
     assert (await read(), await first) == ("it#2", "it#1")
+
+
+@pytest.mark.parametrize("name", ["", "x" * 70_000, "\ud800"], ids=["empty", "long", "surrogate"])
+async def test_an_argument_that_makes_an_unusable_tag_skips_the_cache(
+    here: World, name: str
+) -> None:
+    read = reading(here, tags=["{name}"])
+    blocking = SyncCache.open("local://").cached(key="{n}", tags=["{n}"])(lambda n: n)
+
+    assert [await read(name), await read(name), blocking(name)] == [f"{name}#1", f"{name}#2", name]
+    assert read.cache_info().failures == 2
