@@ -30,6 +30,9 @@ D = TypeVar("D")
 class Cache(ABC, Generic[V]):
     """A cache with keys of type `str | bytes | int`; `async with` closes it."""
 
+    _definitions: dict[Key, object] | None = None
+    """The decorated functions by the prefix of their default keys."""
+
     async def __aenter__(self) -> Self:
         return self
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final
 from uuid import UUID
 
-from cache.decorator.identity import class_name, state_of, unique_class_name
+from cache.decorator.identity import state_of, unique_class_name
 from cache.errors import CodecError
 
 DEPTH_MAX: Final = 20
@@ -46,6 +46,7 @@ class Arguments:
         self.names = tuple(parameter.name for parameter in parameters)
         """Names of all parameters, in the order of the values that `bind` returns."""
         kinds = [parameter.kind for parameter in parameters]
+        self._takes_any_name = inspect.Parameter.VAR_KEYWORD in kinds
         # A wrapper may add or remove arguments. Even so, if a required argument is valid both by name and
         # in its declared position, both mean the same. An optional argument gives no such certainty.
         is_opaque = tuple(kinds[is_method:]) == VARIADIC
@@ -82,6 +83,8 @@ class Arguments:
             kwargs = dict(kwargs)
             while (name := self._required_names.get(len(args), "")) in kwargs:
                 args += (kwargs.pop(name),)
+        if self._takes_any_name and len(kwargs) > 1:
+            kwargs = dict(sorted(kwargs.items()))  # `invalidate` may name them in another order.
         bound = self._bind(args, kwargs)
         return tuple(bound.arguments[name] for name in self.names)
 
@@ -147,7 +150,7 @@ def canonical_text(value: object, depth: int = 0) -> str:
                 f"{canonical_text(key, depth + 1)}:{canonical_text(item, depth + 1)}"
                 for key, item in value.items()
             ]
-            return "{" + ",".join(sorted(pairs)) + "}"
+            return "{" + ",".join(pairs) + "}"  # The order may change the result.
         case set() | frozenset() if type(value) in (set, frozenset):
             texts = sorted(canonical_text(item, depth + 1) for item in value)
             return type(value).__name__ + "{" + ",".join(texts) + "}"
@@ -159,13 +162,15 @@ def _object_text(value: Any, depth: int) -> str:  # Any: its attributes are look
     kind = type(value)
     if hasattr(kind, "__cache_key__"):
         key = value.__cache_key__
-        return f"{class_name(kind)}<{canonical_text(key() if callable(key) else key, depth)}>"
+        return (
+            f"{unique_class_name(kind)}<{canonical_text(key() if callable(key) else key, depth)}>"
+        )
     if isinstance(value, enum.Enum) and value.name is not None:
-        return f"{class_name(kind)}.{value.name}"
+        return f"{unique_class_name(kind)}.{value.name}"
     if isinstance(value, type):
         return f"class({unique_class_name(value)})"
     if (state := state_of(value)) is not None:
-        return unique_class_name(kind) + canonical_text(state, depth)
+        return unique_class_name(kind) + canonical_text(dict(sorted(state.items())), depth)
     raise CodecError(f"is {kind.__qualname__}, which has no exact text")
 
 

@@ -98,6 +98,8 @@ class Plan:
         keys = KeyMaker(
             function, self._arguments, settings.key, is_method=is_method, is_local=is_local
         )
+        if settings.key is None and self.root is not None:
+            keys.claim_name(function, inner)
         self.bind, self.key = self._arguments.bind, keys.make
         self._tags = [Template("tags", tag, self._arguments) for tag in settings.tags]
         self.copy = partial(self._arguments.copy, set(keys.names))

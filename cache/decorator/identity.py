@@ -8,13 +8,17 @@ import secrets
 import sys
 import weakref
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
+from types import CodeType
 from typing import Any, Final
 
 from cache.errors import CodecError
 
 SCRIPTS: Final = ("__main__", "__mp_main__")
 """The module names of a script, and of the same script in a worker of `multiprocessing`."""
+PROMPT: Final = "__main__@"
+"""Begins the module name of a notebook or a prompt."""
 MODEL_STATE: Final = ("__pydantic_extra__", "__pydantic_private__", "__pydantic_fields_set__")
 
 
@@ -30,23 +34,26 @@ def module_name(name: str, namespace: Mapping[str, Any] | None = None) -> str:  
 @functools.cache
 def _script_name(file: str | None) -> str:
     if file is None or file.startswith("<"):  # A notebook or a prompt shares no keys.
-        return f"__main__@{secrets.token_hex(8)}"
+        return f"{PROMPT}{secrets.token_hex(8)}"
     return ascii(str(Path(file).resolve()))
 
 
-def class_name(kind: type) -> str:
-    """Return the module and qualified name of a class."""
-    return f"{module_name(kind.__module__)}.{kind.__qualname__}"
+def random_name() -> str:
+    """Return a name that nothing else has in a key."""
+    return f"@{secrets.token_hex(8)}"
 
 
 def unique_class_name(kind: type) -> str:
-    """Return `class_name`, or raise `CodecError` if other classes may have the same name."""
+    """Return a class's module and qualified name. Raises `CodecError` if other classes may have them."""
     found: object = sys.modules.get(kind.__module__)
     for part in kind.__qualname__.split("."):
         found = getattr(found, part, None)
     if found is not kind:
-        raise CodecError(f"is {kind.__qualname__}, a class that cannot be imported by its name")
-    return class_name(kind)
+        raise CodecError(
+            f"is {kind.__qualname__}, a class that cannot be imported by its name "
+            "(define it at module level)"
+        )
+    return f"{module_name(kind.__module__)}.{kind.__qualname__}"
 
 
 def state_of(value: object) -> dict[str, object] | None:
@@ -69,6 +76,37 @@ def state_of(value: object) -> dict[str, object] | None:
     return state
 
 
+class Definition:
+    """The code of a function and of its wrappers, and the values that they have captured."""
+
+    def __init__(self, function: Any) -> None:  # Any: attributes of any callable
+        layers = [function]
+        while hasattr(layers[-1], "__wrapped__"):
+            layers.append(layers[-1].__wrapped__)
+        self.module_spec = getattr(layers[-1], "__globals__", {}).get("__spec__")
+        """Identifies one import of the function's module."""
+        parts: list[object] = []
+        for layer in layers:
+            parts.append(getattr(layer, "__code__", type(layer)))
+            if layer is not function:  # The outermost defaults are part of each key.
+                parts += getattr(layer, "__defaults__", None) or ()
+                parts += (getattr(layer, "__kwdefaults__", None) or {}).values()
+            for cell in getattr(layer, "__closure__", None) or ():
+                with suppress(ValueError):  # The cell is still empty.
+                    parts.append(cell.cell_contents)
+            if not hasattr(layer, "__code__") and not hasattr(type(layer), "cache_info"):
+                state = getattr(layer, "__dict__", {})
+                parts += [item for name, item in state.items() if not name.startswith("__")]
+        self._parts = [part for part in parts if not any(part is layer for layer in layers)]
+
+    def is_same(self, other: Definition) -> bool:
+        """Return whether both functions certainly do the same."""
+        return len(self._parts) == len(other._parts) and all(
+            a is b or (type(a) is type(b) and type(a) in (CodeType, str, int, float) and a == b)
+            for a, b in zip(self._parts, other._parts, strict=True)
+        )
+
+
 class Instances:
     """Gives objects random names without keeping them alive. Python reuses an `id`, so that is no name."""
 
@@ -85,4 +123,4 @@ class Instances:
         """Return the name of `instance`. Raises `TypeError` if it allows no weak reference."""
         address = id(instance)
         reference = weakref.ref(instance, functools.partial(self._names.pop, address))
-        return self._names.setdefault(address, (f"@{secrets.token_hex(8)}", reference))[0]
+        return self._names.setdefault(address, (random_name(), reference))[0]

@@ -23,7 +23,7 @@ from operator import attrgetter
 from typing import Any, Final
 
 from cache.decorator.arguments import ATOMS, Arguments, canonical_text, shorten
-from cache.decorator.identity import Instances, module_name
+from cache.decorator.identity import PROMPT, Definition, Instances, module_name, random_name
 from cache.errors import CodecError, ConfigError
 from cache.keys import Key
 
@@ -236,6 +236,31 @@ class KeyMaker:
                     raise ConfigError(str(error)) from error
         self.names = (self._template or arguments).names
         """The parameters, or attributes of them, that a key may depend on."""
+
+    def claim_name(self, function: object, cache: Any) -> None:  # Any: `Cache` imports this module.
+        """Keep default keys apart from those of another function with the same name in `cache`.
+
+        Raises:
+            ConfigError: there is such a function, and other processes may share the keys.
+        """
+        name = self._prefix
+        while hasattr(cache, "locate") and cache is not cache._root():
+            cache, name = cache.locate(name)
+        if cache._definitions is None:
+            cache._definitions = {}
+        own = Definition(function)
+        first = cache._definitions.setdefault(name, own)
+        if own.is_same(first):
+            return
+        if self._is_local or self._prefix.startswith(PROMPT):
+            self._prefix += random_name()
+        elif own.module_spec is not first.module_spec:  # A reloaded module is like a deploy.
+            cache._definitions[name] = own
+        else:
+            raise ConfigError(
+                f"{self._arguments.function_name}: this cache already has a function of this name with "
+                "other code or other wrappers, and they would share keys; rename it, or pass key="
+            )
 
     def make(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], values: Values) -> Key:
         """Return the key of a call whose bound arguments are `values`.

@@ -211,9 +211,7 @@ def test_a_failing_cache_is_gone_without(here: World) -> None:
 
 def test_methods_bind(here: World) -> None:
     class Users:
-        def __cache_key__(self) -> None: ...
-
-        @cached(here.cache)
+        @cached(here.cache, key="user:{name}")
         def load(self, name: str) -> str:
             return name
 

@@ -186,3 +186,36 @@ def test_a_function_pickles_and_copies_to_itself(function: object) -> None:
 
 def test_a_bound_method_pickles_with_its_instance() -> None:
     assert pickle.loads(pickle.dumps(Shop(3).price))(2) == 6
+
+
+def times(factor: int) -> Any:
+    function = square.__wrapped__
+    return functools.wraps(function)(lambda number: function(number) * factor)
+
+
+def test_functions_of_one_name_have_their_own_values_in_a_local_cache() -> None:
+    assert [square(2), cached(STORE)(times(2))(2), cached(STORE)(times(3))(2)] == [4, 8, 12]
+
+
+def test_a_shared_cache_rejects_another_function_of_the_same_name() -> None:
+    assert cached(SHARED)(times(2)).key_for(1) == cached(SHARED)(times(2)).key_for(1)
+    cached(SHARED.namespace("other"))(times(3))
+
+    for other in (times(3), square.__wrapped__):
+        with pytest.raises(ConfigError, match="already has a function of this name"):
+            cached(SHARED)(other)
+
+
+def test_a_notebook_and_a_reloaded_module_may_redefine_a_function() -> None:
+    def key(module: str, result: int) -> object:
+        names: Any = {"__name__": module, "__spec__": object(), "store": SHARED}
+        exec(f"@store.cached()\ndef load(): return {result}", names)
+        return names["load"].key_for()
+
+    assert key("__main__", 1) != key("__main__", 2)
+    assert key("shop", 1) == key("shop", 2)
+
+
+def test_a_cache_key_of_a_class_from_a_factory_is_rejected() -> None:
+    with pytest.raises(CodecError, match="module level"):
+        type("Made", (Keyed,), {})(1).price(1)

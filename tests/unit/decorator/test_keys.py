@@ -124,9 +124,9 @@ def test_what_stands_in_a_star_is_part_of_the_key() -> None:
     assert len({one, *others}) == 4
 
 
-def test_dicts_and_sets_have_no_order() -> None:
-    """Equal ones make one key."""
-    assert PROFILE.key_for({"a": 1, "b": 2}) == PROFILE.key_for({"b": 2, "a": 1})
+def test_order_counts_in_a_dict_but_not_in_a_set() -> None:
+    """A dict may list the columns of an ORDER BY."""
+    assert PROFILE.key_for({"a": 1, "b": 2}) != PROFILE.key_for({"b": 2, "a": 1})
     assert PROFILE.key_for({"a", "b", "c"}) == PROFILE.key_for({"c", "b", "a"})
 
 
@@ -139,12 +139,12 @@ VALUES = st.recursive(
 @pytest.mark.slow
 @given(VALUES, VALUES)
 def test_texts_are_equal_where_repr_is(a: object, b: object) -> None:
-    """Against a dumb twin; dicts, whose order does not count, are compared by their sorted form."""
+    """Against a dumb twin."""
 
     def twin(value: object) -> str:
         match value:
             case dict():
-                return f"d{sorted((twin(key), twin(item)) for key, item in value.items())}"
+                return f"d{[(twin(key), twin(item)) for key, item in value.items()]}"
             case list():
                 return f"l{[twin(item) for item in value]}"
             case _:
