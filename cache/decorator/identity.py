@@ -45,15 +45,18 @@ def random_name() -> str:
 
 def unique_class_name(kind: type) -> str:
     """Return a class's module and qualified name. Raises `CodecError` if other classes may have them."""
-    found: object = sys.modules.get(kind.__module__)
-    for part in kind.__qualname__.split("."):
+    module, name = kind.__module__, kind.__qualname__
+    found: object = sys.modules.get(module)
+    if getattr(found, name, None) is kind:  # Hits pass here, and most classes are not nested.
+        return f"{module_name(module)}.{name}"
+    for part in name.split("."):
         found = getattr(found, part, None)
     if found is not kind:
         raise CodecError(
             f"is {kind.__qualname__}, a class that cannot be imported by its name "
             "(define it at module level)"
         )
-    return f"{module_name(kind.__module__)}.{kind.__qualname__}"
+    return f"{module_name(module)}.{name}"
 
 
 def state_of(value: object) -> dict[str, object] | None:

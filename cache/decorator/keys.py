@@ -161,7 +161,7 @@ class Template:
 
 def _key_text(value: object) -> str:
     if type(value) in ATOMS and type(value) is not datetime:
-        return f"{value}"
+        return str(value)
     exact = canonical_text(value)  # It rejects a datetime whose text omits its zone.
     return f"{value}" if _is_scalar(value) else exact
 
