@@ -17,6 +17,7 @@ import logging
 import math
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
+from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
 from cache.cluster.config.maps import QUEUE
@@ -47,6 +48,9 @@ from cache.metrics import Metrics
 from cache.values import ValueCodec
 
 logger = logging.getLogger(__name__)
+
+QUEUE_RESERVE: Final = 0.125
+"""Fraction of the memory limit for the partitions whose write-behind queue is over its own limit."""
 
 DELETED: Final = b"\x00"
 WRITTEN: Final = b"\x01"
@@ -306,18 +310,30 @@ class Stores:
         return ownership
 
     def _check_memory(self, map_name: str, ownership: Ownership) -> None:
-        """Limit a queue by partition, because it cannot be evicted and also fills the backups."""
-        budget, books = (
-            self._replication.budget,
-            ownership.replica.bookkeeping.get(queue_of(map_name)),
-        )
-        is_large = books is not None and books.pending and books.size_bytes > budget.share / 2
-        if is_large and budget.usage.bytes > (budget.usage.limit or math.inf) / 2:
+        """Limit a queue by partition, because it cannot be evicted and also fills the backups.
+
+        Partitions over their limit share a reserve, so that a large rejected row blocks no others. The
+        members divide the reserve, because all such partitions may have the same backup.
+        """
+        replication, queue = self._replication, queue_of(map_name)
+        usage = replication.budget.usage
+        limit = usage.limit or math.inf
+        if usage.bytes <= limit / 2 or not self._oversized_bytes(queue, ownership):
+            return
+        reserve = QUEUE_RESERVE * limit / len(replication.partitions.table.addresses)
+        sizes = (self._oversized_bytes(queue, one) for one in replication.owned.values())
+        if any(total > reserve for total in accumulate(sizes)):
             self.full.add()
             raise OverloadedError(
                 f"the writes of map {map_name!r} that wait for its store fill their share of"
-                " limits.memory_bytes_max: is it down?"
+                " limits.memory_bytes_max: is it down, or does it reject rows (store.set_aside)?"
             )
+
+    def _oversized_bytes(self, queue: str, ownership: Ownership) -> int:
+        """Return the size of a partition's queue if it exceeds half of the share, and otherwise 0."""
+        books = ownership.replica.bookkeeping.get(queue)
+        size = books.size_bytes if books is not None and books.pending else 0
+        return size if size > self._replication.budget.share / 2 else 0
 
     def _check_room(self, map_name: str, store: Store) -> None:
         waiting = self._replication.budget.usage.of(queue_of(map_name)).pending

@@ -239,3 +239,30 @@ def test_a_full_queue_leaves_memory_for_other_maps() -> None:
         store.is_down = False
 
     _run(scenario, limit=4 << 20, write="behind")
+
+
+def test_a_large_rejected_row_does_not_block_its_partition() -> None:
+    """The row exceeds half of its partition's share. A much larger one still fills the queue."""
+
+    class Narrow(RecordingStore):
+        async def store_many(self, items: Any, versions: Any) -> None:
+            if any(len(value) > 100 for value in items.values()):
+                raise ValueError("too long")
+            await super().store_many(items, versions)
+
+    async def scenario(cluster: TestCluster) -> None:
+        pages, users = cluster.member(0).map("pages"), cluster.member(0).map("users")
+        await pages.set_many(dict.fromkeys(range(60), "x" * 10_000))
+        await users.set("bad", "x" * 70_000)
+
+        await users.set_many(dict.fromkeys(range(40), "good"))
+        await cluster.sleep(5)
+        assert 40 == len(store.rows)
+
+        await users.set("bad", "x" * 140_000)
+        with pytest.raises(BatchError, match="memory_bytes_max"):
+            await users.set_many(dict.fromkeys(range(40), "later"))
+
+    store, limits = Narrow(), LimitsConfig(memory_bytes_max=2**20)
+    stores = {"users": StoreConfig(store=store, write="behind")}
+    run_cluster(scenario, size=1, seed=1, partition_count=8, stores=stores, limits=limits)
