@@ -11,6 +11,7 @@ from types import TracebackType
 from typing import Any, Final, Literal, NoReturn, Self
 
 from cache.cluster.client.member import CALL_TIMEOUT, RemoteMember
+from cache.cluster.client.messages import ClusterView
 from cache.cluster.client.site import ClientSite
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.checks import check_address
@@ -163,14 +164,7 @@ class ClusterClient:
         )
         view = await self._site.connect(self.config.join_timeout)
         self._require("starting")
-        try:
-            self.config = self.config.with_changes(
-                partition_count=len(self._site.table.rows),
-                replica_count=view.replica_count,
-                read_quorum=view.read_quorum,
-            )
-        except ConfigError as error:
-            raise RemoteProtocolError(f"a member described its cluster as {error}") from error
+        self._configure(view)
         router = Router(
             config=self.config,
             tables=self._site,
@@ -183,7 +177,27 @@ class ClusterClient:
         router.read_through = view.read_through
         near = NearReader(router, self._scope, self._metrics)
         self._maps = OpenMaps(router, near)
+        self._site.on_view = self._on_view
         self._site.start()
+
+    def _configure(self, view: ClusterView) -> None:
+        try:
+            self.config = self.config.with_changes(
+                partition_count=len(self._site.table.rows),
+                replica_count=view.replica_count,
+                read_quorum=view.read_quorum,
+            )
+        except ConfigError as error:
+            raise RemoteProtocolError(f"a member described its cluster as {error}") from error
+
+    def _on_view(self, view: ClusterView) -> None:
+        """Adopt the settings that a restart of the members may have changed."""
+        config, router = self.config, self._maps.router
+        if (view.replica_count, view.read_quorum) != (config.replica_count, config.read_quorum):
+            self._configure(view)
+            router.config = self.config
+        if view.read_through != router.read_through:
+            self._maps.set_read_through(view.read_through)
 
     async def close(self) -> None:
         """Close all connections; calls under way fail with `ClosedError`. Idempotent."""

@@ -98,6 +98,8 @@ class ClientSite:
         self.validity = Validity(-math.inf)
         self.stalled = False  # A client never confirms a table by itself.
         self.copies: dict[int, PartitionReplica] = {}
+        self.on_view: Callable[[ClusterView], None] = lambda view: None
+        """Called with each member's response. A `CacheError` discards the response."""
         self._finder = finder
         self._clock = clock
         self._rng = rng
@@ -146,6 +148,10 @@ class ClientSite:
                     count = len(view.table.rows)
                     self.table = Table.from_record(view.table, count)
                     self.serving = [None] * count
+                    self.rpc.partition_count = count
+                    for seed, other in zip(seeds, views, strict=True):
+                        if self._table_in(self.table, other) is None:
+                            self.rpc.disconnect(seed)  # Its handshake compared no counts.
                     return view
             refusals = [view for view in views if isinstance(view, JoinRefusedError)]
             if refusals:
@@ -260,12 +266,13 @@ class ClientSite:
         request = FetchView(TableId(mine.version, mine.coordinator), confirm, hold)
         try:
             view = await self.rpc.call(address, request, timeout=timeout, anybody=True)
+            assert isinstance(view, ClusterView)
+            self.on_view(view)
         except CacheError as error:
             logger.debug("client.not_answered member=%s error=%s", address, error)
             self._silent_until[address] = self._clock.monotonic() + SILENCE
             return error
         self._silent_until.pop(address, None)
-        assert isinstance(view, ClusterView)
         return view
 
     def _table_in(self, mine: Table, view: ClusterView | CacheError) -> Table | None:
@@ -277,7 +284,7 @@ class ClientSite:
         try:
             return Table.from_record(view.table, len(mine.rows))
         except RemoteProtocolError as error:
-            logger.warning("client.table_refused error=%s: make a new client", error)
+            logger.warning("client.table_refused error=%s", error)
             return None
 
     def _adopt(self, table: Table) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from typing import Any, Final
-from weakref import WeakValueDictionary
+from weakref import WeakSet, WeakValueDictionary
 
 from cache.cluster.config.maps import HIDDEN
 from cache.cluster.maps.map import DistributedMap
@@ -31,6 +31,7 @@ class OpenMaps:
         self.near = near
         self._states: WeakValueDictionary[str, MapState] = WeakValueDictionary()
         self._recent: OrderedDict[str, MapState] = OrderedDict()
+        self._client_accesses: WeakSet[MapAccess] = WeakSet()
 
     def open(
         self, name: str, *, ttl: Ttl, serializer: Serializer | None, near_cache: NearCache | None
@@ -52,7 +53,15 @@ class OpenMaps:
             serializer=serializer,
             near=None if near_cache is None else self.near.open(name, near_cache),
         )
+        if not self.router.site.member:
+            self._client_accesses.add(access)
         return DistributedMap(access, state)
+
+    def set_read_through(self, names: list[str]) -> None:
+        """Change which maps of a client load from a store, including the open ones."""
+        self.router.read_through = names
+        for access in self._client_accesses:
+            access.is_loaded = access.name in names
 
     def _state_of(self, name: str) -> MapState:
         """Return the state that the handles of a map share, and discard that of unused maps."""

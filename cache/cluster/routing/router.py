@@ -105,7 +105,7 @@ class Router:
         self._closed = False
         self._has_peers = True
         self.read_through = [name for name, store in config.stores.items() if store.read]
-        """See `ClusterView.read_through`. A client sets it when it connects."""
+        """See `ClusterView.read_through`. A client learns it from the members."""
         self._routes: Sequence[Route | None] | None = None
         """The route of each partition; None until the first use after a change."""
 

@@ -261,20 +261,21 @@ def find_mismatch(own: Hello, peer: Hello) -> str | None:
         return _differs("cluster name", peer.cluster_name, own.cluster_name)
     if peer.tunnel_to and peer.relay != own.address:
         return _differs("relay address", peer.relay, own.address)
-    # A client (member "") holds no partitions, so their number does not concern it.
-    if own.member and peer.member and peer.partition_count != own.partition_count:
-        return _differs("partition count", peer.partition_count, own.partition_count)
+    has_counts = all(hello.member or hello.partition_count for hello in (own, peer))
+    if has_counts and peer.partition_count != own.partition_count:
+        remedy = "" if peer.member else "; create a new client"
+        return _differs("partition count", peer.partition_count, own.partition_count) + remedy
     return None
 
 
 def new_hello(
     *, cluster_name: str, partition_count: int, member: str, address: str, nonce: bytes
 ) -> Hello:
-    """Return this side's hello; a client (member "") states no partition count."""
+    """Return this side's hello."""
     return Hello(
         protocol_version=PROTOCOL_VERSION,
         cluster_name=cluster_name,
-        partition_count=partition_count if member else 0,
+        partition_count=partition_count,
         member=member,
         address=address,
         nonce=nonce,

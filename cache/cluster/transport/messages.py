@@ -11,6 +11,7 @@ class Hello(WireMessage, frozen=True, tag=1):
     protocol_version: int
     cluster_name: str
     partition_count: int
+    """0 from a client that has no table yet."""
     member: str
     """Id of the calling member, or "" for a client that is not a member."""
     address: str

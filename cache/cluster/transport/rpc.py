@@ -73,6 +73,8 @@ class RpcEndpoint:
     ) -> None:
         self.address: Address | None = None
         """Advertised address, set by the node once it is bound."""
+        self.partition_count = config.partition_count if member else 0
+        """The count that new connections require. A client sets it from its first table."""
         self.guard: LoopGuard | None = None
         """Checks the thread and process of each call. A node sets it, and a client does not."""
         self.on_refused: Callable[[Address], None] | None = None
@@ -330,7 +332,7 @@ class RpcEndpoint:
     def _handshake(self, role: Side, **route: str) -> Handshake:
         hello = new_hello(
             cluster_name=self._config.cluster_name,
-            partition_count=self._config.partition_count,
+            partition_count=self.partition_count,
             member=self._member or "",
             address=self.address or "",
             nonce=self._rng.randbytes(NONCE_BYTES),

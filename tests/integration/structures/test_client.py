@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 import cache
-from cache.cluster import ClusterClient, ClusterConfig, LimitsConfig, NearCache, Node
+from cache.cluster import ClusterClient, ClusterConfig, LimitsConfig, NearCache, Node, StoreConfig
 from cache.cluster.transport import rpc
 from cache.cluster.transport.handshake import new_hello
 from cache.cluster.transport.messages import Hello
@@ -21,7 +21,7 @@ from cache.errors import (
     JoinRefusedError,
     UnavailableError,
 )
-from cache.testing import TestCluster, cluster_test
+from cache.testing import RecordingStore, TestCluster, cluster_test
 from cache.testing.members import ClientHandle
 from tests.integration.inside import forbid_tunnels
 
@@ -157,6 +157,47 @@ async def test_a_cluster_that_began_anew_is_followed(cluster: TestCluster) -> No
     assert await client.map("m").get("k") is None
     await client.map("m").set("k", "w")
     assert "w" == await cluster.member(0).map("m").get("k")
+
+
+@cluster_test("simulated", "sockets", size=1, partition_count=8)
+async def test_another_partition_count_rejects_an_old_client(cluster: TestCluster) -> None:
+    """The client would write to the wrong partitions."""
+    client = await cluster.client(operation_timeout=1.0)
+    await cluster.kill(0)
+    member = await cluster.restart(0, partition_count=32)
+
+    with pytest.raises(UnavailableError):
+        await client.map("m").get("k")
+    with pytest.raises(UnavailableError, match=r"partition count differs.*create a new client"):
+        await client.map("m").set("k", 1)
+
+    assert 0 == await member.map("m").size()
+    assert await (await cluster.client()).map("m").add("k", 1)
+
+
+@cluster_test("simulated", size=1, partition_count=8)
+async def test_a_client_adopts_the_settings_of_a_restarted_cluster(cluster: TestCluster) -> None:
+    """An old handle must know of a new store, or its rows would get no tags."""
+    store, client = RecordingStore(), await cluster.client()
+    store.rows["k"] = 7
+
+    async def open_map(own: Any) -> Any:  # Any: a client and its map, here and below
+        return own.map("m")
+
+    async def two() -> int:
+        return 2
+
+    async def check(own: Any) -> None:
+        assert 7 == await handle.get_or_set("k", two, tags=["t"])
+        assert 1 == await handle.invalidate_tags("t")
+        assert 5 == own.config.replica_count
+
+    handle = await client.run(open_map)
+    await cluster.kill(0)
+    await cluster.restart(0, replica_count=5, stores={"m": StoreConfig(store=store, write=None)})
+    await cluster.sleep(10)
+
+    await client.run(check)
 
 
 @cluster_test("simulated", "sockets", size=1, secret="the right secret")

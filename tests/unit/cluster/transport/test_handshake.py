@@ -116,8 +116,8 @@ def test_initiator_refuses_too() -> None:
 
 
 def test_client_needs_no_partition_count() -> None:
-    """A client is not a member, holds no partition and therefore states no number of them."""
-    initiator, acceptor = _pair(initiator=_hello(1, member="", partition_count=5))
+    """A new client has yet to learn the partition count."""
+    initiator, acceptor = _pair(initiator=_hello(1, member="", partition_count=0))
 
     _run(initiator, acceptor)
 
