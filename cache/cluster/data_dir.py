@@ -63,7 +63,8 @@ def _write_once(path: Path, name: str) -> None:
     """Create the file atomically and durably, unless another process has created it first."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     draft = path.with_name(f"{NAME}.{os.getpid()}.{threading.get_ident()}")
-    descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o644)
+    draft.unlink(missing_ok=True)  # A crash may have left a file, or another user a link.
+    descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
     try:
         os.write(descriptor, f"{name}\n".encode())
         os.fsync(descriptor)

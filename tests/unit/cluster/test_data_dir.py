@@ -55,6 +55,15 @@ def test_a_name_is_chosen_once(tmp_path: Path) -> None:
     assert {NAME: "node-1\n"} == {path.name: path.read_text() for path in folder.iterdir()}
 
 
+def test_the_name_is_not_written_through_a_planted_link(tmp_path: Path) -> None:
+    victim = tmp_path / "victim"
+    victim.write_text("precious")
+    (tmp_path / f"{NAME}.{os.getpid()}.{threading.get_ident()}").symlink_to(victim)
+
+    assert "node-1" == kept_name(str(tmp_path), "node-1")
+    assert "precious" == victim.read_text()
+
+
 def test_a_name_that_came_meanwhile_stays(tmp_path: Path) -> None:
     """1. Both see that there is none. 2. The other one's is there. 3. This one's comes too late."""
     _write_once(tmp_path / NAME, "node-1")
