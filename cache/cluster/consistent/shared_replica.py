@@ -16,6 +16,7 @@ the file that has the higher number.
 from __future__ import annotations
 
 import asyncio
+import errno
 import itertools
 import logging
 import secrets
@@ -712,6 +713,7 @@ class SharedReplica:
             self._scope.spawn_if_open(self._flush_later(), name=f"flush.{self._name}")
 
     async def _flush_later(self) -> None:
+        has_warned = False
         try:
             while self._has_unflushed:
                 await asyncio.sleep(FLUSH_INTERVAL)
@@ -720,7 +722,15 @@ class SharedReplica:
                 if self._phase is not _Phase.OPEN or self._moving is not None:
                     continue
                 self._has_unflushed = False
-                await self.flush()
+                try:
+                    await self.flush()
+                except OSError as error:
+                    # A failed fsync is not retried, because a second one may succeed without the data.
+                    if error.errno not in (errno.EMFILE, errno.ENFILE):
+                        raise
+                    if not has_warned:
+                        logger.warning("shared_log.flush_delayed %s: %s", self.path, error)
+                    has_warned = self._has_unflushed = True
         except OSError as error:
             logger.error(
                 "shared_log.not_flushed %s: %s; a power cut loses what was written since",

@@ -7,11 +7,13 @@ no process has all witnessed records in memory.
 from __future__ import annotations
 
 import asyncio
+import errno
 import shutil
 from collections.abc import Iterator
 from functools import partial
 from itertools import product
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -181,6 +183,25 @@ def test_a_power_cut_during_a_flush_is_logged_and_is_no_damage(
 
         assert 5 == await machine.process().counter("n").get()
         assert "shared_log.tail_discarded" in caplog.text
+
+    play(tmp_path, scene)
+
+
+def test_a_flush_without_a_free_descriptor_is_retried(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scene(machine: Machine) -> None:
+        counter = machine.process().counter("n")
+        await counter.add()
+        await pause(1.0)
+        flush = Mock()
+        flushing = Mock(side_effect=[OSError(errno.EMFILE, "too many open files"), flush])
+        with monkeypatch.context() as patch:
+            patch.setattr(shared_log.SharedLog, "flushing", flushing)
+            await counter.add()
+            await pause(1.0)
+
+        flush.assert_called_once()
 
     play(tmp_path, scene)
 
