@@ -8,21 +8,17 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-from typing import Final
 
 from cache.cluster.ids import Address, format_address, parse_address
 from cache.cluster.resp.client import Shared
 from cache.cluster.resp.connection import RespConnection
 from cache.cluster.scope import Scope
 from cache.cluster.transport.inherited import HasDescriptor, let_go
-from cache.cluster.transport.sockets import serve
+from cache.cluster.transport.sockets import serve_tcp
 from cache.forks import watch
 from cache.threads import resolve
 
 logger = logging.getLogger(__name__)
-
-BACKLOG: Final = 512
-"""Length of the operating system's queue of pending connections."""
 
 
 class RespServer:
@@ -42,13 +38,8 @@ class RespServer:
             OSError: the address cannot be bound.
         """
         host, port = parse_address(bind)
-        loop = asyncio.get_running_loop()
         try:
-            hosts = await resolve(host)
-            server = await loop.create_server(
-                self._accept, hosts, port, backlog=BACKLOG, start_serving=False
-            )
-            self._server = await serve(server)
+            self._server = await serve_tcp(self._accept, await resolve(host), port)
         except OSError as error:
             raise OSError(
                 error.errno, f"resp_bind={bind} (TCP): {error.strerror or error}"

@@ -58,6 +58,12 @@ and each takes a thread of the loop's executor, which also resolves the addresse
 PACKET_BUFFER_BYTES_MAX: Final = 1024 * 1024
 """Bytes of packets the operating system has not taken yet; further ones are dropped."""
 
+BACKLOG: Final = 512
+"""Length of the operating system's queue of pending connections."""
+
+ACCEPT_ROUNDS: Final = 16
+"""Iterations of the event loop in which a port may accept its share of the descriptors."""
+
 KEEPALIVE_SECONDS: Final = 60
 """Idle seconds before the kernel probes a stream, so that streams of vanished hosts do not pile up."""
 
@@ -162,7 +168,7 @@ class SocketTransport:
         if self._tls is not None:
             factory = partial(_Detacher, partial(self._accept_tls, self._tls.server, factory))
         self._binding = "TCP"
-        server = await serve(await loop.create_server(factory, host, port, start_serving=False))
+        server = await serve_tcp(factory, host, port)
         bound: int = server.sockets[0].getsockname()[1]
         self._binding = "UDP"
         try:
@@ -409,6 +415,26 @@ def tune(tcp: socket.socket) -> None:
     if hasattr(socket, "TCP_KEEPIDLE"):
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_SECONDS // 4)
+
+
+async def serve_tcp(
+    factory: Callable[[], asyncio.BaseProtocol], host: str | Sequence[str], port: int
+) -> asyncio.Server:
+    """Listen with a long queue, but accept only a few connections at a time.
+
+    asyncio accepts `backlog` connections in each iteration, and a surplus one closes four iterations later.
+    A flood would take all descriptors of the process in between.
+    """
+    at_once = max(1, within_descriptors(BACKLOG * ACCEPT_ROUNDS) // ACCEPT_ROUNDS)
+    loop = asyncio.get_running_loop()
+    server = await serve(
+        await loop.create_server(factory, host, port, backlog=at_once, start_serving=False)
+    )
+    for listener in server.sockets:
+        # The loop's wrapper has no `listen`. If this fails, the port works with a short queue.
+        with suppress(OSError), listener.dup() as duplicate:
+            duplicate.listen(BACKLOG)
+    return server
 
 
 async def serve(server: asyncio.Server) -> asyncio.Server:
