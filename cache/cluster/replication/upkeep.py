@@ -16,8 +16,7 @@ VALID_INTERVAL: Final = 0.25
 
 KEPT_SECONDS: Final = 2 * OPERATION_TIMEOUT_MAX
 """Minimum seconds for which the operations of an inactive caller are kept. The caller may retry during the
-first half. Its last request may be in transit for as long again, because TCP retransmits with exponential
-backoff.
+first half. The second half covers its last request, whose age `InboundConnection.end_if_stale` limits.
 """
 
 SWEEP_INTERVAL: Final = 0.5

@@ -48,6 +48,12 @@ logger = logging.getLogger(__name__)
 STEP_BYTES: Final = 256
 """Bytes of requests that count as one step of `Turns`."""
 
+AGE_MAX: Final = 50.0
+"""Maximum seconds from sending a request to handling it. Results outlast a call's deadline by 60 s."""
+
+ECHO_INTERVAL_MIN: Final = 5.0
+"""Minimum seconds between two ECHO frames, however often the caller pings."""
+
 
 @dataclass(frozen=True, slots=True)
 class Peer:
@@ -114,7 +120,10 @@ class InboundConnection(Connection):
         )
         """Called with the paused stream's destination and key if the caller requests a tunnel."""
         self._is_unused = False
-        self._silent_count = 0
+        self._proven_at = context.clock.monotonic()
+        """The caller sent every frame that is not yet handled after this instant."""
+        self._echoes: list[float] = []
+        """The instants at which the outstanding ECHO frames were sent, oldest first."""
         self._waiting_count = 0
         self._is_client = False
         self._is_reading = True
@@ -200,11 +209,27 @@ class InboundConnection(Connection):
         if self.stream is not None:
             self.stream.abort()
 
-    def count_silence(self) -> int:
-        """Return how many calls of this method in a row have found that nothing arrived."""
-        self._silent_count = 0 if self.heard else self._silent_count + 1
-        self.heard = False
-        return self._silent_count
+    def end_if_stale(self) -> None:
+        """End this connection if its next frame may be older than `AGE_MAX`.
+
+        Otherwise a write could take effect twice:
+
+        1. A retry waits in a paused process, on a slow link, or with an attacker.
+        2. Minutes pass, and the owner discards the result of the first attempt.
+        3. The retry arrives.
+
+        Traffic proves nothing, because it may be just as old. But the stream is ordered, so the caller sent
+        every frame behind an ECHO after this end sent that ECHO. The handshake is the first such round trip.
+        """
+        if self.context.clock.monotonic() - self._proven_at > AGE_MAX:
+            self.end(Ending(f"no round trip to the caller within {AGE_MAX:.0f} s"))
+
+    def _send_echo(self) -> None:
+        """Start a round trip. Only a ping causes one, because the caller takes any frame for a response."""
+        now = self.context.clock.monotonic()
+        if now - max(self._echoes, default=self._proven_at) >= ECHO_INTERVAL_MIN:
+            self._echoes.append(now)
+            self.send(frames.ECHO, 0, b"")
 
     def _stop_timer(self) -> None:
         if self._handshake_timer is not None:
@@ -236,7 +261,8 @@ class InboundConnection(Connection):
 
     def handle(self, received: list[frames.Frame]) -> None:
         """Handle frames in order until the replies fill the buffer or a client's turn is over."""
-        if self._is_unused:
+        self.end_if_stale()
+        if self._is_unused and not self.ended:
             self._is_unused = False
             self.on_first_use()
         if self._held or self._deferred:
@@ -333,6 +359,9 @@ class InboundConnection(Connection):
             self._take_notice(request_id, body)
         elif kind == frames.PING:
             self.send(frames.PONG, request_id, b"")
+            self._send_echo()
+        elif kind == frames.ECHO and self._echoes:
+            self._proven_at = self._echoes.pop(0)
         elif kind == frames.DETACHED:
             self.take_detached(request_id, body)
         else:

@@ -119,6 +119,8 @@ class Link(Connection):
         self._notice_count = 0
         self._arrived_count = 0
         """Number of one-way messages that a PONG has confirmed."""
+        self._echoes_allowed = 0
+        """Each PING allows one ECHO, so a peer that does not read cannot fill the write buffer."""
         self._last_id = 0
         self._heard_at = 0.0
         self._pinged_at: float | None = None
@@ -302,6 +304,9 @@ class Link(Connection):
     def _receive_rare(self, kind: int, request_id: int, body: bytes) -> None:
         if kind == frames.PONG and request_id <= self._notice_count:
             self._arrived_count = max(self._arrived_count, request_id)
+        elif kind == frames.ECHO and self._echoes_allowed:
+            self._echoes_allowed -= 1
+            self.send(frames.ECHO, 0, b"")
         elif kind == frames.DETACHED:
             self.take_detached(request_id, body)
         else:
@@ -343,6 +348,7 @@ class Link(Connection):
     def ping(self) -> None:
         """Send a PING if the link is open."""
         if self._open:
+            self._echoes_allowed += 1
             self.send(frames.PING, self._notice_count, b"")
 
     def _watch_silence(self, now: float) -> None:

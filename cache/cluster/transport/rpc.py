@@ -43,8 +43,7 @@ SWEEP_LATENESS_MAX: Final = 0.1
 """Seconds a sweep may be late before it lets the loop read its sockets first, see `_sweep`."""
 
 KEEPALIVE_INTERVAL: Final = 10.0
-KEEPALIVES_MISSED_MAX: Final = 4
-"""An inbound stream ends after 40 to 50 s of silence. Results outlast a call's deadline by at least 60 s."""
+"""Seconds between two pings of a link. They let the peer prove that the stream is not stale."""
 
 CLOSE_TIME: Final = 0.25
 """Seconds that `close` gives to bytes still to be written."""
@@ -364,20 +363,12 @@ class RpcEndpoint:
             self._keepalive_timer = loop.call_later(KEEPALIVE_INTERVAL, self._keep_alive)
 
     def _keep_alive(self) -> None:
-        """Ping every link, and end the inbound streams whose pings have stopped.
-
-        Otherwise a write could take effect twice:
-
-        1. A retry waits in a buffer of a paused caller or relay, or behind a broken link.
-        2. Minutes pass, and the owner discards the result of the first attempt.
-        3. The retry arrives.
-        """
+        """Ping every link, and end the inbound streams that are stale."""
         self._keepalive_timer = None
         for link in self._links.values():
             link.ping()
         for connection in [one for one in self._inbound if one not in self._relayed]:
-            if connection.count_silence() >= KEEPALIVES_MISSED_MAX:
-                connection.end(Ending("the caller has stopped sending pings"))
+            connection.end_if_stale()
         if self._links or self._inbound:
             self._arm_keepalive()
 

@@ -3,7 +3,7 @@
     length  4 bytes, big endian: bytes that follow it (9 + body)
     kind    1 byte: one of the constants below
     id      8 bytes, big endian: chosen by the caller, repeated in the reply; 0 for GREETING and NOTICE
-    body    MessagePack, see `messages.py`; empty for PING, PONG and RELAYED; a raw value for DETACHED
+    body    MessagePack, see `messages.py`; a raw value for DETACHED; empty for PING, PONG, RELAYED and ECHO
 
 The parser checks a length as soon as its four bytes have arrived, before it allocates anything. For a large
 body it allocates at most `ROOM_FIRST`, or twice the bytes received so far.
@@ -28,6 +28,8 @@ DETACHED: Final = 7
 """An out-of-band value of the next message, see `detached.py`. The id is the value's index."""
 RELAYED: Final = 8
 """A relay's first frame on its onward stream. Everything after it comes from the relay's caller."""
+ECHO: Final = 9
+"""A frame from the serving side that the caller sends back. It limits the age of the frames behind it."""
 
 HEADER: Final = struct.Struct(">IBQ")
 HEADER_BYTES: Final = HEADER.size

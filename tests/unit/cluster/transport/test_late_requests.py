@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from cache.cluster.transport.rpc import KEEPALIVES_MISSED_MAX
-from cache.errors import UnavailableError
+from cache.cluster.transport.rpc import KEEPALIVE_INTERVAL
+from cache.cluster.wire import frames
+from cache.cluster.wire.encoding import encode_message
+from cache.errors import ConnectionLostError, UnavailableError
 from tests.unit.cluster.transport.support import GET, Endpoints, eventually
 
 
@@ -24,7 +26,8 @@ async def test_an_idle_caller_stays_connected_only_while_it_pings(endpoints: End
     kept, lost = (one.rpc._connect(server.address) for one in (idle, paused))
     await eventually(lambda: kept.is_open and lost.is_open)
 
-    for _ in range(KEEPALIVES_MISSED_MAX + 2):
+    for _ in range(12):
+        server.clock.pushed += KEEPALIVE_INTERVAL
         kept.heard = False
         idle.rpc._keep_alive()
         await eventually(lambda: kept.heard)
@@ -32,3 +35,60 @@ async def test_an_idle_caller_stays_connected_only_while_it_pings(endpoints: End
 
     await eventually(lambda: lost.ended)
     assert kept.is_open
+
+
+@pytest.mark.parametrize("piece", ["byte", "ping", "echo"])
+async def test_a_trickle_does_not_keep_an_old_request_valid(
+    endpoints: Endpoints, piece: str
+) -> None:
+    """An attacker withholds authentic data, and passes on one piece every 20 s."""
+    secret = "a secret that the attacker lacks"
+    server, client = await endpoints.member(secret=secret), endpoints.client(secret=secret)
+    link = client.rpc._connect(server.address)
+    await eventually(lambda: link.is_open)
+    (inbound,) = server.rpc._inbound
+    assert link._sealer is not None
+    records = []
+    for _ in range(3):
+        if piece == "echo":
+            server.clock.pushed += 5.0
+            inbound.receive(frames.PING, 0, b"")
+        frame = frames.encode_frame(frames.ECHO if piece == "echo" else frames.PING, 0, b"")
+        records.append(link._sealer.seal(frame) + frame)
+    request = frames.encode_frame(frames.REQUEST, 1, encode_message(GET))
+    withheld = b"".join(records) + link._sealer.seal(request) + request
+    size = 1 if piece == "byte" else len(records[0])
+
+    for at in range(0, 3 * size, size):
+        inbound.data_received(withheld[at : at + size])
+        server.clock.pushed += 20.0
+        server.rpc._keep_alive()
+    inbound.data_received(withheld[3 * size :])
+
+    assert (0, 0) == (server.count("requests"), server.count("malformed"))
+
+
+async def test_a_member_that_was_paused_serves_no_buffered_request(endpoints: Endpoints) -> None:
+    server, client = await endpoints.member(), endpoints.client()
+    link = client.rpc._connect(server.address)
+    await eventually(lambda: link.is_open)
+    call = client.rpc.call(server.address, GET, timeout=5.0)
+
+    server.clock.pushed = 51.0
+
+    with pytest.raises(ConnectionLostError):
+        await call
+    assert 0 == server.count("requests")
+
+
+@pytest.mark.parametrize("sender", ["caller", "member"])
+async def test_an_unrequested_echo_ends_the_stream(endpoints: Endpoints, sender: str) -> None:
+    server, client = await endpoints.member(), endpoints.client()
+    link = client.rpc._connect(server.address)
+    await eventually(lambda: link.is_open)
+    (inbound,) = server.rpc._inbound
+
+    (link if sender == "caller" else inbound).send(frames.ECHO, 0, b"")
+
+    await eventually(lambda: link.ended)
+    assert 1 == (server if sender == "caller" else client).count("malformed")
