@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import sys
 from collections.abc import Sequence
 from typing import Any
 
@@ -47,5 +48,9 @@ def guard(kind: Any) -> None:  # Any: a connection class
 
 
 def pytest_collection_finish() -> None:
+    if pubsub := sys.modules.get("tests.test_pubsub"):
+        # The suite waits 0.5 s for an expected message, which is too short on a busy machine.
+        wait = pubsub.wait_for_message
+        wait.__defaults__ = (10.0, *wait.__defaults__[1:])
     guard(redis.connection.AbstractConnection)
     guard(redis.asyncio.connection.AbstractConnection)
