@@ -132,10 +132,9 @@ class MutableEntry:
             self._changed = True
 
     def delete(self) -> None:
-        """Remove the key."""
-        if self._outcome is not None:
-            self._outcome = None
-            self._changed = self._changed or self._held is not None
+        """Remove the key, and its row if the map writes to a store."""
+        self._outcome = None
+        self._changed = self._held is not None or self._stamper.has_store
 
     @property
     def default_ends_at(self) -> float:
@@ -159,9 +158,7 @@ class MutableEntry:
         """Return the entry to store, None if nothing is to change."""
         if not self._changed:
             return None
-        if self._outcome is not None:
-            return self._outcome
-        return None if self._held is None else self._stamper.tombstone()
+        return self._stamper.tombstone() if self._outcome is None else self._outcome
 
 
 class ExecutionError(Exception):

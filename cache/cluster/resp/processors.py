@@ -73,9 +73,7 @@ def get_and_expire(entry: MutableEntry, ttl: float | None) -> object:
 
 def get_and_delete(entry: MutableEntry) -> object:
     """`GETDEL`."""
-    if not entry.exists:
-        return None
-    text = text_of(entry.value)
+    text = text_of(entry.value) if entry.exists else None
     entry.delete()
     return text
 
