@@ -106,6 +106,10 @@ def enqueue(client: Client, row: RespCommand, words: list[bytes]) -> Reply:
             raise CommandError(
                 f"ERR '{row.name}' cannot be in a transaction; send it outside MULTI"
             )
+        if _names_database(row, words):
+            raise CommandError(
+                "ERR a transaction has one database; send COPY with DB outside MULTI"
+            )
         _add(client, client.transaction, row, words)
     return QUEUED
 
@@ -128,10 +132,8 @@ async def run_alone(client: Client, row: RespCommand, words: list[bytes]) -> Rep
     """Run a command of several steps as a transaction of its own."""
     transaction = Transaction()
     _add(client, transaction, row, words)
-    is_distant_copy = row.name == "copy" and (
-        len(transaction.parts) > 1 or b"DB" in map(bytes.upper, words[3:])
-    )
-    if is_distant_copy or not transaction.parts:
+    is_distant_copy = row.name == "copy" and len(transaction.parts) > 1
+    if is_distant_copy or _names_database(row, words) or not transaction.parts:
         assert row.handler is not None, "only containers have no handler"
         return await _finish(row.handler(client, words))
     replies = await _run(client, transaction)
@@ -140,6 +142,10 @@ async def run_alone(client: Client, row: RespCommand, words: list[bytes]) -> Rep
 
 
 # -- collecting ----------------------------------------------------------------------------------
+
+
+def _names_database(row: RespCommand, words: list[bytes]) -> bool:
+    return row.name == "copy" and b"DB" in map(bytes.upper, words[3:])
 
 
 def _keys_of(row: RespCommand, words: list[bytes]) -> list[bytes]:
