@@ -174,7 +174,7 @@ class MapOwner:
         is_backup = backup and partition not in replication.owned and self._complete(partition)
         if is_backup and self._backups_read:  # Else it may lack an acknowledged write.
             return replication.copy_of(partition).get(map_name, key, self._clock.monotonic())
-        replica = replication.serve(partition).replica
+        replica = replication.serve(partition, reading=True).replica
         return replica.get(map_name, key, self._clock.monotonic())
 
     def _complete(self, partition: int) -> bool:
@@ -214,7 +214,7 @@ class MapOwner:
         )
 
     def _on_time_to_live(self, message: TimeToLive, peer: Peer | None) -> Answer:
-        ownership = self._replication.serve(message.partition)
+        ownership = self._replication.serve(message.partition, reading=True)
         if message.operation and (done := self._replication.find(ownership, message.operation)):
             return unpack_reply(done.result)
         replica, now = ownership.replica, self._clock.monotonic()
@@ -224,7 +224,7 @@ class MapOwner:
         return Remaining(exists=True, ttl=NEVER if remaining is None else remaining)
 
     def _on_get_entry(self, message: GetEntry, peer: Peer | None) -> Answer:
-        replica = self._replication.serve(message.partition).replica
+        replica = self._replication.serve(message.partition, reading=True).replica
         now = self._clock.monotonic()
         value = replica.get(message.map, message.key, now)
         remaining = replica.remaining(message.map, message.key, now)

@@ -404,6 +404,11 @@ class Ownership:
         """Whether operations may run here now."""
         return self.settled and not self.frozen and self.fence <= self.epoch
 
+    @property
+    def settling(self) -> bool:
+        """Whether this owner only waits for the comparison with the other replicas."""
+        return not self.settled and self.fence <= self.epoch
+
     def update(self, row: Row) -> None:
         """Follow a newer table in which this member still owns the partition."""
         replicas = dict.fromkeys(row.replicas[1:])

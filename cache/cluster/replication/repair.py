@@ -5,9 +5,8 @@ entries. Entries are applied by version, so a repair can run beside live writes 
 
 * *Bring-up* (owner → joining member): the owner sends live writes from the start, then the differences. It
   reports the replica as complete only if the member missed no live write during the transfer.
-* *Settling* (new owner ← other replicas): with a `write_quorum` below `replica_count`, a promoted backup
-  fetches later versions from the other replicas before it serves. It does not fill them first, because that
-  takes time in proportion to the data.
+* *Settling* (new owner ← other replicas): a promoted backup fetches later versions from the other replicas
+  before it serves. It does not fill them first, because that takes time in proportion to the data.
 * *Anti-entropy* (owner ↔ backup): runs periodically, and immediately after a promotion.
 * *Offers* (any member → owner): after a split or a handover, a member may hold partitions for which the
   table does not list it. It sends that data to the owner, then drops it. This merges the sides of a split.
@@ -49,6 +48,7 @@ from cache.cluster.replication.messages import (
 from cache.cluster.replication.operations import without_keys
 from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.replica import PartitionReplica
+from cache.cluster.replication.sending import CONFIRM_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.registry import Reply
@@ -75,8 +75,12 @@ NEEDS_REPAIR_INTERVAL: Final = 1.0
 
 SETTLE_PATIENCE: Final = 10.0
 """Seconds after which a promoted backup serves although a live replica has not responded.
-Members that cannot reach each other for longer are treated as split.
+Members that cannot reach each other for longer are treated as split. Without a lower `write_quorum` no
+acknowledged write is at stake, so the limit is `CONFIRM_TIMEOUT`.
 """
+
+SETTLES_AT_ONCE: Final = 16
+"""Unequal partitions that a new owner fetches from one holder concurrently. Each takes three round trips."""
 
 DIGEST_BATCH: Final = 128
 """Partitions compared by one message."""
@@ -144,7 +148,7 @@ class Repair:
                 self._scope.spawn_if_open(self._bring_up(holder), name=f"bring_up.{holder}")
         if promoted:
             self._unsettled.set()
-        self._settle()
+        self._settle(old, new)
 
     # -- bring-up ----------------------------------------------------------------------------
 
@@ -214,13 +218,15 @@ class Repair:
             if self._clock.monotonic() >= self._bringing_up[holder] + REPORT_INTERVAL:
                 await self._report(holder)
 
-    async def _compare(self, address: Address, batch: Sequence[Ownership]) -> list[_Unequal]:
+    async def _compare(
+        self, address: Address, batch: Sequence[Ownership], *, timeout: float = CALL_TIMEOUT
+    ) -> list[_Unequal]:
         """Return the partitions of `batch` whose replica at `address` differs from the local one."""
         message = FetchDigests(
             partitions=[owned.partition for owned in batch], epochs=[owned.epoch for owned in batch]
         )
         asked_at = self._clock.monotonic()
-        answer = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
+        answer = await self._rpc.call(address, message, timeout=timeout)
         assert isinstance(answer, Digests)
         round_trip = self._clock.monotonic() - asked_at
         self._replication.round_trips.note(address, round_trip)
@@ -235,7 +241,7 @@ class Repair:
 
     # -- settling ----------------------------------------------------------------------------
 
-    def _settle(self) -> None:
+    def _settle(self, old: Table, new: Table) -> None:
         """Query the other replicas after a promotion, and stop waiting for those that are gone."""
         owned, fresh = self._replication.owned, dict[MemberId, list[Ownership]]()
         self._unasked = {
@@ -246,8 +252,8 @@ class Repair:
                 self._mark_queried(ownership, holder)
         for ownership in owned.values():
             if not ownership.settled and ownership not in self._unasked:
-                # A joining member may still have writes that it confirmed before it was removed.
-                self._unasked[ownership] = dict.fromkeys(ownership.row.holders[1:])
+                ahead = self._replication.holders_ahead(ownership.partition, old, new)
+                self._unasked[ownership] = dict.fromkeys(ahead)
                 for holder in self._unasked[ownership]:
                     fresh.setdefault(holder, []).append(ownership)
         for holder, batch in fresh.items():
@@ -255,7 +261,8 @@ class Repair:
 
     async def _ask(self, holder: MemberId, taken: Sequence[Ownership]) -> None:
         """Fetch later versions from `holder`, retrying for up to `SETTLE_PATIENCE` seconds."""
-        give_up_at = self._clock.monotonic() + SETTLE_PATIENCE
+        patience = SETTLE_PATIENCE if self._replication.has_lower_quorum else CONFIRM_TIMEOUT
+        give_up_at = self._clock.monotonic() + patience
         while todo := [one for one in taken if holder in self._unasked.get(one, ())]:
             if self._clock.monotonic() >= give_up_at:
                 for ownership in todo:
@@ -263,26 +270,37 @@ class Repair:
                 return
             try:
                 for start in range(0, len(todo), DIGEST_BATCH):
-                    await self._learn(holder, todo[start : start + DIGEST_BATCH])
+                    await self._learn(holder, todo[start : start + DIGEST_BATCH], patience)
             except CacheError as error:
                 logger.debug("repair.settling_failed holder=%s error=%s", holder, error)
                 await asyncio.sleep(RETRY_INTERVAL)
 
-    async def _learn(self, holder: MemberId, batch: Sequence[Ownership]) -> None:
+    async def _learn(self, holder: MemberId, batch: Sequence[Ownership], patience: float) -> None:
         address = self._replication.address_of(holder)
         if address is None:
             raise UnavailableError(f"the table has no address of {holder}")
-        found = await self._compare(address, batch)
+        found = await self._compare(address, batch, timeout=min(patience, CALL_TIMEOUT))
         unequal = {one.ownership: None for one in found if not one.is_empty}
         for ownership in batch:
             if ownership not in unequal:
                 self._mark_queried(ownership, holder)
-        for ownership in unequal:
+        queue = iter(unequal)
+        workers = (self._learn_each(holder, address, queue) for _ in range(SETTLES_AT_ONCE))
+        for error in await asyncio.gather(*workers, return_exceptions=True):
+            if error is not None:
+                raise error
+
+    async def _learn_each(
+        self, holder: MemberId, address: Address, queue: Iterator[Ownership]
+    ) -> None:
+        for ownership in queue:
             partition, replica = ownership.partition, ownership.replica
             buckets = await self._differing_buckets(partition, replica, address)
+            later: list[Key] = []
             for some in batches(buckets, replica.entry_count):
                 theirs = await self._versions(partition, some, address)
-                await self._fetch(ownership, difference(replica.versions(some), theirs)[1], address)
+                later += difference(replica.versions(some), theirs)[1]
+            await self._fetch(ownership, later, address)
             self._mark_queried(ownership, holder)
 
     def _mark_queried(self, ownership: Ownership, holder: MemberId) -> None:

@@ -208,10 +208,11 @@ class ReplicationService:
         is_owner = self.owned.get(partition) is ownership and ownership.serving
         return is_owner and self.serving[partition] is not None and not self.stalled
 
-    def serve(self, partition: int, *, merging: bool = False) -> Ownership:
+    def serve(self, partition: int, *, merging: bool = False, reading: bool = False) -> Ownership:
         """Return the ownership of a partition that this member serves now.
 
         With `merging` the caller brings earlier entries, which are accepted while dumps are awaited.
+        With `reading` it writes nothing, so a promoted backup with all acknowledged writes need not settle.
 
         Raises:
             NoQuorumError: too few members are in view.
@@ -223,7 +224,10 @@ class ReplicationService:
         ownership = self.owned.get(partition)
         if ownership is not None and self.serving[partition] is not None:
             return ownership
-        if ownership is None or not ownership.serving or self._has_retired:
+        is_early = (
+            reading and ownership is not None and ownership.settling and not self.has_lower_quorum
+        )
+        if ownership is None or not (ownership.serving or is_early) or self._has_retired:
             raise NotOwnerError(f"partition {partition} is not served by {self.member}")
         if self.awaits_dumps and not merging:
             raise NotOwnerError(
@@ -327,7 +331,7 @@ class ReplicationService:
             row, ownership = rows[partition], owned.get(partition)
             if row.owner == self.member:
                 if ownership is None:
-                    self._take_over(partition, new)
+                    self._take_over(partition, old, new)
                 elif row != ownership.row or ownership.frozen:
                     ownership.update(row)
             elif ownership is not None:
@@ -339,13 +343,29 @@ class ReplicationService:
         for hook in self._table_hooks:
             hook(old, new)
 
-    def _take_over(self, partition: int, table: Table) -> None:
-        row = table.rows[partition]
+    def _take_over(self, partition: int, old: Table, new: Table) -> None:
+        row = new.rows[partition]
         ownership = Ownership(partition, row, self.copy_of(partition))
         ownership.replica.take_over(self.clock.monotonic())
-        if self.has_lower_quorum and len(row.holders) > 1:
-            ownership.settled = False  # A quorum write may exist only on another replica.
+        ownership.settled = not self.holders_ahead(partition, old, new)
         self.owned[partition] = ownership
+
+    def holders_ahead(self, partition: int, old: Table, new: Table) -> Sequence[MemberId]:
+        """Return the holders that may have writes which the partition's new owner lacks.
+
+        Unacknowledged writes count, too, because a later merge could split one:
+
+        1. The owner changes keys a and b together, and dies when only the second backup has the write.
+        2. The first backup is promoted, and writes a.
+        3. Repair brings b from the second backup, but its a loses by version.
+        """
+        before, row = old.rows[partition], new.rows[partition]
+        if self.has_lower_quorum:
+            # A joining member may still have writes that it confirmed before it was removed.
+            return row.holders[1:]
+        if before.owner is None or before.owner in new.addresses:
+            return ()  # A live owner finishes its writes before a handover.
+        return [one for one in row.holders[1:] if one in row.replicas or one in before.holders]
 
     def refresh_serving(self, partition: int) -> None:
         """Recompute `serving` for one partition."""

@@ -62,7 +62,10 @@ async def _answered_after(
 
 @pytest.mark.sim
 @pytest.mark.parametrize("name", CALLS)
-def test_a_call_to_a_member_that_hangs_goes_to_the_next_owner(name: str) -> None:
+@pytest.mark.parametrize("replica_count", [2, 3])
+def test_a_call_to_a_member_that_hangs_goes_to_the_next_owner(
+    name: str, replica_count: int
+) -> None:
     """Before, it was tried again between the death and the new table, and waited for the dead member."""
 
     async def scenario(cluster: TestCluster) -> None:
@@ -75,7 +78,7 @@ def test_a_call_to_a_member_that_hangs_goes_to_the_next_owner(name: str) -> None
 
         assert await _answered_after(cluster, caller, call) <= IN_TIME
 
-    run_cluster(scenario, size=3, replica_count=2, partition_count=16)
+    run_cluster(scenario, size=3, replica_count=replica_count, partition_count=16)
 
 
 @pytest.mark.sim

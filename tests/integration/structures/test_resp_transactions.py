@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from typing import Any, Literal
 
 import pytest
 
@@ -167,6 +167,7 @@ async def test_a_transaction_that_cannot_be_atomic_changes_nothing(cluster: Test
         "RENAME {}a {}b": "CROSSSLOT",
         "SELECT 1; WATCH a; SELECT 0; MULTI; SET a 1; EXEC": "one database",
         "MULTI; SET a 1; FLUSHDB; EXEC": "EXECABORT",
+        "MULTI; SET a 1; COPY a {a}b DB 0; EXEC": "EXECABORT",
         "MULTI; SET a 1; EVAL return 0; EXEC": "EXECABORT",
         f"MULTI; SET a 1; MGET{' a' * KEYS_MAX}; EXEC": "EXECABORT",
         f"WATCH a{' a' * KEYS_MAX}; MULTI; SET a 1; EXEC": "EXECABORT",
@@ -223,3 +224,61 @@ async def test_django_redis_increments_only_a_present_key(cluster: TestCluster) 
 
     assert await session.ask(script) is None
     assert 3 == await session.ask(f"SET n 1; {script}")
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("stall", [0.0, 3.5])
+@pytest.mark.parametrize("seed", range(2))
+def test_a_transaction_that_only_the_second_backup_has_stays_whole(seed: int, stall: float) -> None:
+    """The promoted backup must fetch it before it writes one of the keys. A stalled caller retries late."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await Session(cluster, 0).ask("MSET {t}a 0 {t}b 0")
+        node, indexes = node_of(cluster, 0), {one.id: one.index for one in cluster.members}
+        row = node.partition_table().rows[node.map("resp:0").partition_of("t")]
+        owner, heir, second = (indexes[one] for one in row.replicas)
+        caller = 6 - owner - heir - second
+        cluster.cut(owner, heir)
+        cluster.link(second, heir, latency=0.03)
+
+        async def crash() -> None:
+            await cluster.sleep(0.005)
+            await cluster.pause(caller)
+            await cluster.kill(owner)
+            await asyncio.gather(Session(cluster, heir).ask("INCRBY {t}a 0"), wake())
+
+        async def wake() -> None:
+            await cluster.sleep(stall)
+            await cluster.resume(caller)
+
+        transfer = Session(cluster, caller if stall else owner).ask(TRANSFER)
+        replies, crashed = await asyncio.gather(transfer, crash(), return_exceptions=True)
+        await cluster.sleep(2.0)
+
+        assert crashed is None
+        assert not stall or [-1, 1] == replies
+        assert [b"-1", b"1"] == await Session(cluster, heir).ask("MGET {t}a {t}b")
+
+    run_cluster(scenario, size=4, replica_count=3, partition_count=4, seed=seed)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("write", ["through", "behind"])
+@pytest.mark.parametrize(
+    "lines", ["MULTI; DEL k; EXEC", "MULTI; SET k 7; DEL k; EXEC", "GETDEL k", "SET k 7 EXAT 1"]
+)
+def test_a_delete_removes_a_row_that_is_not_in_memory(
+    write: Literal["through", "behind"], lines: str
+) -> None:
+    store = RecordingStore()
+    store.rows["k"] = 1
+
+    async def is_removed() -> bool:
+        return "k" not in store.rows
+
+    async def scenario(cluster: TestCluster) -> None:
+        await Session(cluster, 0).ask(lines)
+        await cluster.eventually(is_removed, within=5.0)
+
+    stores = {"resp:0": StoreConfig(store=store, read=False, write=write)}
+    run_cluster(scenario, size=1, partition_count=8, stores=stores)

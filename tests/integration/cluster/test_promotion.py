@@ -1,0 +1,74 @@
+"""A write that reached only the second backup takes effect once after the first backup is promoted."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from cache.testing import TestCluster, run_cluster
+from tests.integration.inside import node_of, run_on
+
+
+def roles(cluster: TestCluster) -> list[int]:
+    """Return the owner and the backups of the only partition, and then the other members."""
+    indexes = {one.id: one.index for one in cluster.members}
+    (row,) = node_of(cluster, 0).partition_table().rows
+    return [indexes.pop(one) for one in row.replicas] + list(indexes.values())
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("how", ["alone", "pipeline"])
+def test_a_late_retry_is_not_acknowledged_without_its_effect(how: str) -> None:
+    """The first backup must not overwrite the increment, because the second one has its record."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, heir, second, caller = roles(cluster)
+        await cluster.member(caller).map("m").set_many({"a": 0, "b": 0})
+        counts = node_of(cluster, caller).map("m")
+        cluster.cut(owner, heir)
+        cluster.link(second, heir, latency=0.03)
+
+        async def increment() -> None:
+            if how == "alone":
+                await asyncio.gather(counts.incr("a"), counts.incr("b"))
+                return
+            async with counts.pipeline() as pipeline:
+                pipeline.incr("a")
+                pipeline.incr("b")
+
+        async def crash() -> None:
+            await cluster.sleep(0.005)
+            await cluster.pause(caller)
+            await cluster.kill(owner)
+            await cluster.member(heir).map("m").incr("a", 10)
+            await cluster.sleep(0.5)
+            await cluster.kill(heir)
+            await cluster.resume(caller)
+
+        await asyncio.gather(run_on(cluster, caller, increment), crash())
+
+        assert {"a": 11, "b": 1} == await cluster.member(second).map("m").get_many(["a", "b"])
+
+    run_cluster(scenario, size=4, replica_count=3, partition_count=1)
+
+
+@pytest.mark.sim
+def test_reads_do_not_wait_for_a_silent_second_backup() -> None:
+    """The promoted backup has every acknowledged write."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, heir, second, caller = roles(cluster)
+        counts = cluster.member(caller).map("m")
+        await counts.set("a", 1)
+        owned = node_of(cluster, heir)._services.replication.owned
+        cluster.link(second, heir, latency=0.8)
+        await cluster.kill(owner)
+
+        assert 1 == await counts.get("a")
+        assert await counts.get_entry("a") is not None
+        assert {"a": 1} == await counts.get_many(["a"])
+        assert not owned[0].settled
+        assert 2 == await counts.incr("a")
+
+    run_cluster(scenario, size=4, replica_count=3, partition_count=1)
