@@ -103,7 +103,7 @@ class SqliteStorage(RecordedStorage):
             size_bytes_max: database size at which the disk counts as full; None: no limit.
         """
         super().__init__(identity, pending_bytes_max=pending_bytes_max)
-        self.directory = Path(directory)
+        self.directory = Path(directory).absolute()
         self.transaction_count = 0
         """Transactions of this instance. Each takes one fsync and may hold many commits."""
         self._size_bytes_max = size_bytes_max

@@ -7,6 +7,7 @@ import ipaddress
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import fields
+from pathlib import Path
 from typing import Any, TypeVar
 
 from cache.cluster.ids import format_address, parse_address
@@ -37,6 +38,18 @@ def require_numbers(config: Any, *, apart: Collection[str] = ()) -> None:  # Any
         elif kind == "float":
             is_number = is_whole or isinstance(value, float)
             require(is_number and 0 < value < math.inf, name, value, "must be seconds above 0")
+
+
+def make_absolute(config: object, *names: str) -> None:
+    """Make the paths in these fields absolute, because the process may change its directory later."""
+    for name in names:
+        if isinstance(path := getattr(config, name), (str, Path)) and not Path(path).is_absolute():
+            try:
+                object.__setattr__(config, name, str(Path(path).absolute()))
+            except OSError as error:
+                raise ConfigError(
+                    f"{name}={path!r}: the working directory is gone; give an absolute path"
+                ) from error
 
 
 def require_at_most(config: object, **limits: float) -> None:

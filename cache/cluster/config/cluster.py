@@ -11,6 +11,7 @@ from cache.cluster.config.checks import (
     check_address,
     is_function_path,
     is_loopback,
+    make_absolute,
     port_choices,
     preset,
     require,
@@ -288,6 +289,7 @@ class ClusterConfig:
             whole = isinstance(folder, str) and bool(folder) and "\0" not in folder
             rule = "must be the path of a folder, as text"
             require(folder is None or whole, name, folder, rule)
+        make_absolute(self, "data_dir", "dump_dir")
         given = self.consistent
         rule = "must be a ConsistentConfig"
         require(isinstance(given, ConsistentConfig), "consistent", given, rule)

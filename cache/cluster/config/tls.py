@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from cache.cluster.config.checks import require
+from cache.cluster.config.checks import make_absolute, require
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,5 +38,6 @@ class TlsConfig:
             value = getattr(self, name)
             path = isinstance(value, (str, Path)) and str(value) not in ("", ".")
             require(path, f"tls.{name}", value, "must be the path of a PEM file")
+        make_absolute(self, "certificate", "key", "ca")
         checked = self.check_hostname
         require(isinstance(checked, bool), "tls.check_hostname", checked, "must be True or False")

@@ -18,7 +18,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from cache.cluster.config import ClusterConfig
-from cache.cluster.config.checks import check_address, require
+from cache.cluster.config.checks import check_address, make_absolute, require
 from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.discovery.etcd_gateway import Ask, EtcdGateway
 from cache.cluster.discovery.finder import PEERS_MAX
@@ -81,6 +81,7 @@ class EtcdPeers(Discovery):
         for one, other in (("username", "password"), ("certificate", "key")):
             together = (getattr(self, one) is None) == (getattr(self, other) is None)
             require(together, f"EtcdPeers {one}", "…", f"requires {other}; give both or neither")
+        make_absolute(self, "certificate", "key", "ca")
 
     def presence(self) -> Presence:
         """Return the state for one node, without contacting etcd."""

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from cache.cluster.config.checks import check_address, require
+from cache.cluster.config.checks import check_address, make_absolute, require
 from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.ids import Address
 from cache.errors import ConfigError
@@ -30,6 +30,7 @@ class PeersFile(Discovery, Presence):
     def __post_init__(self) -> None:
         is_path = isinstance(self.path, (str, Path)) and str(self.path) not in ("", ".")
         require(is_path, "PeersFile path", self.path, "must be the path of a file")
+        make_absolute(self, "path")
 
     def presence(self) -> Presence:
         """Return this object, which has no per-node state."""

@@ -95,7 +95,7 @@ class Siblings(Discovery):
     def dump_folder(self, config: ClusterConfig) -> Path:
         """Return the folder for this application's dumps. Other applications may share the configured one."""
         given = config.dump_dir or config.data_dir
-        return self.folder() if given is None else Path(given).absolute() / self.app
+        return self.folder() if given is None else Path(given) / self.app
 
     def folder(self) -> Path:
         """Return the folder of this application's files.

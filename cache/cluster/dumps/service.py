@@ -155,9 +155,9 @@ def dump_folder(config: ClusterConfig, environment: Environment, finder: Finder)
     if finder.host_folder is not None:
         return finder.host_folder
     if config.dump_dir is not None:
-        return Path(config.dump_dir).absolute()
+        return Path(config.dump_dir)
     if config.data_dir is not None and environment.has_folders:
-        return Path(config.data_dir).absolute()
+        return Path(config.data_dir)
     return None
 
 

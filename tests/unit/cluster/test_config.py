@@ -18,6 +18,8 @@ from cache.cluster.config import (
     LimitsConfig,
     TlsConfig,
 )
+from cache.cluster.discovery.etcd import EtcdPeers
+from cache.cluster.discovery.file import PeersFile
 from cache.cluster.ids import Address
 from cache.errors import ConfigError
 
@@ -385,3 +387,27 @@ def test_tls_needs_a_secret_where_others_can_send_packets() -> None:
     assert "packets" in message
     assert ClusterConfig.lan(**reachable, secret="long enough").tls is TLS
     assert ClusterConfig.local(tls=TLS).tls is TLS
+
+
+@pytest.mark.parametrize(
+    ("make", "names"),
+    [
+        (ClusterConfig.local, ["data_dir", "dump_dir"]),
+        (TlsConfig, ["certificate", "key", "ca"]),
+        (EtcdPeers, ["certificate", "key", "ca"]),
+        (PeersFile, ["path"]),
+    ],
+)
+def test_a_change_of_directory_moves_no_configured_path(
+    make: Callable[..., Any],  # Any: a dataclass
+    names: list[str],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    settings = make(**{name: name for name in names})
+
+    monkeypatch.chdir(tmp_path.parent)
+    copy = dataclasses.replace(settings)
+
+    assert [str(tmp_path / name) for name in names] == [getattr(copy, name) for name in names]
