@@ -35,7 +35,7 @@ ANSWER_TIMEOUT: Final = 1.0
 """Seconds for a remaining member to show that it is alive, before this one relies on its replicas."""
 
 STARTER_PATIENCE: Final = 2.0
-"""Seconds that a leave waits for a process of this host that is just starting, to hand over to it."""
+"""Seconds that a leave waits for the next starting process, to hand over to it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,8 +89,10 @@ class Leaving:
         held = [copy for copy in copies.values() if copy.entry_count]
         keys = sum(copy.value_count for copy in held) - self._behind.queued()
         deadline = started_at + self._replication.config.leave_timeout
+        self._dumps.is_closing = True
         # Flush the write-behind queues for up to half of the time. The rest moves with its partition.
         await self._behind.flush(started_at + self._replication.config.leave_timeout / 2)
+        await self._until_room((clock.monotonic() + deadline) / 2)
         self._dumps.begin_leave()
         self._membership.announce_leaving()
         await self._until_taken(deadline)
@@ -121,6 +123,36 @@ class Leaving:
             queued=queued,
             voting=voting,
             dumped=dumped or 0,
+        )
+
+    async def _until_room(self, deadline: float) -> None:
+        """Keep serving until enough members stay to take the entries, or none stays; see `dumps.room`.
+
+        This precedes the announcement, because the coordinator then moves the entries to any member.
+        """
+        clock, config = self._replication.clock, self._replication.config
+        footprint = self._dumps.measure()
+        if footprint.members_needed(config, replaced=footprint.member_count) == 1:
+            return
+        before: set[MemberId] = set()
+        changed_at = clock.monotonic()
+        while True:
+            closing = await self._dumps.closing_members()
+            staying = self._staying().keys() - closing
+            needed = footprint.members_needed(config, replaced=len(closing) + 1)
+            if len(staying) >= needed:
+                return
+            if not staying and self._finder.hold_starts(self._membership.addresses()):
+                return
+            if staying != before:
+                before, changed_at = staying, clock.monotonic()
+            if clock.monotonic() >= min(deadline, changed_at + STARTER_PATIENCE):
+                break
+            await asyncio.sleep(DRAIN_POLL_INTERVAL)
+        logger.warning(
+            "leaving.few_members staying=%d needed=%d: entries beyond their limits are evicted."
+            " Start the new members first, or stop all members together",
+            *(len(staying), needed),
         )
 
     async def _until_taken(self, deadline: float) -> None:

@@ -431,6 +431,7 @@ class Node:
         """
         if self._state is _State.STARTING and self._start_limit and self._holds_entries():
             self._guard.check()
+            self._services.dumps.is_closing = True
             try:
                 await self._start_ended.wait()
             except asyncio.CancelledError:

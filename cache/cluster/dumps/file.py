@@ -30,6 +30,7 @@ from xxhash import xxh3_64_digest
 
 from cache.clock import Clock
 from cache.cluster.dumps.messages import Share
+from cache.cluster.dumps.room import Footprint
 from cache.cluster.replication.messages import Evictions
 from cache.file_locks import HAS_FILE_LOCKS, lock_file
 
@@ -72,8 +73,8 @@ class Header(_Record, frozen=True, tag=1):
     """Names of the dumps of the members that ran while the writer left, if there are other hosts."""
     awaited: dict[str, float] = {}
     """The `AwaitedDumps.report` of the writer. Downtime does not count against its seconds."""
-    memory_bytes: int = 0
-    """Memory that the writer needed for the dumped replicas."""
+    footprint: Footprint = Footprint()
+    """The size of the cluster when the writer began to leave."""
 
     def age(self, boot: str, clock: Clock) -> float:
         """Return the seconds since the dump was written.

@@ -34,7 +34,7 @@ class Share(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FetchProgress(WireMessage, frozen=True, tag=55):
-    """A starting member requests another member's progress. Answered by `StartProgress`."""
+    """A starting or closing member requests another member's progress. Answered by `StartProgress`."""
 
 
 class StartProgress(WireMessage, frozen=True, tag=56):
@@ -62,3 +62,5 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """Version of the member's table, if no replica is being copied and the member has no orphans."""
     awaited: dict[str, SecondsRemaining] = msgspec.field(default_factory=dict)
     """The `AwaitedDumps.report` of the member."""
+    is_closing: bool = False
+    """Whether the member is about to leave, even if it has not announced that yet."""

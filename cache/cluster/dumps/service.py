@@ -50,6 +50,7 @@ from cache.cluster.dumps.file import (
     records,
 )
 from cache.cluster.dumps.messages import UNSETTLED, FetchProgress, Share, Stage, StartProgress
+from cache.cluster.dumps.room import Footprint, footprint_of
 from cache.cluster.dumps.rules import DeleteHistory, reach_at_start
 from cache.cluster.dumps.start import Phase, Start, knows_last_run
 from cache.cluster.environment import Environment
@@ -68,7 +69,7 @@ from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import NEVER
 from cache.cluster.wire.registry import Reply
-from cache.errors import CacheError, ConfigError
+from cache.errors import CacheError, ClosedError, ConfigError
 from cache.forks import watch
 from cache.metrics import Metrics
 
@@ -210,6 +211,10 @@ class Dumps:
         self._this_run: set[str] = set()
         """Names of the dumps of the other members since this one began to leave."""
         self._stage = Stage.STARTING
+        self.is_closing = False
+        """Whether this member was asked to stop. Other closing members then do not count on its memory."""
+        self._footprint = Footprint()
+        """Measured when this member begins to leave."""
         self._start: Start | None = None
         self._leaving_since: float = math.inf
         """Version of the table at which this member began to leave."""
@@ -325,13 +330,9 @@ class Dumps:
 
     def _members_needed(self) -> int:
         """Return the number of members that held the dumped entries, or 1 if they fit into this one."""
-        limit = self._config.limits.memory_bytes_max
-        filled = [dump for dump in self._found if dump.header.memory_bytes]
-        if limit is None or not filled:
-            return 1
-        count = len({name for dump in filled for name in (dump.path.stem, *dump.header.others)})
-        mean_bytes = sum(dump.header.memory_bytes for dump in filled) / len(filled)
-        return count if mean_bytes * count / min(self._config.replica_count, count) > limit else 1
+        sizes = [dump.header.footprint for dump in self._found]
+        needs = [one.members_needed(self._config, replaced=one.member_count) for one in sizes]
+        return max(needs, default=1)
 
     def _has_room(self) -> bool:
         """Return whether the partitions are spread over enough members to take the found dumps."""
@@ -344,7 +345,7 @@ class Dumps:
 
     def _warn_of_few_members(self) -> None:
         logger.warning(
-            "dumps.few_members members=%d before=%d: entries beyond limits.memory_bytes_max are evicted."
+            "dumps.few_members members=%d before=%d: entries beyond their limits are evicted."
             " Start all members within join_timeout=%.0f s, or raise it",
             *(len(self._others()) + 1, self._members_needed(), self._config.join_timeout),
         )
@@ -449,6 +450,9 @@ class Dumps:
         """Send the entries of all dumps to their owners, and wait until this member may serve.
 
         A member with dumps turned off does not wait, because others may need it to find each other.
+
+        Raises:
+            ClosedError: this member is closing, and too few members are left to take its dumps.
         """
         if self._config.dump_lifetime is None:
             self._stage = Stage.SERVING
@@ -469,6 +473,10 @@ class Dumps:
             self.find()  # After the requests, because members that are gone by now have dumped.
             if start.is_ordinary_join or self._has_room():
                 await self._bring()
+            elif self.is_closing and len(self._others()) + 1 < self._members_needed():
+                self.close()  # First, because writing removes the loaded dumps that are still locked.
+                await self.write()
+                raise ClosedError(f"node {self._replication.member} was closed during its start")
             elif is_late:
                 self._warn_of_few_members()
                 await self._bring()
@@ -566,6 +574,7 @@ class Dumps:
             shares=tuple(self._shares),
             settled_version=self._settled_version(),
             awaited=self._awaited.report(self._clock.monotonic()),
+            is_closing=self.is_closing,
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
@@ -668,6 +677,19 @@ class Dumps:
 
     # -- leave -------------------------------------------------------------------------------
 
+    def measure(self) -> Footprint:
+        """Estimate the size of the cluster's entries, and keep the result for this member's dump."""
+        replication = self._replication
+        table = replication.partitions.table
+        self._footprint = footprint_of(replication.member, table, replication.copies)
+        return self._footprint
+
+    async def closing_members(self) -> set[MemberId]:
+        """Ask the other data members, and return those that are about to leave."""
+        others = self._others()
+        answers = zip(others, await asyncio.gather(*map(self._ask, others)), strict=True)
+        return {one.id for one, answer in answers if answer is not None and answer.is_closing}
+
     def begin_leave(self) -> None:
         """Record that this member begins to leave: from now on other leavers may write dumps."""
         partitions = self._replication.partitions
@@ -746,7 +768,7 @@ class Dumps:
             owned=[] if self._awaited.is_waiting(now) else owned,
             others=sorted(self._this_run),
             awaited=self._awaited.report(now),
-            memory_bytes=sum(copy.memory_bytes for copy in copies.values()),
+            footprint=self._footprint if copies else Footprint(),
         )
         try:
             with create(folder, name) as file:

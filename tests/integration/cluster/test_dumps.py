@@ -1130,13 +1130,19 @@ async def test_a_change_of_data_dir_begins_no_second_log(
         assert 5 == await new.consistent.counter("c").get()
 
 
-@pytest.mark.slow
-async def test_a_restart_keeps_more_entries_than_one_worker_can_hold(
-    folder: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """The first worker waits for the others. If they do not come, it evicts with a warning."""
-    settings = {"partition_count": 20, "limits": LimitsConfig(memory_bytes_max=2_000_000)}
-    workers = [worker(folder, **settings) for _ in range(5)]
+LIMITED: Final[dict[str, dict[str, Any]]] = {  # Any: field values
+    "memory": {"limits": LimitsConfig(memory_bytes_max=2_000_000)},
+    "max_bytes": {"maps": {"shop": MapPolicy(max_bytes=2_000_000)}},
+    "max_entries": {"maps": {"sh*": MapPolicy(max_entries=240)}},
+}
+
+
+def limited(folder: Path, limit: str, join_timeout: float = 20.0) -> Node:
+    return worker(folder, partition_count=20, join_timeout=join_timeout, **LIMITED[limit])
+
+
+async def five_with_more_than_one_holds(folder: Path, limit: str) -> list[Node]:
+    workers = [limited(folder, limit) for _ in range(5)]
     await asyncio.gather(*(one.start() for one in workers))
 
     async def is_balanced() -> bool:
@@ -1144,20 +1150,91 @@ async def test_a_restart_keeps_more_entries_than_one_worker_can_hold(
 
     await eventually(is_balanced, within=15.0, what="balanced partitions")
     await workers[0].map("shop").set_many(dict.fromkeys(KEYS, bytes(8000)))
-    size = await workers[0].map("shop").size()
-    assert size * 8000 > 2_000_000
-    await asyncio.gather(*(one.close() for one in workers))
+    assert len(KEYS) == await workers[0].map("shop").size()
+    return workers
 
-    workers = [worker(folder, join_timeout=20.0, **settings) for _ in range(5)]
+
+async def size_after_a_start(folder: Path, limit: str) -> int:
+    workers = [limited(folder, limit) for _ in range(5)]
     await asyncio.gather(*(one.start() for one in workers))
-    kept = await workers[0].map("shop").size()
+    size = await workers[0].map("shop").size()
     await asyncio.gather(*(one.close() for one in workers))
+    return size
 
-    assert size == kept
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", LIMITED)
+async def test_a_restart_keeps_more_entries_than_one_worker_can_hold(
+    folder: Path, caplog: pytest.LogCaptureFixture, limit: str
+) -> None:
+    """The first worker waits for the others. If they do not come, it evicts with a warning."""
+    old = await five_with_more_than_one_holds(folder, limit)
+    await asyncio.gather(*(one.close() for one in old))
+
+    assert len(KEYS) == await size_after_a_start(folder, limit)
     assert "dumps.few_members" not in caplog.text
-    async with worker(folder, join_timeout=0.2, **settings) as alone:
-        assert 0 < await alone.map("shop").size() < size
+    async with limited(folder, limit, join_timeout=0.2) as alone:
+        assert 0 < await alone.map("shop").size() < len(KEYS)
     assert 1 == caplog.text.count("dumps.few_members")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", ["memory", "max_entries"])
+async def test_a_reload_does_not_migrate_everything_into_the_first_new_worker(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    """The old workers keep serving until the other new ones have joined."""
+    monkeypatch.setattr("cache.cluster.leaving.STARTER_PATIENCE", 20.0)
+    old = await five_with_more_than_one_holds(folder, limit)
+    async with AsyncExitStack() as stack:
+        new = [await stack.enter_async_context(limited(folder, limit))]
+        closing = asyncio.gather(*(one.drain() for one in old))
+        for _ in range(4):
+            assert len(KEYS) == len(await new[0].map("shop").get_many(KEYS))
+            has_left = any(one.leaving for one in new[0].members())
+            new.append(await stack.enter_async_context(limited(folder, limit)))
+        receipts = await closing
+        size = await new[0].map("shop").size()
+        await asyncio.gather(*(one.close() for one in new))
+
+    assert not has_left
+    assert all(one.complete for one in receipts)
+    assert len(KEYS) == size
+
+
+@pytest.mark.slow
+async def test_members_leave_with_a_warning_if_too_few_stay(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("cache.cluster.leaving.STARTER_PATIENCE", 0.1)
+    first, *others, last = await five_with_more_than_one_holds(folder, "memory")
+
+    await first.close()
+    assert "leaving.few_members" not in caplog.text
+    await asyncio.gather(*(one.close() for one in others))
+    await last.close()
+
+    assert "leaving.few_members" in caplog.text
+
+
+@pytest.mark.slow
+async def test_a_worker_that_is_closed_while_it_waits_for_room_evicts_nothing(folder: Path) -> None:
+    """It has received an entry, so it must not simply stop."""
+    old = await five_with_more_than_one_holds(folder, "memory")
+    await asyncio.gather(*(one.close() for one in old))
+    node = limited(folder, "memory", join_timeout=8.0)
+    starting = asyncio.ensure_future(node.start())
+
+    async def is_waiting() -> bool:
+        return node._built is not None and node._built.dumps._start is not None
+
+    await eventually(is_waiting, within=15.0, what="the wait for members")
+    dump = node._services.dumps._found[0]
+    await node._services.dumps._bring_block(next(dump.blocks()), dump.written_at)
+    await node.close()
+    await asyncio.gather(starting, return_exceptions=True)
+
+    assert len(KEYS) == await size_after_a_start(folder, "memory")
 
 
 def test_a_hand_over_leaves_time_for_a_dump() -> None:

@@ -1,0 +1,58 @@
+"""Estimates how many members the entries of a cluster need. Pure.
+
+Entries that exceed a limit of one member stay where they are, on a closing member or in a dump, until enough
+members are there to take them. The memory limit and the limits of maps count alike.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+
+import msgspec
+
+from cache.cluster.config import ClusterConfig
+from cache.cluster.config.maps import Policies
+from cache.cluster.ids import MemberId
+from cache.cluster.partitions.table import Table
+from cache.cluster.replication.replica import PartitionReplica
+
+
+class Footprint(msgspec.Struct, frozen=True, array_like=True):
+    """The size of a cluster's entries, without backups."""
+
+    member_count: int = 1
+    """The number of members that hold the entries."""
+    memory_bytes: float = 0.0
+    maps: dict[str, tuple[float, float]] = {}
+    """The entries and the bytes of each map that has bookkeeping."""
+
+    def members_needed(self, config: ClusterConfig, *, replaced: int) -> int:
+        """Return the number of members that must be there before `replaced` members give up their entries.
+
+        The estimate ignores that partitions differ in size, so each replaced member needs a successor, too.
+        """
+        policies = Policies(config.maps)
+        fill = self.memory_bytes / (config.limits.memory_bytes_max or math.inf)
+        for name, (count, size_bytes) in self.maps.items():
+            rules = policies.of(name)
+            fill = max(fill, count / rules.max_entries, size_bytes / rules.max_bytes)
+        if fill <= 1 or self.member_count <= config.replica_count:
+            return 1
+        return min(self.member_count, max(replaced, math.ceil(fill * config.replica_count)))
+
+
+def footprint_of(
+    member: MemberId, table: Table, copies: Mapping[int, PartitionReplica]
+) -> Footprint:
+    """Extrapolate from the complete replicas of one member to all partitions."""
+    held = [partition for partition, row in enumerate(table.rows) if member in row.replicas]
+    replicas = [copies[partition] for partition in held if partition in copies]
+    scale = len(table.rows) / max(len(held), 1)
+    maps: dict[str, tuple[float, float]] = {}
+    for replica in replicas:
+        for name, books in replica.bookkeeping.items():
+            count, size_bytes = maps.get(name, (0.0, 0.0))
+            maps[name] = count + books.live * scale, size_bytes + books.size_bytes * scale
+    holders = {holder for row in table.rows for holder in row.replicas}
+    return Footprint(len(holders), sum(one.memory_bytes for one in replicas) * scale, maps)
