@@ -14,9 +14,9 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.raft.messages import GroupId
 from cache.cluster.raft.outputs import HardState, Persist, Persisted
 from cache.cluster.raft.status import bootstrap
-from cache.cluster.raft.stored import StoredLogs
+from cache.cluster.raft.stored import LATEST, StoredLogs
 from cache.errors import CorruptStorageError, StorageFailedError, StorageFullError
-from cache.storage import Put, Storage
+from cache.storage import Delete, Put, Storage
 from cache.testing.cluster import TestCluster
 from cache.testing.running import cluster_test, run_cluster
 from cache.testing.worlds.processes import ProcessesWorld
@@ -52,7 +52,9 @@ async def get(storage: Storage) -> bytes | None:
 
 
 async def begin_log(storage: Storage) -> None:
+    """Create a log that the member ignores, so that it restarts whatever happens to that log."""
     await StoredLogs(storage).create(GROUP, LOG, uuid=b"u", log_id="log")
+    await storage.commit(Delete(*LATEST))
 
 
 async def load_log(storage: Storage) -> Persisted | None:
