@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, TypeVar
@@ -29,6 +29,7 @@ from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.raft.calls import OUTCOMES
 from cache.cluster.raft.messages import GroupAnswer, Kind
 from cache.cluster.raft.status import GroupInfo
+from cache.cluster.raft.waiters import TopicWaiters
 from cache.cluster.scope import Scope
 from cache.errors import (
     CacheError,
@@ -91,10 +92,10 @@ class SharedGroup(SessionKeeper):
         self._closed = False
         self._rejection: str | None = None
         """The reason why calls are currently rejected, or None."""
+        self._held = TopicWaiters(on_wait=self._start_following)
         self._replica = SharedReplica(
-            name, folder, machine, boot=boot, clock=clock, scope=scope, on_changed=self._wake
+            name, folder, machine, boot=boot, clock=clock, scope=scope, on_changed=self._held.wake
         )
-        self._held: dict[bytes, dict[asyncio.Future[None], None]] = {}
         self._is_following = self._is_cared_for = False
         self._changes: FolderChanges | None = None
 
@@ -143,7 +144,7 @@ class SharedGroup(SessionKeeper):
             left = ends_at - self._clock.monotonic()
             if answer is not None or left <= 0:
                 return answer
-            await self._changed(machine.topic(data), left)
+            await self._held.wait(machine.topic(data), left)
             self._check()
 
     async def session(self, user: object = None, *, close_dead: bool = False) -> int:
@@ -184,7 +185,7 @@ class SharedGroup(SessionKeeper):
         self._closed = True
         self._lose_current()
         self._replica.close()
-        self._wake(list(self._held))
+        self._held.wake_all()
 
     def reject_calls(self, reason: str | None) -> None:
         """Reject all calls with `reason` from now on; None accepts them again."""
@@ -250,26 +251,10 @@ class SharedGroup(SessionKeeper):
 
     # -- waiting ---------------------------------------------------------------------------------
 
-    async def _changed(self, topic: bytes, timeout: float) -> None:
-        """Wait until the object `topic` changes, at most `timeout` seconds."""
-        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        waiting = self._held.setdefault(topic, {})
-        waiting[future] = None
+    def _start_following(self) -> None:
         if not self._is_following:
             self._is_following = True
             self._scope.spawn(self._follow(), name=f"follow.{self.name}")
-        try:
-            await asyncio.wait((future,), timeout=timeout)
-        finally:
-            waiting.pop(future, None)
-            if not waiting and self._held.get(topic) is waiting:
-                del self._held[topic]
-
-    def _wake(self, topics: Iterable[bytes]) -> None:
-        for topic in topics:
-            for future in self._held.pop(topic, {}):
-                if not future.done():
-                    future.set_result(None)
 
     async def _follow(self) -> None:
         """Apply the entries of other processes and close dead sessions, as long as a query waits."""
@@ -299,7 +284,7 @@ class SharedGroup(SessionKeeper):
         except (OSError, CacheError) as error:
             logger.debug("shared_log.not_followed group=%s error=%s", self.name, error)
             await asyncio.sleep(LOOK_MAX)
-            self._wake(list(self._held))  # The waiters repeat their queries and get the error.
+            self._held.wake_all()  # The waiters repeat their queries and get the error.
         finally:
             self._is_following = False
             changes, self._changes = self._changes, None

@@ -29,6 +29,7 @@ from cache.cluster.raft.outputs import Persisted, Role, RoleChanged
 from cache.cluster.raft.service import LogStorage, RaftGroup
 from cache.cluster.raft.sessions import AppliedState
 from cache.cluster.raft.status import Status
+from cache.cluster.raft.waiters import TopicWaiters
 from cache.cluster.scope import Scope
 from cache.cluster.wire import registry
 from cache.errors import (
@@ -101,10 +102,10 @@ class GroupReplica:
         self.on_given_up: Callable[[], object] = lambda: None
         """Ends this node's session, before a new group can grant its locks again."""
         self._machine: QueryMachine | None = None
-        self._awaiting_leader: dict[asyncio.Future[bool], None] = {}
+        self._awaiting_leader = TopicWaiters()
         self._asked: dict[asyncio.Future[registry.Reply], ReplicaId] = {}
         """Pending remote calls, each with the leader that it was sent to."""
-        self._held: dict[bytes, dict[asyncio.Future[bool], None]] = {}
+        self._held = TopicWaiters()
         self._held_count = 0
 
     def renew_id(self) -> None:
@@ -170,7 +171,7 @@ class GroupReplica:
         """Stop the local replica and wake all long polls."""
         if self.replica is not None:
             self.replica.close()
-        self._release_all()
+        self._held.wake_all()
 
     def status(self) -> Status | None:
         """Return the status of the local replica; None unless it is running."""
@@ -225,7 +226,7 @@ class GroupReplica:
         elif self.leaderless_since is None:
             self.leaderless_since = self._context.clock.monotonic()
         if change.role is not Role.LEADER:
-            self._release_all()
+            self._held.wake_all()
         leads = change.role is Role.LEADER
         logger.log(
             logging.INFO if leads else logging.DEBUG,
@@ -247,7 +248,7 @@ class GroupReplica:
         is_news = term > self.leader_term
         self.leader, self.leader_term = leader, term
         if is_news:  # Not for a rediscovered leader, because callers would keep waking each other.
-            self._wake_held(self._awaiting_leader)
+            self._awaiting_leader.wake_all()
             for call, asked in self._asked.items():
                 if asked != leader and not call.done():
                     call.set_exception(IndeterminateError(f"{leader} leads instead of {asked}"))
@@ -311,12 +312,7 @@ class GroupReplica:
 
     async def await_leader(self, timeout: float) -> None:
         """Wait until the leader of a later term becomes known, at most `timeout` seconds."""
-        future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        self._awaiting_leader[future] = None
-        try:
-            await asyncio.wait((future,), timeout=timeout)
-        finally:
-            del self._awaiting_leader[future]
+        await self._awaiting_leader.wait(b"", timeout)
 
     def learn(self, view: GroupView) -> bool:
         """Merge another member's view; return whether it describes the known group."""
@@ -461,40 +457,16 @@ class GroupReplica:
                 if not self.leads or self._machine is not machine:
                     return self._refusal(message.uuid) or GroupAnswer(Outcome.NOT_LEADER)
                 left = ends_at - self._context.clock.monotonic()
-                if left <= 0 or not await self._changed(topic, left):
+                if left <= 0 or not await self._held.wait(topic, left):
                     return GroupAnswer(Outcome.NOTHING)
                 if self._machine is machine and (answer := machine.query(message.data)) is not None:
                     return GroupAnswer(Outcome.DONE, answer)
         finally:
             self._held_count -= 1
 
-    async def _changed(self, topic: bytes, timeout: float) -> bool:
-        """Wait until the object `topic` changes or leadership is lost; return False on timeout."""
-        waiting = self._held.setdefault(topic, {})
-        future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        waiting[future] = None
-        try:
-            await asyncio.wait((future,), timeout=timeout)
-            return future.done()
-        finally:
-            waiting.pop(future, None)
-            if not waiting and self._held.get(topic) is waiting:
-                del self._held[topic]
-
     def _applied(self) -> None:
         assert self._machine is not None, "there is one with each replica"
-        for topic in self._machine.take_changed():
-            self._wake_held(self._held.pop(topic, {}))
-
-    def _release_all(self) -> None:
-        held, self._held = self._held, {}
-        for waiting in held.values():
-            self._wake_held(waiting)
-
-    def _wake_held(self, waiting: dict[asyncio.Future[bool], None]) -> None:
-        for future in waiting:
-            if not future.done():
-                future.set_result(True)
+        self._held.wake(self._machine.take_changed())
 
 
 def _birth_of(persisted: Persisted) -> Birth | None:

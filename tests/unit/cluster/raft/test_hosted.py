@@ -52,13 +52,13 @@ async def test_a_leader_that_was_doubted_and_is_heard_of_again_is_no_news() -> N
     group.leader = None
     waiting = asyncio.ensure_future(group.await_leader(0.0))
     await asyncio.sleep(0)
-    (heard,) = group._awaiting_leader
+    (heard,) = group._awaiting_leader._futures[b""]
 
     group.hear(OLD, 1)
 
     assert not heard.done()
     await waiting
-    assert {} == group._awaiting_leader
+    assert {} == group._awaiting_leader._futures
 
 
 async def test_the_own_replica_is_believed_when_it_knows_a_later_leader() -> None:
