@@ -18,6 +18,7 @@ from typing import Final
 
 from cache.cluster.config.cluster import NAME_PATTERN
 from cache.errors import CorruptStorageError, StorageFailedError, StorageMismatchError
+from cache.folders import sync_folder
 from cache.storage.sqlite import DATABASE
 
 NAME: Final = "name"
@@ -76,12 +77,4 @@ def _write_once(path: Path, name: str) -> None:
     finally:
         draft.unlink()
     for folder in (path.parent, path.parent.parent):  # Make the directory entries durable, too.
-        _sync(folder)
-
-
-def _sync(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+        sync_folder(folder)

@@ -42,6 +42,7 @@ from cache.errors import (
     StorageMismatchError,
 )
 from cache.file_locks import HAS_FILE_LOCKS, lock_file
+from cache.folders import sync_folder
 from cache.forks import watch
 from cache.storage import records
 from cache.storage.base import FORMAT, PENDING_BYTES_MAX, Identity
@@ -361,11 +362,7 @@ class SqliteStorage(RecordedStorage):
         connection.execute("COMMIT")
         # Make the names of the new files durable too.
         for directory in (self.directory, self.directory.parent):
-            descriptor = os.open(directory, os.O_RDONLY)
-            try:
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
+            sync_folder(directory)
 
 
 class _SqliteReader:

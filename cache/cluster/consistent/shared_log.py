@@ -36,6 +36,7 @@ from xxhash import xxh3_64, xxh3_64_digest
 
 from cache.cluster.consistent.frames import FRAME_BYTES_MAX, HEAD_BYTES, MARK_BYTES, Frames, frame
 from cache.cluster.consistent.log_witness import LogWitness
+from cache.folders import sync_folder
 
 READ_BYTES: Final = 64 * 1024
 """Bytes that one `read` consumes. A process applies that much in one iteration of its event loop."""
@@ -352,8 +353,8 @@ class SharedLog:
             try:
                 _sync_data(file)
                 if self._synced < number:
-                    _sync_folder(self._folder)
-                    _sync_folder(self._folder.parent)
+                    sync_folder(self._folder)
+                    sync_folder(self._folder.parent)
                     self._synced = number
                     self._remove_before(number)
                 with suppress(OSError):  # The log is flushed, even if the receipt does not fit.
@@ -373,7 +374,7 @@ class SharedLog:
         finally:
             os.close(file)
         if is_new:
-            _sync_folder(self._folder)
+            sync_folder(self._folder)
 
     def _remove_before(self, number: int) -> None:
         for path in self._folder.glob(f"{self._name}.*"):
@@ -395,14 +396,6 @@ def _digest(state: bytes | bytearray) -> bytes:
 def _sync_data(file: int) -> None:
     # macOS has no `fdatasync`.
     getattr(os, "fdatasync", os.fsync)(file)
-
-
-def _sync_folder(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def file_system(mounts: str, device: int) -> str:

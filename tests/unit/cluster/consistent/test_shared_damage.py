@@ -38,7 +38,7 @@ ACTIONS = [*product(["writer", "other", "newcomer"], ["get", "add"]), ("all", "s
 @pytest.fixture(autouse=True)
 def _skip_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shared_log, "_sync_data", lambda _: None)
-    monkeypatch.setattr(shared_log, "_sync_folder", lambda _: None)
+    monkeypatch.setattr(shared_log, "sync_folder", lambda _: None)
 
 
 def damage(path: Path, kind: str, position: tuple[str, int], copies: dict[str, bytes]) -> None:

@@ -1,0 +1,15 @@
+"""Makes changes to a folder durable."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+
+def sync_folder(folder: Path) -> None:
+    """Flush the names in `folder`. Without this, a power cut may lose a new file that was itself flushed."""
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
