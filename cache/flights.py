@@ -95,13 +95,13 @@ class SingleFlight(Generic[V]):
         self,
         key: Key,
         factory: Factory[V],
-        keep: Callable[[Loaded[V], Flight[V]], object],
+        keep: Callable[[Loaded[V], Flight[V]], object] = lambda loaded, flight: None,
         tags: Iterable[str] = (),
     ) -> V:
         """Start or join the load of `key` and return its value.
 
-        `keep` receives the result first and decides whether to store it. `tags` are the value's tags, as far
-        as they are known before the load.
+        `keep` receives the result first and may store it. By default nothing is stored. `tags` are the
+        value's tags, as far as they are known before the load.
 
         If a load fails after the caller that began it has left, the others load with their own factory. The
         first one may have used a database session that its caller has closed.

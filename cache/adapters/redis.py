@@ -47,7 +47,7 @@ from cache.errors import (
     WrongLoopError,
     WrongTypeError,
 )
-from cache.flights import Factory, Flight, Loaded, check_factory
+from cache.flights import Factory, check_factory
 from cache.forks import watch
 from cache.interface import CacheEntry, CacheStats, ConnectedCache
 from cache.keys import INT64_MAX, INT64_MIN, K, Key, Ttl, check_keys, check_tags, has_prefix
@@ -425,7 +425,7 @@ class RedisCache(ConnectedCache[V]):
                 self._new_load(state, key, checked_tags), key, factory, ttl, min_ttl
             )
 
-        result: LoadResult = await state.flights.run(key, load, _keep_nothing, checked_tags)
+        result: LoadResult = await state.flights.run(key, load, tags=checked_tags)
         return cast(V, result.take(self._values.decode))
 
     async def _load(
@@ -668,10 +668,6 @@ class RedisCache(ConnectedCache[V]):
             entries=self._entries,
             bytes=self._last.data_bytes,
         )
-
-
-def _keep_nothing(loaded: Loaded[Any], flight: Flight[Any]) -> None:  # Any: values of the cache
-    """Do nothing, because the load itself stores its value on the server."""
 
 
 def _default_ttl(ttl: Ttl) -> float | None:

@@ -13,7 +13,7 @@ from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan,
 from cache.decorator.policy import FAULTS, MISSING, REFRESHES_MAX, Freshness
 from cache.decorator.waiting import within
 from cache.entries import CacheEntry
-from cache.flights import Flight, Loaded, SingleFlight
+from cache.flights import Loaded, SingleFlight
 from cache.keys import Key, Ttl
 from cache.sharing import IMMUTABLE, private_copy
 from cache.waits import detached_context
@@ -147,7 +147,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
 
     async def _call_without_cache(self, call: Call) -> Any:
         """Call the function once for all callers in this process that wait for the key."""
-        return await self._flights.run(call.key, partial(self._load, Load(call)), _keep_nothing)
+        return await self._flights.run(call.key, partial(self._load, Load(call)))
 
     # -- in the background -------------------------------------------------------------------
 
@@ -203,10 +203,6 @@ def _run_blocking(function: Callable[..., Any], *args: Any, **kwargs: Any) -> An
         return function(*args, **kwargs)
     except StopIteration as error:  # A future cannot carry it, so its waiters would hang.
         raise RuntimeError("the function raised StopIteration") from error
-
-
-def _keep_nothing(loaded: Loaded[Any], flight: Flight[Any]) -> None:
-    """Discard a value that was loaded without the cache."""
 
 
 def _forget(

@@ -39,7 +39,7 @@ from cache.errors import (
     NotOwnerError,
     UnavailableError,
 )
-from cache.flights import Factory, Flight, Loaded, load_value
+from cache.flights import Factory, Loaded, load_value
 from cache.keys import Key, check_tags
 from cache.unusable import ABSENT, LoadResult
 from cache.waits import current_waits
@@ -92,7 +92,7 @@ class Loader:
             until = self._access.now() + patience  # This call may have waited for another's load.
             return await self._load(key, factory, ttl, tags, min_ttl, until)
 
-        result: LoadResult = await self._flights.run(key, load, _nothing, tags)
+        result: LoadResult = await self._flights.run(key, load, tags=tags)
         return result.take(self._access.decode)
 
     def _patience_ends(self) -> float:
@@ -183,10 +183,6 @@ class Loader:
             reason = str(reason.__cause__ or reason)  # The error of the last attempt.
         logger.warning("map.loaded_not_stored map=%s error=%s", self._access.name, reason)
         return result
-
-
-def _nothing(loaded: Loaded[Any], flight: Flight[Any]) -> None:  # Any: values of the map
-    """Store nothing, because the owner has stored the value."""
 
 
 class Load:
