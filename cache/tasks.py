@@ -1,10 +1,10 @@
-"""Cancellation of tasks whose owner closes."""
+"""Cleans up tasks and futures that nobody awaits any more."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
-from typing import Final
+from typing import Any, Final
 
 CLEANUP_TIMEOUT: Final = 5.0
 """Seconds for a cancelled task to end, before `cancel_and_wait` cancels it again.
@@ -21,3 +21,9 @@ async def cancel_and_wait(tasks: Collection[asyncio.Task[object]]) -> None:
         for task in others:
             task.cancel()
         await asyncio.wait(others, timeout=CLEANUP_TIMEOUT)
+
+
+def mark_retrieved(done: asyncio.Future[Any]) -> None:  # Any: the result is not read
+    """Keep asyncio from logging the error of a finished future, because its caller may have left."""
+    if not done.cancelled():
+        done.exception()

@@ -35,6 +35,7 @@ from cache.forks import watch
 from cache.interface import Cache, CacheStats, ConnectedCache
 from cache.keys import Key, Ttl
 from cache.serializers import Serializer
+from cache.tasks import mark_retrieved
 from cache.values import ValueCodec
 
 V = TypeVar("V")
@@ -97,12 +98,7 @@ class _Instance(Generic[L]):
         """The node that was started last. It may hold entries before it becomes `link`."""
         self.link: L | None = None
         self.ready: asyncio.Future[DistributedMap[Any]] = self.loop.create_future()  # Any: of V
-        self.ready.add_done_callback(_retrieve_error)  # Every caller may have been cancelled.
-
-
-def _retrieve_error(ready: asyncio.Future[Any]) -> None:  # Any: the result is not looked at
-    if not ready.cancelled():
-        ready.exception()
+        self.ready.add_done_callback(mark_retrieved)  # Every caller may have been cancelled.
 
 
 def _after_opening(method: F) -> F:

@@ -20,6 +20,7 @@ from cache.cluster.config.checks import check_address, require
 from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.ids import Address, format_address, parse_address
 from cache.errors import ConfigError
+from cache.tasks import mark_retrieved
 from cache.threads import in_thread
 
 if TYPE_CHECKING:
@@ -131,8 +132,7 @@ class System(Lookup):
 
     def _asked(self, name: str, asking: asyncio.Future[Sequence[str]]) -> None:
         self._asking.pop(name, None)
-        if not asking.cancelled():
-            asking.exception()  # Mark it as retrieved: the caller may have stopped waiting.
+        mark_retrieved(asking)
 
     async def services(self, name: str) -> Sequence[tuple[str, int]]:
         """Query the system's name servers for SRV records."""

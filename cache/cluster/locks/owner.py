@@ -51,6 +51,7 @@ from cache.cluster.wire.messages import OPERATION_MAX
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, NotOwnerError
 from cache.metrics import Metrics
+from cache.tasks import mark_retrieved
 
 KEEP_SECONDS: Final = 2.0
 """Seconds of one long poll. The caller then repeats its request, which shows that it is alive."""
@@ -234,7 +235,7 @@ class LockService:
             if poll is not None:
                 poll.follow(answer)
             elif isinstance(answer, asyncio.Future):
-                answer.add_done_callback(_ignore_error)
+                answer.add_done_callback(mark_retrieved)
         held = self._held(ownership, lock)
         if lock in self._queues and held is not None:
             delay = held.expires_at - self._clock.monotonic() + TIMER_SLACK
@@ -287,11 +288,6 @@ def _decided(
 
     confirmed.add_done_callback(finish)
     return answer
-
-
-def _ignore_error(answer: asyncio.Future[Reply]) -> None:
-    if not answer.cancelled():
-        answer.exception()  # Mark the error as retrieved, because no caller waits for it.
 
 
 def _kept(lease: float) -> float:

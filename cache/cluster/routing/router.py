@@ -39,6 +39,7 @@ from cache.errors import (
     UnavailableError,
 )
 from cache.metrics import Metrics
+from cache.tasks import mark_retrieved
 
 T = TypeVar("T")
 
@@ -378,7 +379,7 @@ class Router:
         # Any: a map request.
         answer = self._start(member, request, timeout)
         if isinstance(answer, asyncio.Future):
-            answer.add_done_callback(_forget)
+            answer.add_done_callback(mark_retrieved)
             return answer
         future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         if isinstance(answer, CacheError):
@@ -418,7 +419,7 @@ class Router:
                 if isinstance(answer, asyncio.Future):
                     if not answer.done():
                         answer.cancel()  # The caller was cancelled.
-                    _forget(answer)
+                    mark_retrieved(answer)
                 elif asyncio.iscoroutine(answer):
                     answer.close()  # Finished, or never started because the caller was cancelled.
 
@@ -426,7 +427,7 @@ class Router:
         """Send a request to a partition's owner once, and ignore the response."""
         answer = self._start(self.owner(partition), request, self.config.operation_timeout)
         if isinstance(answer, asyncio.Future):
-            answer.add_done_callback(_forget)
+            answer.add_done_callback(mark_retrieved)
 
     def _start(self, member: MemberId | None, request: Any, timeout: float) -> Answer | CacheError:
         # Any: a map request.
@@ -526,8 +527,3 @@ class Router:
             return await self._until_answered(ask, self.deadline())
         except NotOwnerError as error:
             raise UnavailableError(str(error)) from error
-
-
-def _forget(answer: asyncio.Future[Reply]) -> None:
-    if not answer.cancelled():
-        answer.exception()  # Marks it as retrieved, so that asyncio does not log it.
