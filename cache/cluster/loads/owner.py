@@ -6,7 +6,6 @@ import math
 from collections.abc import Awaitable
 from typing import Final
 
-from cache.cluster.ids import MemberId
 from cache.cluster.loads.leases import Lease, LeaseKey, Leases
 from cache.cluster.loads.messages import (
     LOAD_BUSY,
@@ -52,11 +51,6 @@ class LoadService:
             EndLoad: self._on_end,
         }
 
-    def _is_alive(self, holder: str) -> bool:
-        member = MemberId(holder)
-        is_here = member in ("", self._replication.member)
-        return is_here or self._replication.address_of(member) is not None
-
     def _on_begin(self, message: BeginLoad, peer: Peer | None) -> Answer:
         ownership = self._replication.serve(message.partition)
         now = self._clock.monotonic()
@@ -67,7 +61,7 @@ class LoadService:
         if value is not None and is_lasting:
             return LoadTurn(LOAD_PRESENT, value)
         key = (message.partition, message.map, message.key)
-        lease = self.leases.current(key, ownership, now, self._is_alive)
+        lease = self.leases.current(key, ownership, now, self._replication.is_alive)
         if lease is None:
             self.leases.grant(
                 key,

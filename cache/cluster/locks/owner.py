@@ -23,7 +23,6 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from cache.cluster.config.maps import LOCKS
-from cache.cluster.ids import MemberId
 from cache.cluster.locks.messages import (
     LOCK_BUSY,
     LOCK_FREE,
@@ -97,11 +96,6 @@ class LockService:
         if entry is None or entry.value is None or self._clock.monotonic() >= entry.expires_at:
             return None
         return entry
-
-    def _is_alive(self, holder: str) -> bool:
-        member = MemberId(holder)
-        is_here = member in ("", self._replication.member)
-        return is_here or self._replication.address_of(member) is not None
 
     # -- requests ----------------------------------------------------------------------------
 
@@ -226,7 +220,7 @@ class LockService:
             return  # The waiters get the error when they repeat their requests.
         now = self._clock.monotonic()
         if self._held(ownership, lock) is None:
-            waiter = self._queues.next(lock, now, self._is_alive)
+            waiter = self._queues.next(lock, now, self._replication.is_alive)
             if waiter is None:
                 return
             # A waiter that is between two polls learns from the next one that it holds the lock.
@@ -257,7 +251,9 @@ class LockService:
         """Fail the polls for locks whose partition has moved, so that the waiters go to the new owner."""
         for lock in self._queues.locks():
             if lock[0] not in self._replication.owned:
-                while (waiter := self._queues.next(lock, 0.0, self._is_alive)) is not None:
+                while (
+                    waiter := self._queues.next(lock, 0.0, self._replication.is_alive)
+                ) is not None:
                     if waiter.attempt in self._polls:
                         poll, _ = self._polls[waiter.attempt]
                         poll.fail(NotOwnerError("the key's partition moved"))

@@ -137,6 +137,10 @@ class ReplicationService:
         """Return where a holder listens, if the table knows it."""
         return self.partitions.table.addresses.get(member)
 
+    def is_alive(self, caller: str) -> bool:
+        """Return whether a caller is this member or in the table. A client, whose id is empty, counts too."""
+        return caller in ("", self.member) or self.address_of(MemberId(caller)) is not None
+
     def usage_of(self, map_name: str) -> MapUsage:
         """Return the statistics of a map on this member."""
         return self.budget.usage.of(map_name)
