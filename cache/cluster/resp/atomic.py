@@ -16,6 +16,7 @@ from cache.cluster.resp.processors import PROCESSORS, version_of
 from cache.cluster.resp.replies import CommandError, ErrorReply, Reply, SimpleString, size_bytes
 from cache.cluster.resp.values import to_key
 from cache.codec import encode_key
+from cache.coroutines import run_at_once
 from cache.durations import DEFAULT
 from cache.errors import CodecError
 from cache.keys import K, Key, Ttl
@@ -143,10 +144,7 @@ def _reply(draft: Draft, words: list[bytes]) -> Reply:
     try:
         reply = handler(draft, words)
         if isinstance(reply, Coroutine):
-            reply.send(None)
-            raise AssertionError("a draft never waits")
-    except StopIteration as finished:
-        reply = finished.value
+            reply = run_at_once(reply)
     except CommandError as error:
         reply = ErrorReply(str(error))
     return cast(Reply, reply)
