@@ -78,9 +78,8 @@ def _packable(value: Any) -> object:
         if base in SCALARS:
             code, write, read = SCALARS[base]
             text = write(value)
-            if (
-                base is kind or read(text) == value
-            ):  # A subclass may hold more, such as nanoseconds.
+            # A subclass may hold more, such as nanoseconds.
+            if base is kind or read(text) == value:
                 return msgpack.ExtType(code, text.encode(errors="surrogateescape"))
             break
     raise TypeError(f"{kind.__name__} cannot be stored")

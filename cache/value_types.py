@@ -141,9 +141,8 @@ def _rebuild_model(kind: Any, data: object) -> object:
         return data  # msgspec checks that this is an instance of `kind`.
     try:
         return kind.model_validate(data, strict=False, by_alias=False, by_name=True)
-    except (
-        ValueError
-    ) as error:  # Pydantic's own message repeats the value, which must not be logged.
+    except ValueError as error:
+        # Pydantic's own message repeats the value, which must not be logged.
         first = error.errors()[0]  # type: ignore[attr-defined]  # A `ValidationError`
         raise ValueError(f"{first['type']} in {'.'.join(map(str, first['loc']))}") from None
 

@@ -28,9 +28,8 @@ class ValueCodec:
     def __init__(self, serializer: Serializer | None, name: str) -> None:
         self.encode: Callable[[object], bytes] = encode_value
         self.decode: Callable[[bytes], object] = decode_value
-        if isinstance(
-            serializer, ValueType
-        ):  # Its output has no marker, so that owners can read it.
+        if isinstance(serializer, ValueType):
+            # Its output has no marker, so that owners can read it.
             self.encode, self.decode = serializer.encode, serializer.decode
         elif serializer is not None:
             self._serializer, self._name = serializer, name

@@ -67,9 +67,8 @@ async def count_hit(cache: Cache[Any], key: Key, limit: int, window: float, cost
                 await root.get(key, ()), now, limit=limit, window=window, cost=cost
             )
             if hits:
-                root._put(
-                    key, hits, now + window, now
-                )  # `set` would shorten the window by `jitter`.
+                # `set` would shorten the window by `jitter`.
+                root._put(key, hits, now + window, now)
         return verdict
     opened = await root.open() if isinstance(root, ConnectedCache) else root
     if (execute := getattr(opened, "execute", None)) is None:

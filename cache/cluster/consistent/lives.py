@@ -32,9 +32,8 @@ class Lives:
         path = self._folder / f"{self._prefix}{session}{SUFFIX}"
         draft = path.with_suffix(".new")
         self._file = os.open(draft, os.O_CREAT | os.O_WRONLY | os.O_CLOEXEC, 0o600)
-        locked = lock_file(
-            self._file
-        )  # Before the rename, because an unlocked file counts as dead.
+        # Lock before the rename, because an unlocked file counts as dead.
+        locked = lock_file(self._file)
         assert locked, "nobody else knows this name"
         draft.rename(path)
 

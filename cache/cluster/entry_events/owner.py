@@ -145,9 +145,8 @@ class EventOwner:
             owned = sum(replica is not None for replica in self._replication.serving)
             log = EventLog(1 + self._rng.getrandbits(62), owned)
             if not self._maps:
-                self._changes.follow(
-                    self
-                )  # First, because it reports the partitions served already.
+                # Follow first, because that reports the partitions that are already served.
+                self._changes.follow(self)
             watched = self._maps[map_name] = _Watched(log)
         watched.used_at = self._clock.monotonic()
         if self._sweep_timer is None:

@@ -161,9 +161,8 @@ class Commits:
         )
         for other, victims in evicted.items():
             self._evicted.add(len(victims))
-            if (
-                other != partition
-            ):  # No caller waits for this write. The sender resends it as usual.
+            if other != partition:
+                # No caller waits for this write. The sender resends it as usual.
                 self.commit(self._replication.owned[other], (), dropping=victims)
         return evicted.get(partition, ())
 

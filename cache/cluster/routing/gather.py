@@ -242,9 +242,8 @@ class Reads(_Gatherer[tuple[Address, str]]):
             large = self._large.setdefault(place, _LargeReads())
         else:
             return
-        if (
-            rest
-        ):  # The reply ended early. Its next value is at least as large as the room that was left.
+        if rest:
+            # The reply ended early. Its next value is at least as large as the room that was left.
             size = max(size, MANY_BYTES_MAX - sum(map(len, filter(None, values))))
             large.waiting.append((batch, rest))
         large.value_bytes = max(large.value_bytes * 7 // 8, size)
