@@ -246,7 +246,7 @@ class SyncCache(Generic[V]):
         Args:
             key: the key to look up.
             factory: a sync function that returns the value, or `Loaded` to control its storage. It may use
-                this cache for other keys. Two factories that wait for each other's key deadlock.
+                this cache for other keys. Two factories that wait for each other's key raise `CacheError`.
             ttl: time to live of the loaded value.
             tags: tags of the loaded value, see `invalidate_tags`.
             min_ttl: a value with fewer seconds left counts as absent and is replaced.
