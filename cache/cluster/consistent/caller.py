@@ -240,7 +240,7 @@ class GroupCaller(SessionKeeper):
                 raise self._timeout_error(call)
             if session is not None and self._living() is not session:
                 return GroupAnswer(Outcome.SESSION_UNKNOWN)
-            group.hear_replica()
+            group.note_local_leader()
             if group.leader is None or group.witness.known == NO_GROUP:
                 await self._find(self._next_timeout(call))
             leader, uuid, timeout = group.leader, group.witness.known, self._next_timeout(call)
@@ -251,7 +251,7 @@ class GroupCaller(SessionKeeper):
                 except (IndeterminateError, ClosedError) as error:
                     call.maybe_applied = call.maybe_applied or isinstance(request, CallGroup)
                     logger.debug("group.unanswered group=%s leader=%s %s", self.name, leader, error)
-                    group.doubt(leader)
+                    group.discard_leader(leader)
                 except OverloadedError:
                     if not call.maybe_applied:
                         raise
@@ -259,10 +259,10 @@ class GroupCaller(SessionKeeper):
                     logger.debug(
                         "group.unreachable group=%s leader=%s %s", self.name, leader, error
                     )
-                    group.doubt(leader)
+                    group.discard_leader(leader)
                 else:
                     if reply.outcome in (Outcome.NOT_LEADER, Outcome.NO_GROUP):
-                        group.doubt(leader)
+                        group.discard_leader(leader)
                         # The hint may be stale, so every other attempt searches for the leader instead.
                         if reply.leader and reply.leader != leader and call.count % 2 == 0:
                             group.redirect(ReplicaId(reply.leader))
@@ -289,7 +289,7 @@ class GroupCaller(SessionKeeper):
         address = self._host.directory.address_of(leader)
         if address is None:
             raise NoQuorumError(f"the leader {leader} is not a live member")
-        reply = await group.asked(leader, self._rpc.call(address, request, timeout=timeout))
+        reply = await group.await_call(leader, self._rpc.call(address, request, timeout=timeout))
         if not isinstance(reply, GroupAnswer):
             raise RemoteProtocolError(f"expected a GroupAnswer, received {type(reply).__name__}")
         return reply
@@ -299,7 +299,7 @@ class GroupCaller(SessionKeeper):
         group = self._group
         status = group.status()
         if status is not None and status.leader is not None:
-            group.hear(status.leader, status.term)
+            group.note_leader(status.leader, status.term)
             return
         group.want()
         me = self._host.directory.me

@@ -221,7 +221,7 @@ class GroupReplica:
 
     def _role_changed(self, change: RoleChanged) -> None:
         if change.leader is not None:
-            self.hear(change.leader, change.term)
+            self.note_leader(change.leader, change.term)
             self.leaderless_since = None
         elif self.leaderless_since is None:
             self.leaderless_since = self._context.clock.monotonic()
@@ -241,7 +241,7 @@ class GroupReplica:
 
     # -- this node's view ------------------------------------------------------------------------
 
-    def hear(self, leader: ReplicaId, term: int) -> None:
+    def note_leader(self, leader: ReplicaId, term: int) -> None:
         """Record the leader of `term`, unless a later term is known."""
         if term < self.leader_term:
             return
@@ -253,7 +253,7 @@ class GroupReplica:
                 if asked != leader and not call.done():
                     call.set_exception(IndeterminateError(f"{leader} leads instead of {asked}"))
 
-    def doubt(self, leader: ReplicaId) -> None:
+    def discard_leader(self, leader: ReplicaId) -> None:
         """Stop sending calls to `leader`. A different leader that became known since then stays."""
         if self.leader == leader:
             self.leader = None
@@ -284,7 +284,7 @@ class GroupReplica:
         """Record why the group does not exist yet, for errors and `GroupInfo`."""
         self.waits_for = reason
 
-    async def asked(
+    async def await_call(
         self, leader: ReplicaId, call: asyncio.Future[registry.Reply]
     ) -> registry.Reply:
         """Await a remote call to `leader`; fail it as soon as another leader becomes known.
@@ -297,7 +297,7 @@ class GroupReplica:
         finally:
             del self._asked[call]
 
-    def hear_replica(self) -> None:
+    def note_local_leader(self) -> None:
         """Adopt the leader that the local replica knows, if its term is later.
 
         A new leader reports its role only after its first entry is durable. Calls before that would go to the
@@ -308,7 +308,7 @@ class GroupReplica:
             return
         status = self.status()
         if status is not None and status.leader is not None and status.term > self.leader_term:
-            self.hear(status.leader, status.term)
+            self.note_leader(status.leader, status.term)
 
     async def await_leader(self, timeout: float) -> None:
         """Wait until the leader of a later term becomes known, at most `timeout` seconds."""
@@ -321,7 +321,7 @@ class GroupReplica:
         if not self.know(view.uuid):
             return False
         if view.leader:
-            self.hear(ReplicaId(view.leader), view.term)
+            self.note_leader(ReplicaId(view.leader), view.term)
         return True
 
     def know(self, uuid: bytes) -> bool:

@@ -283,7 +283,7 @@ class RaftGroup:
                 self._fail(request, _error_of(self.group, reason, leader))
             case Restore(snapshot):
                 self._state.restore(snapshot.data)
-                self._tell_applied()
+                self._notify_applied()
             case MakeSnapshot(index):
                 self._driver.post(SnapshotMade(index, self._state.snapshot()))
             case RoleChanged():
@@ -299,9 +299,9 @@ class RaftGroup:
             applied = self._state.apply(entry)
             if entry.index in output.requests:
                 self._resolve(output.requests[entry.index], applied)
-        self._tell_applied()
+        self._notify_applied()
 
-    def _tell_applied(self) -> None:
+    def _notify_applied(self) -> None:
         self._machine.due_at = self._state.due_at
         if self._on_applied is not None:
             self._on_applied()

@@ -139,17 +139,17 @@ class Commits:
         ):
             written = {(name, key): None for name, key, _ in changes}
             names = {name: None for name, _ in written} if replica.bookkeeping else ()
-            return [*dropping, *self._make_room(ownership, names, written)]
+            return [*dropping, *self._evict_excess(ownership, names, written)]
         return dropping
 
     def trim(self, ownership: Ownership, names: Iterable[str]) -> int:
         """Recount a partition and its maps `names`, and evict some excess. Return the number evicted."""
         before = self._evicted.value
-        if victims := self._make_room(ownership, names, ()):
+        if victims := self._evict_excess(ownership, names, ()):
             self.commit(ownership, (), dropping=victims)
         return int(self._evicted.value - before)
 
-    def _make_room(
+    def _evict_excess(
         self, ownership: Ownership, names: Iterable[str], written: Collection[tuple[str, bytes]]
     ) -> Sequence[KeyVersion]:
         """Evict and return excess entries of this partition, and commit the evictions of others."""

@@ -35,11 +35,11 @@ def hosted() -> GroupReplica:
 async def test_news_of_a_later_leader_ends_the_waiting() -> None:
     """For all that wait, in the next turn of the loop."""
     group = hosted()
-    group.hear(OLD, 1)
+    group.note_leader(OLD, 1)
     waiting = [asyncio.ensure_future(group.await_leader(60.0)) for _ in range(3)]
     await asyncio.sleep(0)
 
-    group.hear(NEW, 2)
+    group.note_leader(NEW, 2)
 
     await asyncio.gather(*waiting)
     assert NEW == group.leader
@@ -48,13 +48,13 @@ async def test_news_of_a_later_leader_ends_the_waiting() -> None:
 async def test_a_leader_that_was_doubted_and_is_heard_of_again_is_no_news() -> None:
     """Callers that find it dead would wake each other, again and again, until another one is elected."""
     group = hosted()
-    group.hear(OLD, 1)
+    group.note_leader(OLD, 1)
     group.leader = None
     waiting = asyncio.ensure_future(group.await_leader(0.0))
     await asyncio.sleep(0)
     (heard,) = group._awaiting_leader._futures[b""]
 
-    group.hear(OLD, 1)
+    group.note_leader(OLD, 1)
 
     assert not heard.done()
     await waiting
@@ -69,10 +69,10 @@ async def test_the_own_replica_is_believed_when_it_knows_a_later_leader() -> Non
     assert group.me == group.leader
 
     group.leader, group.leader_term = OLD, 0
-    group.hear_replica()
+    group.note_local_leader()
     assert group.me == group.leader
     group.leader, group.leader_term = NEW, 99
-    group.hear_replica()
+    group.note_local_leader()
     assert NEW == group.leader
 
     group.close()
