@@ -15,6 +15,7 @@ import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 from cache.decorator.identity import state_of, unique_class_name
 from cache.errors import CodecError
@@ -179,10 +180,16 @@ def _joined(values: Iterable[object], depth: int) -> str:
 
 
 def _datetime_text(value: dt.datetime) -> str:
-    if value.tzinfo is not None and type(value.tzinfo) is not dt.timezone:
-        # The text has only the offset, but the function's result may depend on the zone.
-        raise CodecError("is a datetime with a zone that is not a datetime.timezone")
-    return f"datetime({value.isoformat()},{value.fold},{value.tzname() or ''!a})"
+    zone, kind = value.tzinfo, type(value.tzinfo)
+    if zone is None or kind is dt.timezone:
+        name = value.tzname() or ""
+    elif kind.__module__.startswith("pydantic_core."):  # A fixed offset, parsed from a request.
+        name = dt.timezone(value.utcoffset() or dt.timedelta()).tzname(None)
+    elif type(zone) is ZoneInfo and zone.key:
+        name = zone.key
+    else:  # The offset is not enough, because the function's result may depend on the zone.
+        raise CodecError("is a datetime whose zone is neither a datetime.timezone nor a ZoneInfo")
+    return f"datetime({value.isoformat()},{value.fold},{name!a})"
 
 
 ATOMS: Final[Mapping[type, Callable[[Any], str]]] = {  # Any: the type in the key

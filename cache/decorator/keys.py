@@ -21,6 +21,7 @@ from enum import Enum
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final
+from zoneinfo import ZoneInfo
 
 from cache.decorator.arguments import ATOMS, Arguments, canonical_text, shorten
 from cache.decorator.identity import PROMPT, Definition, Instances, module_name, random_name
@@ -162,8 +163,9 @@ class Template:
 def _key_text(value: object) -> str:
     if type(value) in ATOMS and type(value) is not datetime:
         return str(value)
-    exact = canonical_text(value)  # It rejects a datetime whose text omits its zone.
-    return f"{value}" if _is_scalar(value) else exact
+    exact = canonical_text(value)
+    has_named_zone = isinstance(value, datetime) and type(value.tzinfo) is ZoneInfo
+    return f"{value}" if _is_scalar(value) and not has_named_zone else exact
 
 
 def _tag_text(value: object) -> str:

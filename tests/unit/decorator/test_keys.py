@@ -9,10 +9,12 @@ import itertools
 import uuid
 from collections.abc import Callable
 from typing import Any, NamedTuple
+from zoneinfo import ZoneInfo
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from pydantic_core import TzInfo
 
 from cache.decorator import cached
 from cache.decorator.arguments import Arguments, canonical_text, copy_containers
@@ -215,6 +217,20 @@ def test_a_zone_is_more_than_its_offset() -> None:
 
     with pytest.raises(CodecError, match="zone"):
         PROFILE.key_for(dt.datetime(2025, 1, 1, tzinfo=Zone()))
+
+
+@pytest.mark.parametrize("key", [None, "at:{when}"])
+def test_named_zones_and_parsed_offsets_are_part_of_a_key(key: str | None) -> None:
+    """FastAPI passes the zones of Pydantic, and Django those of `zoneinfo`."""
+
+    async def at(when: dt.datetime) -> None: ...
+
+    key_for = LocalCache[Any]().cached(key=key)(at if key else profile).key_for
+    fixed = dt.datetime.fromisoformat("2025-01-01T00:00+01:00")
+    named = [fixed.replace(tzinfo=ZoneInfo(name)) for name in ("Europe/Oslo", "Europe/Rome")]
+
+    assert key_for(fixed) == key_for(fixed.replace(tzinfo=TzInfo(3600)))
+    assert 3 == len({key_for(when) for when in (fixed, *named)})
 
 
 def test_long_arguments_become_a_digest() -> None:
