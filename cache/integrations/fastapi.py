@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
-from typing import Any  # The cache may hold other values, too.
+from collections.abc import Awaitable, Callable, MutableMapping
+from typing import Any, cast  # The cache may hold other values, too.
 
 from fastapi import HTTPException, Request
+from fastapi.requests import HTTPConnection
 
 from cache.integrations.rate import Limiter
 from cache.interface import Cache
@@ -17,13 +18,24 @@ def _address(request: Request) -> str:
     return request.client.host if request.client else ""
 
 
+def _place(scope: MutableMapping[str, Any]) -> tuple[object, ...]:
+    """Identify the route, and the running limiter by its turn among the route's limiters."""
+    turn = scope["cache.limiter_count"] = scope.get("cache.limiter_count", 0) + 1
+    route = scope["route"]
+    # Recent versions of FastAPI keep the prefix of `include_router` out of the route's path.
+    included = scope.get("fastapi", {}).get("effective_route_context")
+    path, methods = getattr(included, "path", "") or route.path, getattr(route, "methods", ())
+    # Routers and mounted applications may repeat a path, so the endpoint counts, too.
+    return route.endpoint.__module__, route.name, path, sorted(methods), turn
+
+
 def limiter(
     cache: Cache[Any],
     rate: str,
     *,
     key: Callable[[Request], Key] = _address,
     name: str | None = None,
-) -> Callable[[Request], Awaitable[None]]:
+) -> Callable[[HTTPConnection], Awaitable[None]]:
     """Return a dependency that responds with 429 and `Retry-After` to callers above a rate.
 
     Args:
@@ -34,13 +46,10 @@ def limiter(
     """
     counts = Limiter(cache, rate, name=name or "")
 
-    async def check(request: Request) -> None:
-        caller = key(request)
+    async def check(request: HTTPConnection) -> None:
+        caller = key(cast("Request", request))  # A `WebSocket` has the same address and headers.
         if name is None:
-            # Routers and mounted applications may repeat a path, so the endpoint counts, too.
-            route = request.scope["route"]
-            place = (route.endpoint.__module__, route.name, route.path, sorted(route.methods))
-            caller = f"{place}{check_plain_key(caller)!r}"
+            caller = f"{_place(request.scope)}{check_plain_key(caller)!r}"
         if not (verdict := await counts.hit(caller)):
             raise HTTPException(429, headers={"Retry-After": str(math.ceil(verdict.retry_after))})
 

@@ -1,0 +1,61 @@
+"""The rate limit as a FastAPI dependency."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import httpx
+import pytest
+from fastapi import APIRouter, Depends, FastAPI, WebSocket
+
+from cache.integrations.fastapi import limiter
+from cache.local import LocalCache
+
+pytestmark = pytest.mark.slow
+
+
+async def statuses(app: FastAPI, *paths: str) -> list[int]:
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://a") as client:
+        return [(await client.get(path)).status_code for path in paths]
+
+
+async def respond() -> None: ...
+
+
+async def test_each_limiter_of_a_route_has_its_own_counts() -> None:
+    """A limit by user may fall back to the address, which the limit by address counts too."""
+    cache: LocalCache[Any] = LocalCache()
+    app = FastAPI(dependencies=[Depends(limiter(cache, "2/h"))])
+    app.get("/", dependencies=[Depends(limiter(cache, "2/h"))])(respond)
+
+    assert [200, 200, 429] == await statuses(app, "/", "/", "/")
+
+
+async def test_a_router_has_its_own_counts_under_each_prefix() -> None:
+    app, router = FastAPI(), APIRouter(dependencies=[Depends(limiter(LocalCache(), "1/h"))])
+    router.get("/{item}")(respond)
+    app.include_router(router, prefix="/v1")
+    app.include_router(router, prefix="/v2")
+
+    assert [200, 200, 429] == await statuses(app, "/v1/a", "/v2/a", "/v1/b")
+
+
+async def test_a_limit_counts_the_handshakes_of_a_websocket() -> None:
+    app = FastAPI(dependencies=[Depends(limiter(LocalCache(), "1/h"))])
+    sent = []
+
+    @app.websocket("/")
+    async def greet(socket: WebSocket) -> None:
+        await socket.accept()
+
+    async def receive() -> dict[str, str]:
+        return {"type": "websocket.connect"}
+
+    async def send(message: Any) -> None:
+        sent.append(message.get("status", message["type"]))
+
+    for _ in range(2):
+        scope = {"type": "websocket", "path": "/", "headers": [], "query_string": b""}
+        await app(scope, receive, send)
+
+    assert ["websocket.accept", 429] == sent[:2]
