@@ -91,8 +91,16 @@ class Decorated(Generic[Calls]):
         return MethodType(function, self._bound[0]) if self._bound else function
 
 
+async def _any_coroutine(*args: object, **kwargs: object) -> None:
+    """Lend `Cached` the code object of an async function that takes any arguments."""
+
+
 class Cached(Decorated[AsyncCalls], Generic[P, R]):
     """A function whose results are stored in a `Cache`. Its calls must be awaited."""
+
+    # Python 3.11 has no marker for `inspect.iscoroutinefunction`, which reads these attributes instead.
+    __code__ = _any_coroutine.__code__
+    __defaults__ = __kwdefaults__ = None
 
     def __init__(self, calls: AsyncCalls, wrapper: type | None = None) -> None:
         super().__init__(calls, wrapper)

@@ -177,6 +177,7 @@ async def test_it_looks_like_the_function_it_wraps() -> None:
     assert decorated.__wrapped__ is profile
     assert inspect.iscoroutinefunction(decorated.__call__)
     assert asyncio.iscoroutinefunction(decorated)
+    assert inspect.iscoroutinefunction(decorated)
     assert "profile" in repr(decorated)
 
 
