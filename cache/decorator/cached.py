@@ -110,7 +110,7 @@ class Cached(Decorated[AsyncCalls], Generic[P, R]):
         else:
             self._is_coroutine = getattr(asyncio.coroutines, "_is_coroutine", None)
 
-    async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+    async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Return the value for these arguments, from the cache or from the function.
 
         Raises:
@@ -148,7 +148,7 @@ class Cached(Decorated[AsyncCalls], Generic[P, R]):
         """The undecorated function. A sync function stays sync."""
         return self._function()
 
-    async def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> bool:
+    async def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Remove the value for these arguments; return whether it was present.
 
         A running load is not stored. Calls in other processes may still join it.
@@ -166,7 +166,7 @@ class Cached(Decorated[AsyncCalls], Generic[P, R]):
         """
         return await self._calls.invalidate_all()
 
-    async def refresh(self, *args: P.args, **kwargs: P.kwargs) -> R:
+    async def refresh(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Reload, store and return the value for these arguments. Until then, other calls get the old one.
 
         If a load is already running, this call shares it. That load may have read old data, so use
@@ -175,7 +175,7 @@ class Cached(Decorated[AsyncCalls], Generic[P, R]):
         value: R = await self._calls.refresh(self._bound + args, kwargs)
         return value
 
-    def key_for(self, *args: P.args, **kwargs: P.kwargs) -> Key:
+    def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
         """Return the key of the value for these arguments in the cache."""
         return self._calls.plan.call(self._bound + args, kwargs).key
 
@@ -191,7 +191,7 @@ class Cached(Decorated[AsyncCalls], Generic[P, R]):
 class BlockingCached(Decorated[BlockingCalls], Generic[P, R]):
     """A sync function whose results are stored in a blocking cache. Thread-safe."""
 
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Return the value for these arguments. Raises the same errors as a call of `Cached`."""
         value: R = self._calls.value(self._bound + args, kwargs)
         return value
@@ -211,7 +211,7 @@ class BlockingCached(Decorated[BlockingCalls], Generic[P, R]):
         """The undecorated function."""
         return self._function()
 
-    def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> bool:
+    def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Remove the value for these arguments; return whether it was there."""
         return self._calls.invalidate(self._bound + args, kwargs)
 
@@ -219,12 +219,12 @@ class BlockingCached(Decorated[BlockingCalls], Generic[P, R]):
         """Remove all values that have one of the decorator's tags without fields; return how many."""
         return self._calls.invalidate_all()
 
-    def refresh(self, *args: P.args, **kwargs: P.kwargs) -> R:
+    def refresh(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Reload, store and return the value for these arguments."""
         value: R = self._calls.refresh(self._bound + args, kwargs)
         return value
 
-    def key_for(self, *args: P.args, **kwargs: P.kwargs) -> Key:
+    def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
         """Return the key of the value for these arguments in the cache."""
         return self._calls.plan.call(self._bound + args, kwargs).key
 

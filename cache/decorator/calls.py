@@ -198,7 +198,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
         return self.plan.for_caller(await self._reload(call, float("inf")))
 
 
-def _run_blocking(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+def _run_blocking(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     try:
         return function(*args, **kwargs)
     except StopIteration as error:  # A future cannot carry it, so its waiters would hang.

@@ -181,6 +181,18 @@ async def test_it_looks_like_the_function_it_wraps() -> None:
     assert "profile" in repr(decorated)
 
 
+async def test_keyword_arguments_may_have_any_name() -> None:
+    """A query string may supply the names."""
+
+    def search(**filters: int) -> int:
+        return len(filters)
+
+    decorated = LocalCache[Any]().cached(key=lambda **filters: str(filters))(search)
+
+    assert 2 == await decorated(self=1, function=2)
+    assert await decorated.invalidate(self=1, function=2)
+
+
 async def test_a_namespace_and_a_null_cache_decorate_too() -> None:
     """Every cache does."""
     clock = ManualClock()
