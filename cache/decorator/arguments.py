@@ -89,6 +89,18 @@ class Arguments:
         bound = self._bind(args, kwargs)
         return tuple(bound.arguments[name] for name in self.names)
 
+    def complete(
+        self, parameters: set[str], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    ) -> Mapping[str, Any]:
+        """Return `kwargs` with None for each omitted parameter, if the call passes all `parameters`.
+
+        A default does not count as passed, because the caller may have put its value in another position.
+        """
+        passed = {*self.names[: min(len(args), self._rest_at)], *kwargs}
+        if not passed >= parameters:
+            return kwargs
+        return {**dict.fromkeys(self._keywords - passed), **kwargs}
+
     def spread(
         self, args: tuple[Any, ...], kwargs: Mapping[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:

@@ -184,7 +184,7 @@ class BlockingCalls(Decisions[Future[Any]]):
 
     def invalidate(self, args: Args, kwargs: Kwargs) -> bool:
         """Remove the value of a call; return whether it was there."""
-        return self.cache.delete(self.plan.call(args, kwargs).key)
+        return self.cache.delete(self.plan.key_for(args, kwargs))
 
     def invalidate_all(self) -> int:
         """Remove the values of all calls; return how many."""

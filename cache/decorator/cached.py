@@ -177,7 +177,7 @@ class Cached(Decorated[AsyncCalls], Generic[P, R]):
 
     def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
         """Return the key of the value for these arguments in the cache."""
-        return self._calls.plan.call(self._bound + args, kwargs).key
+        return self._calls.plan.key_for(self._bound + args, kwargs)
 
     def cache_info(self) -> CacheInfo:
         """Return the counts of this process. For a method, they cover all instances."""
@@ -226,7 +226,7 @@ class BlockingCached(Decorated[BlockingCalls], Generic[P, R]):
 
     def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
         """Return the key of the value for these arguments in the cache."""
-        return self._calls.plan.call(self._bound + args, kwargs).key
+        return self._calls.plan.key_for(self._bound + args, kwargs)
 
     def cache_info(self) -> CacheInfo:
         """Return the counts of this process. For a method, they cover all instances."""

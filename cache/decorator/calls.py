@@ -182,7 +182,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
 
     async def invalidate(self, args: Args, kwargs: Kwargs) -> bool:
         """Remove the value of a call; return whether it was there."""
-        key = self.plan.call(args, kwargs).key
+        key = self.plan.key_for(args, kwargs)
         self._flights.outdate(key)
         return await self.cache.delete(key)
 

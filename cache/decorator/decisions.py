@@ -104,6 +104,7 @@ class Plan:
         self._tags = [Template("tags", tag, self._arguments) for tag in settings.tags]
         self.copy = partial(self._arguments.copy, set(keys.names))
         """Copies the arguments that make the key."""
+        self._key_parameters = {name.partition(".")[0] for name in keys.names}
         self._function_errors: WeakSet[BaseException] = WeakSet()
 
     def call(self, args: Args, kwargs: Kwargs) -> Call:
@@ -115,6 +116,11 @@ class Plan:
         """
         values = self.bind(args, kwargs)
         return Call(args, kwargs, self.copy, self.key(args, kwargs, values))
+
+    def key_for(self, args: Args, kwargs: Kwargs) -> Key:
+        """Return the key of a call, which may omit the arguments that the key template does not name."""
+        complete = self._arguments.complete(self._key_parameters, args, kwargs)
+        return self.key(args, complete, self.bind(args, complete))
 
     def tags(self, call: Call) -> list[str]:
         """Return the tags of a call's value."""

@@ -16,6 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic_core import TzInfo
 
+from cache import SyncCache
 from cache.decorator import cached
 from cache.decorator.arguments import Arguments, canonical_text, copy_containers
 from cache.decorator.keys import Template
@@ -385,3 +386,34 @@ async def test_an_f_string_names_a_tag_with_its_separator_in_a_value() -> None:
 async def test_a_tag_rejects_a_value_without_a_stable_text() -> None:
     with pytest.raises(CodecError, match="is set, which has no stable text"):
         await cached(CACHE, tags=["user:{user_id}"])(profile)({"a", "b"})
+
+
+async def order(user: User, database: object, page: int = 1, *, request: object) -> None: ...
+
+
+async def test_invalidate_needs_only_the_arguments_of_the_key_template() -> None:
+    """The handler that changes a row does not have the dependencies of the route that reads it."""
+    async with LocalCache[Any]() as store:
+        read: Any = cached(store, key="order:{user.id}")(order)  # Any: types demand all arguments
+        await read(User(7), object(), request=object())
+
+        assert read.key_for(user=User(7)) == "order:7"
+        assert await read.invalidate(User(7))
+
+
+def test_a_blocking_invalidate_needs_only_the_arguments_of_the_key_template() -> None:
+    with SyncCache.open("local://") as store:
+        read: Any = store.cached(key="p:{page}")(lambda database, page: 1)  # Any: as above
+        read(object(), 2)
+
+        assert read.key_for(page=2) == "p:2"
+        assert read.invalidate(page=2)
+
+
+@pytest.mark.parametrize("key", ["order:{page}", "order:{database}", None, lambda *_, **__: "k"])
+async def test_invalidate_rejects_a_short_call_that_lacks_an_argument_of_the_key(key: Any) -> None:
+    """The caller may mean page 2, so the default page must not be removed instead."""
+    read: Any = cached(CACHE, key=key)(order)  # Any: as above
+
+    with pytest.raises(TypeError, match="missing a required argument"):
+        await read.invalidate(2)
