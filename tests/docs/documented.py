@@ -105,6 +105,9 @@ async def _sessions(names: Names) -> None:
         assert [(await one.post("/visits")).json() for one in (ada, ada, bob)] == [1, 2, 1]
         await ada.post("/logout")
         assert [await sessions.ttl(key) <= 3600 async for key in sessions.scan()] == [True]
+        # A member without a limit in the application's cluster would defeat the application's limit.
+        async with import_module("cache").open("cluster://siblings/shop") as shop:
+            assert len(shop.node.members()) == 1
 
 
 def _dogpile_entry_point(_: Names) -> None:
