@@ -363,7 +363,10 @@ def cached(
             f"cached() takes a cache first, as in @cached(users, ttl='5m'); got {cache!r}"
         )
     if "timeout" in options:
-        raise ConfigError("timeout: a blocking cache applies its own timeout; remove this option")
+        raise ConfigError(
+            "timeout: a blocking cache applies its own timeout; remove this option, and set "
+            "operation_timeout in the URL of a cluster"
+        )
     return BlockingDecorator(cache, settings)
 
 

@@ -236,7 +236,7 @@ def test_an_async_function_needs_an_async_cache(here: World) -> None:
 
 def test_a_cache_that_blocks_bounds_its_waits_itself(here: World) -> None:
     """Nobody can end a wait from outside."""
-    with pytest.raises(ConfigError, match="timeout"):
+    with pytest.raises(ConfigError, match=r"^timeout: .* operation_timeout"):
         cached(here.cache, timeout=1)
 
 
