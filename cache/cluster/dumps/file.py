@@ -175,7 +175,7 @@ def claim(path: Path) -> BinaryIO | None:
         OSError: the file cannot be read, or belongs to another user.
     """
     try:
-        file = os.fdopen(os.open(path, _READ_FLAGS), "rb")
+        file = _open(path)
     except FileNotFoundError:
         return None
     try:
@@ -193,6 +193,11 @@ def claim(path: Path) -> BinaryIO | None:
         raise
     file.close()
     return None
+
+
+def _open(path: Path) -> BinaryIO:
+    # Unlike `os.fdopen`, `open` closes the descriptor if the path turns out to be a folder.
+    return open(path, "rb", opener=lambda name, _: os.open(name, _READ_FLAGS))
 
 
 def _is_ours(status: os.stat_result) -> bool:
@@ -232,7 +237,7 @@ def age_of(file: BinaryIO, header: object, boot: str, clock: Clock) -> float:
 def is_dump(path: Path, beginning: bytes = MAGIC) -> bool:
     """Return whether a file starts with `beginning`, which by default matches any format version."""
     try:
-        with os.fdopen(os.open(path, _READ_FLAGS), "rb") as file:
+        with _open(path) as file:
             return file.read(len(beginning)) == beginning
     except OSError:
         return False

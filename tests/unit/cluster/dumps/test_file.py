@@ -131,6 +131,19 @@ def test_a_name_that_is_taken_is_an_error(tmp_path: Path) -> None:
     assert ["one.dump-new"] == os.listdir(tmp_path)  # noqa: PTH208
 
 
+def test_a_folder_with_the_name_of_a_dump_leaks_no_descriptor(tmp_path: Path) -> None:
+    """Other users can create any number of them in a shared `dump_dir`."""
+    path = tmp_path / f"planted{WAITING}"
+    path.mkdir()
+    before = len(list(Path("/dev/fd").iterdir()))
+
+    assert not is_dump(path)
+    with pytest.raises(IsADirectoryError):
+        claim(path)
+
+    assert before >= len(list(Path("/dev/fd").iterdir()))
+
+
 @dataclass(frozen=True)
 class Clocks:
     """The clocks of a machine at one moment."""
