@@ -25,7 +25,6 @@ import contextlib
 import logging
 import os
 import sqlite3
-import stat
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -42,6 +41,7 @@ from cache.errors import (
     StorageMismatchError,
 )
 from cache.file_locks import HAS_FILE_LOCKS, lock_file
+from cache.file_owners import check_owners
 from cache.folders import sync_folder
 from cache.forks import watch
 from cache.storage import records
@@ -390,18 +390,10 @@ def _check_owners(directory: Path) -> None:
     """Raise `StorageMismatchError` if another user could have prepared the folder in order to read it."""
     real = directory.resolve()
     files = [path for path in real.iterdir() if path.name.startswith((DATABASE, LOCK, MARK))]
-    for path in (*files, real, *real.parents, directory, *directory.absolute().parents):
-        if not any(above.stat().st_mode & stat.S_IWOTH for above in path.absolute().parents):
-            continue  # An administrator chose the owner, as with a volume of a container.
-        try:
-            owner = path.lstat().st_uid
-        except FileNotFoundError:
-            continue  # The process that has the store open has just removed its journal.
-        if owner not in (0, os.geteuid()):
-            raise StorageMismatchError(
-                f"{path} belongs to user {owner}, who could read or change the log; give it to user"
-                f" {os.geteuid()} with chown, or choose another data_dir"
-            )
+    try:
+        check_owners(directory, files)
+    except PermissionError as error:
+        raise StorageMismatchError(str(error)) from error
 
 
 def _apply(connection: sqlite3.Connection, change: Change) -> None:

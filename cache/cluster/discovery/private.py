@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from cache.errors import ConfigError
+from cache.file_owners import check_owners
 
 FOLDER: Final = "cachegrid"
 OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
@@ -89,6 +90,7 @@ def _check_parent(parent: Path) -> None:
             f"siblings folder in {str(parent)!r}: anyone may replace files there (mode"
             f" {stat.S_IMODE(mode):04o}); set the sticky bit, or give Siblings(directory=…) another place"
         )
+    check_owners(parent)
 
 
 def write_private(path: Path, text: str) -> int:

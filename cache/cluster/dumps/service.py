@@ -70,6 +70,7 @@ from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import NEVER
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, ClosedError, ConfigError
+from cache.file_owners import check_owners
 from cache.forks import watch
 from cache.metrics import Metrics
 
@@ -231,13 +232,15 @@ class Dumps:
         """Check that a configured folder is writable, and lock the dumps in it.
 
         Raises:
-            ConfigError: the folder is not writable. At shutdown it would be too late to report this.
+            ConfigError: the folder is not writable, which would be too late to report at shutdown; or another
+                user could replace it.
         """
         config, folder = self._config, self._folder
         if folder is not None and (given := config.dump_dir or config.data_dir) is not None:
             name = "data_dir" if config.dump_dir is None else "dump_dir"
             try:
                 folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+                check_owners(folder)
                 tempfile.TemporaryFile(dir=folder).close()
             except OSError as error:
                 raise ConfigError(

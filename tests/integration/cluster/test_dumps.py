@@ -601,6 +601,22 @@ async def test_a_folder_that_cannot_be_written_stops_the_start(folder: Path, fie
         await worker(folder, **{field: str(folder / "file" / "dumps")}).start()
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can create a folder of another user")
+@pytest.mark.parametrize("field", ["dump_dir", "data_dir"])
+async def test_a_folder_that_another_user_created_first_stops_the_start(
+    folder: Path, field: str
+) -> None:
+    """Its owner could put an older dump or log back."""
+    shared = folder / "shared"
+    (shared / "theirs").mkdir(parents=True)
+    shared.chmod(0o1777)
+    os.chown(shared / "theirs", 65534, 65534)
+
+    with pytest.raises(ConfigError, match="belongs to user 65534"):
+        async with worker(folder, **{field: str(shared / "theirs")}):
+            pass
+
+
 async def test_a_full_disk_brings_no_deleted_key_back(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -86,6 +86,17 @@ def test_a_place_where_anyone_may_exchange_files_is_refused(place: Path) -> None
     make_private_folder(place / "new")
 
 
+@as_root
+@pytest.mark.parametrize("theirs", ["above", "above/parent"])
+def test_a_place_that_another_user_created_first_is_refused(place: Path, theirs: str) -> None:
+    """Its owner could exchange our folder for an older one, even with the sticky bit."""
+    place.chmod(0o1777)
+    (place / "above/parent").mkdir(parents=True)
+    os.chown(place / theirs, STRANGER, STRANGER)
+
+    _refused(lambda: make_private_folder(place / "above/parent/new"), f"belongs to user {STRANGER}")
+
+
 def test_a_place_that_is_not_there_is_refused(place: Path) -> None:
     """No folders are made above the one that was named."""
     _refused(lambda: make_private_folder(place / "a" / "b"), "is not a folder")

@@ -1,0 +1,36 @@
+"""Detects folders that another user has created first in a shared place, such as /tmp.
+
+The owner of a folder can rename everything in it, whatever its mode, and so put older data back.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+
+
+def check_owners(folder: Path, files: Iterable[Path] = ()) -> None:
+    """Check the owners of an existing folder, of the folders above it, and of `files`.
+
+    Raises:
+        PermissionError: one of them is below a folder that everybody may write to, and belongs neither to
+            this user nor to root.
+    """
+    if sys.platform == "win32":
+        return
+    real = folder.resolve()
+    for path in (*files, real, *real.parents, folder, *folder.absolute().parents):
+        if not any(above.stat().st_mode & stat.S_IWOTH for above in path.absolute().parents):
+            continue  # An administrator chose the owner, as with a volume of a container.
+        try:
+            owner = path.lstat().st_uid
+        except FileNotFoundError:
+            continue  # Another process has just removed it, as SQLite does with a journal.
+        if owner not in (0, os.geteuid()):
+            raise PermissionError(
+                f"{path} belongs to user {owner}, who could read or replace the data; give it to user"
+                f" {os.geteuid()} with chown, or choose another folder"
+            )
