@@ -173,6 +173,7 @@ class MapOwner:
         replication = self._replication
         is_backup = backup and partition not in replication.owned and self._complete(partition)
         if is_backup and self._backups_read:  # Else it may lack an acknowledged write.
+            replication.check_member_quorum()
             return replication.copy_of(partition).get(map_name, key, self._clock.monotonic())
         replica = replication.serve(partition, reading=True).replica
         return replica.get(map_name, key, self._clock.monotonic())

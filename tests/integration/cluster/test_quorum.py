@@ -60,6 +60,20 @@ async def test_a_lone_member_refuses_and_recovers(cluster: TestCluster) -> None:
     assert await users.get("ada") == 1
 
 
+@cluster_test("simulated", size=3, member_quorum=3, partition_count=8)
+async def test_a_backup_below_the_member_quorum_serves_no_client(cluster: TestCluster) -> None:
+    """A client does not count members. In a split, it would read what the other side has overwritten."""
+    key, (owner, _) = held_elsewhere(cluster)
+    users = (await cluster.client()).map("users")
+    await users.set(key, 1)
+
+    await cluster.kill(owner)
+    await cluster.sleep(LATE)
+
+    with pytest.raises(NoQuorumError, match="member_quorum=3"):
+        await users.get(key)
+
+
 @cluster_test(size=1, replica_count=2, write_quorum=2)
 async def test_a_write_quorum_that_cannot_be_met_is_refused(cluster: TestCluster) -> None:
     """Nothing is applied; reads go on; it ends when there is a second copy."""
