@@ -312,16 +312,19 @@ class MapOwner:
         if (answer := self._repeated(message, ownership)) is not None:
             return answer
         replica, stamper = ownership.replica, self._replication.stamper(name)
-        first, *others = (
+        first, *others = entries = [
             MutableEntry(key, replica.use(name, key, stamper.now), stamper, default_ttl=message.ttl)
             for key in keys
-        )
+        ]
         try:
             stored, result = self._processors.run(
                 message.function, first, message.arguments, *others
             )
         except ExecutionError as error:
             return Raised(error.packed)
+        for key, one in zip(keys, entries, strict=True):
+            if one.was_deleted:
+                self._leases.outdate((message.partition, name, key))
         taken = zip(keys, (stored, *(entry.take() for entry in others)), strict=True)
         changes = [(name, key, entry) for key, entry in taken if entry is not None]
         reply = Value(result)
@@ -336,7 +339,10 @@ class MapOwner:
     def _execution(self, message: Execute, replica: PartitionReplica, stamper: Stamper) -> Outcome:
         held = replica.use(message.map, message.key, stamper.now)
         entry = MutableEntry(message.key, held, stamper, default_ttl=message.ttl)
-        return self._processors.run(message.function, entry, message.arguments)
+        result = self._processors.run(message.function, entry, message.arguments)
+        if entry.was_deleted:
+            self._leases.outdate((message.partition, message.map, message.key))
+        return result
 
     def _repeated(self, message: Set | Modify | Execute, ownership: Ownership) -> Answer | None:
         """Return the response to an operation that was already applied, or None for a new one.

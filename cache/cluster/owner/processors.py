@@ -54,7 +54,16 @@ class MutableEntry:
     Owners have no serializer: `value` raises `CodecError` for serialized data, and `set` uses MessagePack.
     """
 
-    __slots__ = ("_changed", "_default_ttl", "_held", "_key", "_now", "_outcome", "_stamper")
+    __slots__ = (
+        "_changed",
+        "_default_ttl",
+        "_held",
+        "_key",
+        "_now",
+        "_outcome",
+        "_stamper",
+        "was_deleted",
+    )
 
     def __init__(
         self, key: bytes, held: Entry | None, stamper: Stamper, *, default_ttl: float
@@ -66,6 +75,8 @@ class MutableEntry:
         self._stamper = stamper
         self._default_ttl = default_ttl
         self._changed = False
+        self.was_deleted = False
+        """Whether `delete` was called. That outdates a running load, even if the key was absent."""
 
     @property
     def key(self) -> Key:
@@ -133,7 +144,7 @@ class MutableEntry:
 
     def delete(self) -> None:
         """Remove the key, and its row if the map writes to a store."""
-        self._outcome = None
+        self._outcome, self.was_deleted = None, True
         self._changed = self._held is not None or self._stamper.has_store
 
     @property

@@ -6,15 +6,19 @@ import asyncio
 import math
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from cache.cluster import NearCache
+from cache.cluster import MutableEntry, NearCache
 from cache.cluster.loads.caller import LOAD_PATIENCE
 from cache.cluster.loads.leases import LEASE_SECONDS
+from cache.cluster.maps.messages import Execute
 from cache.cluster.replication.entries import Entry
+from cache.cluster.transport.rpc import Peer
+from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
 from cache.errors import CacheError, LoaderError
 from cache.flights import Loaded
@@ -167,6 +171,34 @@ async def test_a_silent_owner_holds_up_no_load_for_long(cluster: TestCluster) ->
     assert cluster.now() - began_at <= LOAD_PATIENCE + 0.01
     assert 2 == len(loads.started)
     await cluster.resume(owner)
+
+
+@cluster_test("simulated", size=1, partition_count=1)
+async def test_a_processor_that_deletes_an_absent_key_outdates_its_load(
+    cluster: TestCluster,
+) -> None:
+    """The same holds for a further key of a transaction. A processor that only reads outdates nothing."""
+    node, users = node_of(cluster, 0), cluster.member(0).map("users")
+    node.register_processor("read", lambda *_: None)
+    node.register_processor("delete", lambda *entries: MutableEntry.delete(entries[-1]))
+
+    async def together(function: str) -> None:
+        keys, arguments = (encode_key("other"), encode_key(KEY)), encode_value([])
+        request = Execute("users", 0, keys[0], 1, function, arguments, NEVER, others=keys[1:])
+        await run_on(cluster, 0, lambda: node._rpc._handlers[Execute](request, Peer(None, None)))
+
+    for function, expected in (("delete", None), ("read", "loaded")):
+        for execute in (partial(users.execute, KEY), together):
+            await users.delete(KEY)
+            loads = Loads(released=False)
+            caller = _get(cluster, 0, loads)
+            await _begun(cluster, loads)
+
+            await execute(function)
+            loads.released.set()
+
+            assert "loaded" == await caller
+            assert expected == await users.get(KEY)
 
 
 @cluster_test("simulated", size=3, partition_count=8)
