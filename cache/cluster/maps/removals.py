@@ -30,7 +30,7 @@ from cache.cluster.wire.registry import Reply
 from cache.errors import IndeterminateError, NotOwnerError, RejectedError
 
 BATCH: Final = 256
-"""Changes per write. The number is even, so that a delete stays with its write-behind queue entry."""
+"""Most changes per write. The number is even, so that a delete stays with its write-behind queue entry."""
 
 SLICE_KEYS: Final = 2_000
 """Keys to check for tags before yielding to the event loop."""
@@ -69,6 +69,10 @@ class Removals:
         self._events = events
         self._through = through
         self._clock = replication.clock
+        limits = replication.config.limits
+        fitting = limits.frame_bytes_max // (2 * limits.key_bytes_max + 256)
+        self._batch = min(BATCH, max(2, fitting - fitting % 2))
+        """Changes per write. With the longest keys, they fill at most approximately half a frame."""
 
     async def clear(self, message: ClearEntries, peer: Peer | None) -> Reply:
         """Delete all entries of a map."""
@@ -184,8 +188,8 @@ class Removals:
             gone = [self._through.below_intent(ownership, change) for change in gone]
         operations = [done]  # Sent with the first keys; replicas receive writes in order.
         for changes, is_repeated in ((removed, True), (gone, False)):
-            for start in range(0, len(changes), BATCH):
-                batch = changes[start : start + BATCH]
+            for start in range(0, len(changes), self._batch):
+                batch = changes[start : start + self._batch]
                 pending = self._commits.commit(ownership, batch, operations, merging=is_repeated)
                 operations = []
                 if pending is not None:

@@ -49,7 +49,7 @@ Lister = Callable[[int, bytes], Awaitable[bool]]
 class _Page:
     """A page under construction."""
 
-    def __init__(self, limit: int, *, with_values: bool) -> None:
+    def __init__(self, limit: int, bytes_max: int, *, with_values: bool) -> None:
         self.limit = min(max(1, limit), PAGE_MAX)
         self.keys: list[bytes] = []
         self.values: list[bytes] = []
@@ -60,11 +60,11 @@ class _Page:
         """The last examined key."""
         self._with_values = with_values
         self.looked = 0
-        self._size = 0
+        self._bytes_left = bytes_max
 
     @property
     def is_full(self) -> bool:
-        return len(self.keys) >= self.limit or self._size >= PAGE_BYTES or self.looked >= LOOKED_MAX
+        return len(self.keys) >= self.limit or self._bytes_left <= 0 or self.looked >= LOOKED_MAX
 
     def take(
         self,
@@ -84,10 +84,10 @@ class _Page:
             if not wanted(key, entry):
                 continue
             self.keys.append(key)
-            self._size += len(key)
+            self._bytes_left -= len(key)
             if self._with_values:
                 self.values.append(entry.value)
-                self._size += len(entry.value)
+                self._bytes_left -= len(entry.value)
             if self.is_full:
                 return False
         return next(keys, None) is None
@@ -109,6 +109,10 @@ class QueryService:
     def __init__(self, replication: ReplicationService, metrics: Metrics) -> None:
         self._replication = replication
         self._clock = replication.clock
+        limits = replication.config.limits
+        spare = limits.frame_bytes_max - limits.value_bytes_max - limits.key_bytes_max
+        self._page_bytes = min(PAGE_BYTES, spare // 4)
+        """Leaves room in the frame for a last entry of the largest size, and for the encoding."""
         self._looked = metrics.counter("queries.looked")
         self._sorted = metrics.counter("queries.sorted")
         self._indexed = metrics.counter("queries.indexed")
@@ -124,12 +128,12 @@ class QueryService:
     # -- requests ----------------------------------------------------------------------------
 
     async def _on_scan(self, message: ScanEntries, peer: Peer | None) -> Reply:
-        page = _Page(message.limit, with_values=message.with_values)
+        page = _Page(message.limit, self._page_bytes, with_values=message.with_values)
         await self._list(message.partitions, message.after, page, self._scanner(message, page))
         return page.reply()
 
     async def _on_find(self, message: FindEntries, peer: Peer | None) -> Reply:
-        page = _Page(message.limit, with_values=True)
+        page = _Page(message.limit, self._page_bytes, with_values=True)
         finder = self._finder(message.map, [Condition.of(c) for c in message.conditions], page)
         await self._list(message.partitions, message.after, page, finder)
         return page.reply()

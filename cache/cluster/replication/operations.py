@@ -38,7 +38,7 @@ LARGE_BYTES: Final = 2 * RECORD_BYTES
 """Memory of a result that is worth dropping."""
 
 DROPPED: Final = b"\x01"
-"""Replaces a result that was dropped to free memory."""
+"""Replaces a result that was dropped to free memory, or to fit into a frame."""
 
 Completed = bytes | OperationRecord
 """The key of a plain write, or the result of another operation."""
@@ -287,9 +287,8 @@ class Operations:
         """Drop large results to free memory. Their operations stay recorded as completed."""
         for generation in (self.recent, self.before):
             for number, kept in generation.items():
-                if _size(kept) > LARGE_BYTES:
-                    assert isinstance(kept, OperationRecord), "a plain write has no size"
-                    generation[number] = msgspec.structs.replace(kept, result=DROPPED)
+                if isinstance(kept, OperationRecord):
+                    generation[number] = _without_large_result(kept)
         self._measure()
 
     def turn(self) -> None:
@@ -310,6 +309,22 @@ class Operations:
         self.size_bytes += size
         self._usage.bytes += size
         self._usage.result_bytes += size
+
+
+def fitted(
+    operations: list[OperationRecord], entries: Sequence[EntryRecord], bytes_max: int
+) -> list[OperationRecord]:
+    """Return the operations, without their large results if these and `entries` exceed `bytes_max`."""
+    size = sum(map(_size, operations))
+    for entry in entries:
+        size += len(entry.key) + len(entry.value or b"")
+    return operations if size <= bytes_max else list(map(_without_large_result, operations))
+
+
+def _without_large_result(operation: OperationRecord) -> OperationRecord:
+    if operation.result is None or _size(operation) <= LARGE_BYTES:
+        return operation
+    return msgspec.structs.replace(operation, result=DROPPED)
 
 
 def without_keys(

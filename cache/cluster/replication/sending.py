@@ -25,7 +25,7 @@ from cache.cluster.replication.messages import (
     ReplicatedEach,
     ReplicateEach,
 )
-from cache.cluster.replication.operations import without_keys
+from cache.cluster.replication.operations import fitted, without_keys
 from cache.cluster.replication.ownership import (
     BATCH_BYTES_MAX,
     BATCH_MAX,
@@ -57,6 +57,9 @@ UNSENDABLE: Final = (CodecError, RemoteProtocolError)
 """Errors for a message that is too large or malformed. The holder is healthy and would reject it again.
 Anti-entropy later sends the missing entries in smaller messages.
 """
+
+FRAME_RESERVE_BYTES: Final = 32 * 1024
+"""Bytes of a frame that stay free for everything except keys, values and results."""
 
 TIMEOUT_MIN: Final = 0.001
 
@@ -144,6 +147,7 @@ class Sender:
         self._owned = replication.owned
         self._rpc = replication.rpc
         self._clock = replication.clock
+        self._bytes_max = replication.config.limits.frame_bytes_max - FRAME_RESERVE_BYTES
         self._reported_at: dict[MemberId, float] = {}
         self._gathered: dict[MemberId, dict[str, _Batch]] = {}
         self._is_due = False
@@ -272,6 +276,8 @@ class Sender:
         operations, plain, entries = [*pending.operations], pending.operation, []
         for name, key, entry in pending.changes:  # A comprehension costs a call before Python 3.12.
             entries.append(to_record(name, key, entry, now))
+        if operations:
+            operations = fitted(operations, entries, self._bytes_max)
         finished_below = self._replication.callers.lowest(
             operations[-1].id if operations else plain
         )

@@ -449,3 +449,33 @@ def test_a_repeated_pipeline_repeats_failures_and_reads_as_they_were(
 
     stores = {"users": StoreConfig(store=RecordingStore())} if has_store else {}
     run_cluster(scene, size=3, replica_count=2, partition_count=8, stores=stores)
+
+
+# -- small frames ----------------------------------------------------------------------------
+
+TIGHT = LimitsConfig(key_bytes_max=1024, value_bytes_max=150_000, frame_bytes_max=220_000)
+
+
+@cluster_test("simulated", size=2, partition_count=1, limits=TIGHT)
+async def test_a_write_is_replicated_although_its_result_does_not_fit_beside_it(
+    cluster: TestCluster,
+) -> None:
+    """The old and the new value each fit into a frame, but not both."""
+    users = cluster.member(0).map("users")
+    old, new = b"o" * 140_000, b"n" * 140_000
+    await users.set(KEY, old)
+
+    assert old == await users.get_and_set(KEY, new)
+
+    await replace_owner(cluster)
+    assert new == await cluster.members[0].map("users").get(KEY)
+
+
+@cluster_test("simulated", size=2, partition_count=1, limits=TIGHT)
+async def test_a_removal_of_long_keys_fits_into_small_frames(cluster: TestCluster) -> None:
+    """The deletes of one partition are replicated in as many messages as the frame limit requires."""
+    users = cluster.member(0).map("users")
+    await users.set_many({f"{number:01000}": 1 for number in range(300)})
+
+    assert 300 == await users.clear()
+    assert {} == await cluster.key_copies("users")

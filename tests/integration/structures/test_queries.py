@@ -290,3 +290,17 @@ async def test_evicted_entries_leave_and_locks_stay(cluster: TestCluster) -> Non
     assert replica.memory_bytes <= 100_000
     assert 1 == len(replica.entries(LOCKS + "users"))
     assert await run_on(cluster, 0, lock.release)
+
+
+@cluster_test(
+    "simulated",
+    size=2,
+    partition_count=1,
+    limits=LimitsConfig(key_bytes_max=1024, value_bytes_max=50_000, frame_bytes_max=120_000),
+)
+async def test_a_page_fits_into_a_small_frame(cluster: TestCluster) -> None:
+    """A member that does not own the entries lists them, although together they exceed a frame."""
+    index, values = 1 - await cluster.owner_of(0), dict.fromkeys(range(5), bytes(40_000))
+    await cluster.member(index).map("users").set_many(values)
+
+    assert values == dict(await listed(cluster, index, users_on(cluster, index).items))

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from cache.cluster.config import ClusterConfig
 from cache.cluster.hlc import HybridClock
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.partitions.table import Row
@@ -79,6 +80,7 @@ class Scene:
             scope=SimpleNamespace(spawn_if_open=lambda coroutine, name: None),
         )
         handover: Any = SimpleNamespace(fenced=lambda: None)  # Any: a stub
+        replication.config = ClusterConfig.local()
         self.sender = Sender(replication, handover, Metrics())
 
     def flush(self, to: Address) -> None:
