@@ -18,6 +18,8 @@ from cache.cluster.config import RaftConfig
 from cache.cluster.consistent.state.commands import LogRead, decode_answer, encode
 from cache.cluster.raft.group_replica import GroupReplica
 from cache.cluster.raft.messages import GroupId
+from cache.cluster.services import Services
+from cache.cluster.transport.base import Transport
 from cache.errors import IndeterminateError, NoQuorumError
 from cache.testing import MemberHandle, TestCluster
 from cache.testing.worlds.processes import ProcessesWorld
@@ -133,10 +135,19 @@ async def observer(
         return
     peers = tuple(member.address for member in members)
     config = cluster._config.with_changes(name="observer", peers=peers, data=False, data_dir=None)
-    async with Node(config) as node:
+    async with _Observer(config) as node:
         yield MemberHandle(
             index=-1, name="observer", member=node.id, address=node.address, backend=_Own(node)
         )
+
+
+class _Observer(Node):
+    """A node that relays no tunnel. The cuts of a test do not apply to it, so it would bridge a split."""
+
+    def _build(self, transport: Transport) -> Services:
+        services = super()._build(transport)
+        self._rpc.detours.members = tuple
+        return services
 
 
 class _Own:
