@@ -77,10 +77,14 @@ class Founder:
     async def found(self, group: GroupReplica) -> None:
         """Create `group` if all members agree that it does not exist."""
         present = {member.id: member for member in self._directory.stayers()}
-        answers = await self._ask(group, present)
+        answers = await self._ask(group)
         if group.witness.known != NO_GROUP:
             return
-        known = {one: Known(view.uuid, view.expected_size) for one, view in answers.items()}
+        known = {
+            one: Known(view.uuid, view.expected_size)
+            for one, view in answers.items()
+            if one in present
+        }
         decision = decide(self._directory.me, list(present), known, self._config.expected_size)
         if isinstance(decision, Wait):
             group.note_delay(decision.reason)
@@ -91,11 +95,13 @@ class Founder:
         group.note_delay("it is being created")
         await self._reserve(group, [present[member] for member in decision.members])
 
-    async def _ask(
-        self, group: GroupReplica, present: dict[MemberId, Member]
-    ) -> dict[MemberId, GroupView]:
-        """Return each member's view of `group`, and learn of the group if it exists."""
-        views = await self._directory.ask_all(present.values(), FindGroup(group.name), GroupView)
+    async def _ask(self, group: GroupReplica) -> dict[MemberId, GroupView]:
+        """Return each member's view of `group`, and learn of the group if it exists.
+
+        Members without a vote are included, because they may still use a group whose voters restarted.
+        """
+        members = [one for one in self._directory.live().values() if not one.leaving]
+        views = await self._directory.ask_all(members, FindGroup(group.name), GroupView)
         for view in views.values():
             group.learn(view)
         return {**views, self._directory.me: group.view()}

@@ -20,7 +20,7 @@ That always holds if `expected_size` is a majority. A member that lost its disk 
 The live member with the lowest id is the *founder*:
 
 1. It queries all live members that may vote, at least `expected_size`. Each must respond, know no group and
-   have the same `expected_size`.
+   have the same `expected_size`. The other members need not respond, but must know no group either.
 2. It *reserves* the first `expected_size` of them, and each responds with its future replica id. A member has
    one reservation at a time. The reservation expires, so a dead founder blocks no other.
 3. It offers the group to the voters among them. Each stores the first log entry before it accepts.

@@ -197,3 +197,23 @@ async def test_lost_disks_are_given_up_from_a_member_without_a_replica(
     await give_up(cluster, 3, uuid, assume_dead=True)
 
     assert before < await token_of(cluster, 4)
+
+
+@consensus_test("simulated", size=3)
+async def test_restarted_voters_learn_of_the_group_from_a_member_without_a_vote(
+    cluster: TestCluster,
+) -> None:
+    """A second group would grant that member's locks again, and would never serve that member."""
+    caller = (await cluster.add_member(data=False)).index
+    await Counter(cluster, caller).add()
+    uuid = (await cluster.member(caller).raft()).uuid
+    for index in range(3):
+        await cluster.kill(index)
+    for index in range(3):
+        await cluster.restart(index)
+
+    with pytest.raises(NoQuorumError, match=f"{uuid}', assume_dead=True"):
+        await Counter(cluster, 0).add(timeout=2.0)
+    await give_up(cluster, 0, uuid, assume_dead=True)
+
+    assert [1, 2] == [await Counter(cluster, index).add() for index in (0, caller)]

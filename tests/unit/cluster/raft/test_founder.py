@@ -47,6 +47,9 @@ class Willing:
     def stayers(self) -> list[Member]:
         return MEMBERS
 
+    def live(self) -> dict[str, Member]:
+        return {member.id: member for member in MEMBERS}
+
     async def ask(self, member: Member, question: Any) -> Any:  # Any: messages
         match question:
             case ReserveMember(seconds=0.0):
