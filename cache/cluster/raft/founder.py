@@ -9,6 +9,7 @@ from random import Random
 from typing import Final
 
 from cache.clock import Clock
+from cache.cluster.agreed_time import Readings
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.ids import MemberId
 from cache.cluster.membership.members import Member
@@ -93,7 +94,19 @@ class Founder:
                 self._mistake = decision
             return
         group.note_delay("it is being created")
-        await self._reserve(group, [present[member] for member in decision.members])
+        uuid = new_uuid(self._time_of_most(answers), self._rng)
+        await self._reserve(group, uuid, [present[member] for member in decision.members])
+
+    def _time_of_most(self, answers: dict[MemberId, GroupView]) -> float:
+        """Return the wall time of most members, or the agreed time if their clocks differ.
+
+        The agreed time alone is not enough, because it is the oldest member's in a cluster's first seconds.
+        """
+        readings = Readings()
+        for one, view in answers.items():
+            if view.wall:
+                readings.note(one, view.wall)
+        return readings.agreed(list(answers), self._clock.wall())
 
     async def _ask(self, group: GroupReplica) -> dict[MemberId, GroupView]:
         """Return each member's view of `group`, and learn of the group if it exists.
@@ -106,8 +119,7 @@ class Founder:
             group.learn(view)
         return {**views, self._directory.me: group.view()}
 
-    async def _reserve(self, group: GroupReplica, chosen: list[Member]) -> None:
-        uuid = new_uuid(self._clock.wall(), self._rng)
+    async def _reserve(self, group: GroupReplica, uuid: bytes, chosen: list[Member]) -> None:
         now = self._clock.monotonic()
         self._foundings.add()
         if not group.witness.reserve(uuid, now, self._reserved_for):

@@ -348,13 +348,13 @@ class GroupReplica:
     def view(self) -> GroupView:
         """Return this node's view of the group."""
         status = self.status()
-        has_disk = self._context.has_disk
+        has_disk, wall = self._context.has_disk, self._context.clock.wall()
         uuid, expected = self.witness.known, self._context.config.expected_size
         if status is None:
             leader = self.leader or ""
             born = uuid != NO_GROUP
             return GroupView(
-                uuid, born, expected, self.leader_term, leader, 0, [], [], (), has_disk
+                uuid, born, expected, self.leader_term, leader, 0, [], [], (), has_disk, wall
             )
         members = status.members
         return GroupView(
@@ -368,6 +368,7 @@ class GroupReplica:
             list(members.learners),
             tuple(self.gone),
             has_disk,
+            wall,
         )
 
     def offered(self, uuid: bytes, replica: str) -> Reply:

@@ -91,6 +91,7 @@ class RaftHost:
         membership: MembershipService,
         rpc: RpcEndpoint,
         clock: Clock,
+        agreed: Clock,
         rng: Random,
         metrics: Metrics,
         scope: Scope,
@@ -110,7 +111,7 @@ class RaftHost:
         """The storage of the logs; None keeps them in memory."""
         self.has_disk = logs is not None
         foundings = metrics.counter("raft.foundings")
-        self.founder = Founder(config, self.directory, clock, rng, self._accept, foundings)
+        self.founder = Founder(config, self.directory, agreed, rng, self._accept, foundings)
         context = HostContext(
             member_name=self.directory.my_name,
             has_disk=self.has_disk,

@@ -262,6 +262,8 @@ class GroupView(WireMessage, frozen=True, tag=178):
     """Logs that their members reported as lost."""
     has_disk: bool = False
     """Whether this member's logs outlive its process."""
+    wall: float = 0.0
+    """Time of the wall clock of this member's machine, or 0. Fencing tokens of a new group start from it."""
 
 
 class ReserveMember(WireMessage, frozen=True, tag=179):

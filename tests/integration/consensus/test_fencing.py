@@ -10,11 +10,13 @@ import pytest
 
 from cache.cluster import ConsistentConfig, LockToken, Node
 from cache.cluster.config import RaftConfig
+from cache.cluster.timekeeping import COMPARE_INTERVAL
 from cache.errors import CacheError
 from cache.testing import MemberHandle, TestCluster
 from cache.testing.running import run_cluster
 from cache.testing.sim.world import ProcessKilledError
 from tests.integration.counting import AT_START, consensus_test
+from tests.integration.inside import node_of
 from tests.integration.shared_log import DISK, LOCAL, others
 
 COMPACT = ConsistentConfig.local(
@@ -164,6 +166,24 @@ async def test_tokens_rise_also_when_every_log_was_lost(cluster: TestCluster) ->
     after = await cluster.member(leader).run(use)
 
     assert after > before[-1] > before[0]
+
+
+@pytest.mark.parametrize("skew", [-864_000.0, 864_000.0])
+@pytest.mark.sim
+def test_tokens_start_from_the_time_of_most_members(skew: float) -> None:
+    """The first member has a wrong clock, and creates the group before the members agree on the time."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        cluster.clock(0, skew=skew)
+        await cluster.sleep(2 * COMPARE_INTERVAL)
+        await cluster.add_member()
+        last = await cluster.add_member()
+
+        token = await acquire(last)
+
+        assert abs(token / 1e6 - node_of(cluster, last.index)._environment.clock.wall()) < 60
+
+    run_cluster(scenario, size=1, partition_count=8, consistent=AT_START)
 
 
 @consensus_test("simulated", size=4)
