@@ -26,9 +26,10 @@ def why_not(host: RaftHost, name: str) -> str:
     )
     if status is None:
         voting = [one.name for one in host.directory.stayers()]
-        return (
-            f"no leader was found among {voting}; more than half of the voters have to run{remedy}"
-        )
+        text = f"no leader was found among {voting}; more than half of the voters have to run"
+        if group.replica is not None:
+            text += f"; this member's replica stopped: {group.replica.halted}"
+        return text + remedy
     if status.leader and not group.is_established:
         return f"it is new, and serves once {host.config.expected_size} members have stored it"
     voters = status.members.voters

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from cache.cluster import ConsistentConfig
 from cache.cluster.locks.caller import LockToken
 from cache.cluster.node import Node
-from cache.errors import NoQuorumError, RejectedError
-from cache.testing import TestCluster
+from cache.errors import CacheError, NoQuorumError, RejectedError
+from cache.testing import TestCluster, run_cluster
 from tests.integration.counting import Counter, consensus_test, leader_of, uuids, voters_of
 
 
@@ -217,3 +218,19 @@ async def test_restarted_voters_learn_of_the_group_from_a_member_without_a_vote(
     await give_up(cluster, 0, uuid, assume_dead=True)
 
     assert [1, 2] == [await Counter(cluster, index).add() for index in (0, caller)]
+
+
+@pytest.mark.sim
+def test_a_call_names_the_disk_that_stopped_the_only_voter() -> None:
+    """Its log is intact, so the operator has to free space, and not to give the group up."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await Counter(cluster, 0).add()
+        cluster.disk(0, full=True)
+
+        with pytest.raises(CacheError, match=r"replica stopped: .* is full"):
+            await Counter(cluster, 0).add(timeout=1.0)
+
+    run_cluster(
+        scenario, size=1, data_dir="kept", consistent=ConsistentConfig.local(expected_size=1)
+    )
