@@ -18,6 +18,7 @@ import math
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from itertools import accumulate
+from traceback import format_exception_only
 from typing import Any, Final, NamedTuple
 
 from cache.cluster.config.maps import QUEUE
@@ -237,7 +238,8 @@ class Store:
             ) from result
         is_unknown = isinstance(result, TimeoutError | IndeterminateError)
         failure = IndeterminateError if is_unknown else StoreError
-        raise failure(f"{name} raised {kind}: {result}") from result
+        text = "".join(format_exception_only(result)).strip()  # `str(result)` may raise.
+        raise failure(f"{name} raised {text}") from result
 
     async def _cancel(self, call: asyncio.Future[Any], what: str) -> None:  # Any: not used
         """Cancel a call, and abandon it unless it ends soon."""

@@ -129,3 +129,20 @@ def test_bad_rows_that_are_rewritten_do_not_starve_a_row_that_failed_once() -> N
     table, errors = Flaky(None), [OSError()]
     config = StoreConfig(store=table, read=False, write="behind")
     run_cluster(scene, size=1, partition_count=4, stores={"users": config})
+
+
+def test_an_error_without_a_text_does_not_stop_the_queue() -> None:
+    class BrokenError(Exception):
+        def __str__(self) -> str:
+            raise AttributeError("message")
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("users").set("ada", 1)
+        await cluster.sleep(2)
+        table.error = None
+        await cluster.sleep(5)
+        assert {"ada": 1} == table.rows
+
+    table = Table(BrokenError)
+    stores = {"users": StoreConfig(store=table, read=False, write="behind")}
+    run_cluster(scenario, size=1, seed=1, partition_count=1, stores=stores)
