@@ -26,6 +26,8 @@ HIDDEN: Final = "\x00"
 """Name prefix of the library's internal maps. `Node.map` rejects it, and their values are never evicted."""
 QUEUE: Final = HIDDEN + "queue:"
 """Name prefix of the maps that queue writes for a store."""
+INTENTS: Final = HIDDEN + "intents:"
+"""Name prefix of the maps that hold the unfinished writes of write-through."""
 LOCKS: Final = HIDDEN + "lock:"
 """Name prefix of the maps that hold locks. Their tombstones may be evicted."""
 _GLOB: Final = re.compile(r"[*?\[]")
@@ -104,6 +106,8 @@ class Rules:
     lru: bool = False
     is_queue: bool = False
     """Whether replicas track which entries wait to be written to a store."""
+    is_intents: bool = False
+    """Whether the map holds unfinished writes. They are tracked too, but their tombstones use the limit."""
 
     @property
     def bounded(self) -> bool:
@@ -123,7 +127,7 @@ class Rules:
     @property
     def is_plain(self) -> bool:
         """Whether replicas need no extra bookkeeping for this map."""
-        return not (self.bounded or self.watches_reads or self.is_queue)
+        return not (self.bounded or self.watches_reads or self.is_queue or self.is_intents)
 
 
 class Policies:
@@ -146,7 +150,9 @@ class Policies:
 
     def _resolve(self, map_name: str) -> Rules:
         if map_name.startswith(HIDDEN):
-            return Rules(is_queue=map_name.startswith(QUEUE))
+            return Rules(
+                is_queue=map_name.startswith(QUEUE), is_intents=map_name.startswith(INTENTS)
+            )
         policy = self._maps.get(map_name, MapPolicy())
         for pattern in self._globs:
             if pattern != map_name and fnmatchcase(map_name, pattern):

@@ -286,6 +286,7 @@ class MapOwner:
         entry, reply, records = decide(message, ownership)
         if entry is None:
             return reply
+        self._stores.check_memory(message.map, ownership, message.key, entry)
         changes = self._stores.changes(message.map, message.key, entry)
         pending = self._commits.commit(ownership, changes, records, merging=is_loaded(entry))
         if self._leases.granted:

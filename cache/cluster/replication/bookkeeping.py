@@ -4,7 +4,7 @@
 * *Uses*: the last read or write of each entry, for `max_idle` and LRU eviction. Only the owner tracks uses.
   A promoted backup counts every entry as just used, because it cannot know which ones were read. An entry
   therefore never expires early, but may stay up to `max_idle` longer for each change of owner.
-* *Pending*: the live keys in order of arrival, if the map is a write-behind queue.
+* *Pending*: the live keys in order of arrival, if the map is a write-behind queue or holds intents.
 
 Any thread may record a read by adding the key to a dictionary. `settle` assigns the time later.
 """
@@ -44,8 +44,8 @@ class MapBookkeeping:
         self.live = 0
         """Live entries."""
         self.size_bytes = 0
-        """Memory of all entries. Tombstones count, except in a queue."""
-        self.pending: dict[bytes, None] | None = {} if rules.is_queue else None
+        """Memory of all entries. Tombstones count, except in a map with `pending`."""
+        self.pending: dict[bytes, None] | None = {} if rules.is_queue or rules.is_intents else None
         """Live keys of a queue, oldest first."""
         self._is_idle_bounded = rules.max_idle < math.inf
         self._read: dict[bytes, None] = {}

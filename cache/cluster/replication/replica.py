@@ -279,8 +279,9 @@ class PartitionReplica:
             uncounted = weight(key, None if is_live else now)
             uncounted -= weight(key, None if was_live else before)
             size -= uncounted
-            self._uncounted_bytes += uncounted
-            self._usage.bytes -= uncounted
+            if books.rules.is_queue:
+                self._uncounted_bytes += uncounted
+                self._usage.bytes -= uncounted
             self._usage.of(map_name).pending += is_live - was_live
         if is_live:
             books.written(key, size, was_live=was_live)

@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
-from cache.cluster.config.maps import HIDDEN
+from cache.cluster.config.maps import INTENTS
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Change
@@ -39,7 +39,7 @@ _decode = exact_decoder(msgspec.msgpack.Decoder(_Intent), "an intent")
 
 def intents_of(map_name: str) -> str:
     """Return the name of the map with the intents of a map."""
-    return f"{HIDDEN}intents:{map_name}"
+    return INTENTS + map_name
 
 
 def intended(

@@ -29,9 +29,10 @@ from cache.cluster.loads.owner import WAIT_SECONDS
 from cache.cluster.maps.messages import Execute, Modify
 from cache.cluster.owner.operations import wire_ttl
 from cache.cluster.replication.commits import Commits
-from cache.cluster.replication.entries import Entry, Stamper, is_loaded
+from cache.cluster.replication.entries import Entry, Stamper, is_loaded, weight
 from cache.cluster.replication.ownership import Change, Ownership
 from cache.cluster.replication.service import ReplicationService
+from cache.cluster.stores.intents import intents_of
 from cache.cluster.stores.retries import Place
 from cache.cluster.wire.messages import NEVER
 from cache.codec import decode_key, tags_of, untagged, with_tags
@@ -308,34 +309,37 @@ class Stores:
             waiting = ownership.replica.entry(queue_of(map_name), key)
             if waiting is None or waiting.value is None:  # Otherwise the key is queued already.
                 self._check_room(map_name, self.behind[map_name])
-                self._check_memory(map_name, ownership)
         return ownership
 
-    def _check_memory(self, map_name: str, ownership: Ownership) -> None:
-        """Limit a queue by partition, because it cannot be evicted and also fills the backups.
+    def check_memory(self, map_name: str, ownership: Ownership, key: bytes, entry: Entry) -> None:
+        """Raise `OverloadedError` if the map's queue or intents have no room for a decided write.
 
-        Partitions over their limit share a reserve, so that a large rejected row blocks no others. The
-        members divide the reserve, because all such partitions may have the same backup.
+        The limit is by partition, because they cannot be evicted and also fill the backups. Partitions over
+        their limit share a reserve, so that a large rejected row blocks no others. The members divide the
+        reserve, because all such partitions may have the same backup.
         """
-        replication, queue = self._replication, queue_of(map_name)
-        usage = replication.budget.usage
-        limit = usage.limit or math.inf
-        if usage.bytes <= limit / 2 or not self._oversized_bytes(queue, ownership):
+        replication, budget = self._replication, self._replication.budget
+        limit = budget.usage.limit or math.inf
+        if budget.usage.bytes <= limit / 2 or map_name not in self.writing or is_loaded(entry):
             return
-        reserve = QUEUE_RESERVE * limit / len(replication.partitions.table.addresses)
-        sizes = (self._oversized_bytes(queue, one) for one in replication.owned.values())
-        if any(total > reserve for total in accumulate(sizes)):
+        name = queue_of(map_name) if map_name in self.behind else intents_of(map_name)
+        growth = weight(key, entry) + len(WRITTEN)
+        if (held := ownership.replica.entry(name, key)) is not None and held.value is not None:
+            growth -= weight(key, held)
+        size, size_max = _waiting_bytes(name, ownership), budget.share / 2
+        if growth <= 0 or size + growth <= size_max:
+            return
+        if size > size_max:
+            room = QUEUE_RESERVE * limit / len(replication.partitions.table.addresses)
+        else:  # The reserve would throttle a healthy store whose values are all that large.
+            room = size_max * len(replication.owned)
+        sizes = (_waiting_bytes(name, one) for one in replication.owned.values())
+        if any(total > room for total in accumulate(one for one in sizes if one > size_max)):
             self.full.add()
             raise OverloadedError(
                 f"the writes of map {map_name!r} that wait for its store fill their share of"
                 " limits.memory_bytes_max: is it down, or does it reject rows (store.set_aside)?"
             )
-
-    def _oversized_bytes(self, queue: str, ownership: Ownership) -> int:
-        """Return the size of a partition's queue if it exceeds half of the share, and otherwise 0."""
-        books = ownership.replica.bookkeeping.get(queue)
-        size = books.size_bytes if books is not None and books.pending else 0
-        return size if size > self._replication.budget.share / 2 else 0
 
     def _check_room(self, map_name: str, store: Store) -> None:
         waiting = self._replication.budget.usage.of(queue_of(map_name)).pending
@@ -596,3 +600,9 @@ class Stores:
         elif not is_valid or not lease.token:
             self._leases.finish(at)
         return is_valid
+
+
+def _waiting_bytes(name: str, ownership: Ownership) -> int:
+    """Return the size of the live entries of a partition's queue or intents."""
+    books = ownership.replica.bookkeeping.get(name)
+    return books.size_bytes if books is not None and books.pending else 0

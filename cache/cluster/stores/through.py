@@ -129,6 +129,8 @@ class WriteThrough:
             except WrongTypeError:
                 check_committed(self._replication, message)
                 raise
+            if entry is not None:
+                self._stores.check_memory(message.map, ownership, message.key, entry)
         except CacheError as error:
             return error
         if entry is None:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from contextlib import suppress
 
 import pytest
 
 from cache.cluster import MapStore
-from cache.cluster.config import StoreConfig
+from cache.cluster.config import LimitsConfig, StoreConfig
+from cache.errors import CacheError
 from cache.keys import Key
 from cache.testing import TestCluster, run_cluster
 
@@ -146,3 +148,37 @@ def test_an_error_without_a_text_does_not_stop_the_queue() -> None:
     table = Table(BrokenError)
     stores = {"users": StoreConfig(store=table, read=False, write="behind")}
     run_cluster(scenario, size=1, seed=1, partition_count=1, stores=stores)
+
+
+@pytest.mark.parametrize(
+    ("write", "partition_count", "is_queued"),
+    [("behind", 4, True), ("behind", 64, False), ("through", 4, False), ("through", 64, False)],
+)
+def test_writes_for_a_store_that_is_down_keep_the_memory_limit(
+    write: str, partition_count: int, is_queued: bool
+) -> None:
+    """Neither a key that is queued already nor the first key of a partition is exempt."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        member = cluster.member(0)
+        users = member.map("users")
+        if is_queued:
+            await users.set_many(dict.fromkeys(range(60), "small"))
+        for key in range(60):
+            with suppress(CacheError):
+                await users.set(key, bytes(50_000))
+
+        assert limit >= member.node.stats().bytes
+        await member.map("pages").set_many(dict.fromkeys(range(20), "page"))
+        assert 20 == await member.map("pages").size()
+
+    limit = 2**20
+    run_cluster(
+        scenario,
+        size=1,
+        seed=1,
+        partition_count=partition_count,
+        operation_timeout=0.05,
+        stores={"users": StoreConfig(store=Table(TimeoutError), read=False, write=write)},
+        limits=LimitsConfig(memory_bytes_max=limit),
+    )
