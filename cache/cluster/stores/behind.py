@@ -4,6 +4,8 @@ Delivery is at least once. After the store accepts a write, the owner dequeues i
 key was written again. If the owner dies in between, the next owner repeats the write. Each map has one call
 at a time, so that the writes of a key reach the store in order. The owner flushes only writes that the
 replicas have confirmed. `retries.py` handles failed calls.
+
+A write-through map has a queue only if it inherits one from a member or a dump with write-behind.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager
 from itertools import islice
 from random import Random
 from typing import Final
@@ -50,9 +53,9 @@ class WriteBehind:
         self._commits = commits
         self._stores = stores
         self._rng = rng
-        self._flushing = {name: asyncio.Lock() for name in stores.behind}
+        self._flushing = {name: asyncio.Lock() for name in stores.writing}
         """One lock per store, which keeps its calls in order."""
-        self._retries = {name: Retries(store.config, rng) for name, store in stores.behind.items()}
+        self._retries = {name: Retries(store.config, rng) for name, store in stores.writing.items()}
         retries = self._retries.values()
         metrics.gauge("stores.set_aside", lambda: sum(len(one.aside) for one in retries))
         self._flushed = metrics.counter("stores.flushed")
@@ -60,17 +63,17 @@ class WriteBehind:
 
     def start(self) -> None:
         """Start flushing in the background."""
-        for store in self._stores.behind.values():
+        for store in self._stores.writing.values():
             self._replication.scope.spawn(self._run(store), name=f"behind.{store.map}")
 
     def queued(self) -> int:
         """Return how many writes are queued on this member, including backups."""
         usage = self._replication.budget.usage
-        return sum(usage.of(queue_of(name)).pending for name in self._stores.behind)
+        return sum(usage.of(queue_of(name)).pending for name in self._stores.writing)
 
     def waiting(self) -> int:
         """Return how many writes wait in partitions that this member owns."""
-        return sum(len(keys) for name in self._stores.behind for _, keys in self._queues(name))
+        return sum(len(keys) for name in self._stores.writing for _, keys in self._queues(name))
 
     def _queues(self, map_name: str) -> Iterator[tuple[Ownership, Collection[bytes]]]:
         """Yield the keys that wait in each partition served here."""
@@ -102,7 +105,11 @@ class WriteBehind:
     async def _run(self, store: Store) -> None:
         config, clock = store.config, self._replication.clock
         backoff = 0.0
+        queue, usage = queue_of(store.map), self._replication.budget.usage
         while True:
+            if store.map in self._stores.through and not usage.of(queue).pending:
+                await asyncio.sleep(config.delay)
+                continue
             deadline = clock.monotonic() + (backoff or config.delay)
             while clock.monotonic() < deadline:
                 await asyncio.sleep(min(CHECK_INTERVAL, config.delay))
@@ -121,7 +128,7 @@ class WriteBehind:
     async def flush(self, deadline: float) -> None:
         """Flush all queued writes to the stores, retrying until `deadline`."""
         await asyncio.gather(
-            *(self._empty(store, deadline) for store in self._stores.behind.values())
+            *(self._empty(store, deadline) for store in self._stores.writing.values())
         )
 
     async def _empty(self, store: Store, deadline: float) -> None:
@@ -160,7 +167,9 @@ class WriteBehind:
                 calls = _calls(store, batch)
                 try:
                     while calls and not replication.stalled:
-                        is_any |= await self._write(store, calls.pop(0), calls)
+                        call = calls.pop(0)
+                        async with self._turn(store, call):
+                            is_any |= await self._write(store, call, calls)
                 except CacheError as error:
                     if is_retry:
                         failed_retries += 1
@@ -171,12 +180,19 @@ class WriteBehind:
             raise outage
         return is_any
 
+    def _turn(self, store: Store, batch: list[Waiting]) -> AbstractAsyncContextManager[None]:
+        """Lock the keys of a write-through map, so that a queued write cannot overtake a new one."""
+        keys = [key for _, key, _ in batch] if store.map in self._stores.through else []
+        return self._stores.turn(store.map, keys, self._stores.deadline())
+
     async def _write(self, store: Store, batch: list[Waiting], later: list[list[Waiting]]) -> bool:
-        """Write `batch`; return False if a migration forbids it. On failure, `later` is retried with it."""
+        """Write `batch`; return False if it is outdated or migrates. On failure, `later` is retried too."""
         if not all(self._stores.may_write(ownership) for ownership, _, _ in batch):
             return False
         retries = self._retries[store.map]
         places = [(ownership.partition, key) for ownership, key, _ in batch]
+        if len(self._find(store.map, places)) < len(places):
+            return False
         try:
             with storing([ownership for ownership, _, _ in batch]):
                 await store.write({key: _unpacked(entry) for _, key, entry in batch})

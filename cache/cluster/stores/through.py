@@ -26,7 +26,7 @@ from cache.cluster.replication.ownership import Change, Ownership, PendingWrite
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.intents import decided, finished, intended, intents_of
 from cache.cluster.stores.retries import Place
-from cache.cluster.stores.stores import Stores, storing
+from cache.cluster.stores.stores import Stores, queue_of, storing
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, IndeterminateError, StoreError, WrongTypeError
@@ -242,11 +242,15 @@ class WriteThrough:
             await self._stores.through[map_name].write(entries)
 
     def _commit(self, map_name: str, write: Decided) -> Answer | CacheError:
-        """Commit a write that the store has accepted, and remove its intent."""
+        """Commit a write that the store has accepted, and remove its intent and any older queued write."""
         ownership, key, entry, reply, operations = self._above_held(map_name, write)
         if not self._serves(ownership):
             return IndeterminateError(MOVED)
         changes = [(map_name, key, entry), self._finished(map_name, key)]
+        waiting = ownership.replica.entry(queue_of(map_name), key)
+        if waiting is not None and waiting.value is not None and waiting.version < entry.version:
+            ends_at = self._now() + self._replication.config.tombstone_lifetime
+            changes.append((queue_of(map_name), key, Entry(None, *entry.version, ends_at)))
         pending = self._commits.commit(ownership, changes, operations)
         self._leases.outdate((ownership.partition, map_name, key))
         return reply if pending is None else after(reply, pending)

@@ -182,3 +182,41 @@ def test_writes_for_a_store_that_is_down_keep_the_memory_limit(
         stores={"users": StoreConfig(store=Table(TimeoutError), read=False, write=write)},
         limits=LimitsConfig(memory_bytes_max=limit),
     )
+
+
+@pytest.mark.parametrize("is_flushing", [False, True])
+def test_a_write_through_owner_stores_an_inherited_queue(is_flushing: bool) -> None:
+    """A deploy changes the mode. New writes come before or during the flush of the old ones."""
+
+    class SlowTable(Table):
+        def __init__(self) -> None:
+            super().__init__(OSError)
+            self.flushed: list[Key] = []
+
+        async def store(self, key: Key, value: object, version: int) -> None:
+            if value == "old" and not self.error:
+                self.flushed.append(key)
+                await asyncio.wait([asyncio.Future()], timeout=1)
+            await super().store(key, value, version)
+
+    async def has_begun() -> bool:
+        return bool(table.flushed) or not is_flushing
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("users").set_many(dict.fromkeys(range(4), "old"))
+        member = await cluster.add_member(stores={"users": StoreConfig(store=table, read=False)})
+        await cluster.wait_for_convergence()
+        await cluster.kill(0)
+        await cluster.wait_for_convergence()
+        table.error = None
+
+        await cluster.eventually(has_begun)
+        first, second, *others = dict.fromkeys([*table.flushed, *range(4)])
+        await member.map("users").set_many({first: "new", second: "new"})
+        await cluster.sleep(20)
+
+        assert {first: "new", second: "new", **dict.fromkeys(others, "old")} == table.rows
+
+    table = SlowTable()
+    stores = {"users": StoreConfig(store=table, read=False, write="behind")}
+    run_cluster(scenario, size=1, seed=1, partition_count=2, stores=stores)
