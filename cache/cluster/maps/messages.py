@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import IntEnum
+from itertools import accumulate
 from typing import Final
 
 from cache.cluster.wire.messages import (
@@ -50,6 +51,14 @@ class Many(WireMessage, frozen=True, tag=63):
     """Values in the order of the requested keys. A large reply ends early, after at least one value."""
 
     values: list[bytes | None]
+
+    def shortened(self, frame_bytes_max: int) -> Many:
+        """Return the first values that fit into one reply."""
+        limit = min(MANY_BYTES_MAX, frame_bytes_max // 2)
+        if sum(map(len, filter(None, self.values))) <= limit:
+            return self
+        totals = accumulate(len(value or b"") for value in self.values)
+        return Many(self.values[: max(1, sum(total <= limit for total in totals))])
 
 
 class Set(WireMessage, frozen=True, tag=64):

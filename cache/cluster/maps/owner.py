@@ -10,12 +10,10 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from itertools import accumulate
 from typing import Any, Final, TypeVar
 
 from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import (
-    MANY_BYTES_MAX,
     Counted,
     CountEntries,
     DeleteMany,
@@ -186,11 +184,7 @@ class MapOwner:
 
     def _on_get_many(self, message: GetMany, peer: Peer | None) -> Answer:
         reply = self._read_many(message)
-        limit = min(MANY_BYTES_MAX, self._config.limits.frame_bytes_max // 2)
-        if peer is None or sum(map(len, filter(None, reply.values))) <= limit:
-            return reply
-        totals = accumulate(len(value or b"") for value in reply.values)
-        return Many(reply.values[: max(1, sum(total <= limit for total in totals))])
+        return reply if peer is None else reply.shortened(self._config.limits.frame_bytes_max)
 
     def _read_many(self, message: GetMany) -> Many:
         replication, now = self._replication, self._clock.monotonic()

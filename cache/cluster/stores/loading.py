@@ -100,9 +100,9 @@ class Loading:
         assert isinstance(answer, Many)
         if None not in answer.values:
             return answer
-        return self._many_loaded(message, once_committed(self._replication, message, answer))
+        return self._many_loaded(message, once_committed(self._replication, message, answer), peer)
 
-    async def _many_loaded(self, message: GetMany, in_memory: Answer) -> Reply:
+    async def _many_loaded(self, message: GetMany, in_memory: Answer, peer: Peer | None) -> Reply:
         answer = await confirmed(in_memory, None)
         assert isinstance(answer, Many)
         places = list(zip(message.partitions, message.keys, strict=True))
@@ -112,6 +112,8 @@ class Loading:
         deadline = self._replication.clock.monotonic() + OPERATION_TIMEOUT_MAX
         loaded = await self._stores.load(message.map, absent, deadline)
         answer = Many(values=[loaded.get(place) if v is None else v for place, v in pairs])
+        if peer is not None:
+            answer = answer.shortened(self._replication.config.limits.frame_bytes_max)
         return await confirmed(once_committed(self._replication, message, answer), None)
 
 

@@ -11,6 +11,7 @@ from cache.cluster.config import ClusterConfig, StoreConfig
 from cache.cluster.ids import Address
 from cache.cluster.near.settings import NearCache
 from cache.cluster.opened import ClusterCache
+from cache.cluster.stores.loading import Loading
 from cache.sync import SyncCache
 from cache.testing import RecordingStore, TestCluster, run_cluster
 
@@ -66,3 +67,25 @@ async def test_blocking_calls_pass_ttl_and_tags(stale: int) -> None:
         await asyncio.to_thread(call)
     finally:
         await opened.close()
+
+
+def test_loaded_rows_count_towards_the_size_of_a_reply(monkeypatch: pytest.MonkeyPatch) -> None:
+    store = RecordingStore()
+    store.rows.update(dict.fromkeys(range(8), bytes(1000)))
+    counts: list[int] = []
+    load = Loading._many_loaded
+
+    async def counted(*arguments: Any) -> Any:
+        reply: Any = await load(*arguments)
+        counts.append(len(reply.values))
+        return reply
+
+    async def scenario(cluster: TestCluster) -> None:
+        assert store.rows == await (await cluster.client()).map("users").get_many(range(8))
+
+    monkeypatch.setattr("cache.cluster.maps.messages.MANY_BYTES_MAX", 2500)
+    monkeypatch.setattr(Loading, "_many_loaded", counted)
+    run_cluster(
+        scenario, size=1, seed=1, partition_count=1, stores={"users": StoreConfig(store=store)}
+    )
+    assert [2] == counts
