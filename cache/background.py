@@ -56,6 +56,7 @@ class LoopThread:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._stopping: asyncio.Event | None = None
+        self._stopped: concurrent.futures.Future[None] = concurrent.futures.Future()
         self._adopted: WeakSet[Closable] = WeakSet()
 
     def _forked(self) -> None:
@@ -73,6 +74,7 @@ class LoopThread:
             if self._loop is None or self._loop.is_closed():
                 _require_real_threads()
                 ready = threading.Event()
+                self._stopped = concurrent.futures.Future()
                 self._thread = threading.Thread(
                     target=self._run, args=(ready,), name="cache.loop", daemon=True
                 )
@@ -83,8 +85,12 @@ class LoopThread:
             return self._loop
 
     def _run(self, ready: threading.Event) -> None:
-        with asyncio.Runner() as runner:
-            runner.run(self._serve(ready))
+        stopped = self._stopped
+        try:
+            with asyncio.Runner() as runner:
+                runner.run(self._serve(ready))
+        finally:
+            stopped.set_result(None)
 
     async def _serve(self, ready: threading.Event) -> None:
         self._loop = asyncio.get_running_loop()
@@ -117,7 +123,9 @@ class LoopThread:
             return
         with contextlib.suppress(RuntimeError):  # The loop was closed already.
             loop.call_soon_threadsafe(stopping.set)
-        thread.join(EXIT_TIMEOUT + STOP_MARGIN)
+        # Python 3.11 takes a thread for finished once its `join` was interrupted (bpo-45274).
+        delay_exit(self._stopped, EXIT_TIMEOUT + STOP_MARGIN)
+        thread.join(STOP_MARGIN)
         with self._lock:
             self._loop = self._thread = self._stopping = None
 
@@ -178,6 +186,19 @@ def wait_for(future: concurrent.futures.Future[R]) -> R:
         raise ClosedError("the event loop of this cache ended") from None
     except BaseException:
         future.cancel()
+        raise
+
+
+def delay_exit(future: concurrent.futures.Future[None], timeout: float | None = None) -> None:
+    """Wait for a cache that closes, and hold back the `SystemExit` of a signal handler until then.
+
+    An application that calls `sys.exit` at SIGTERM would otherwise end a member that is writing its dump.
+    """
+    try:
+        with contextlib.suppress(TimeoutError, concurrent.futures.CancelledError):
+            future.exception(timeout)
+    except SystemExit:
+        delay_exit(future, timeout)
         raise
 
 

@@ -16,7 +16,7 @@ import threading
 from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any, Final, Protocol, TypeVar, runtime_checkable
 
-from cache.background import check_may_wait, loop_thread, submit, wait_for
+from cache.background import check_may_wait, delay_exit, loop_thread, submit, wait_for
 from cache.coroutines import run_at_once
 from cache.durations import Default
 from cache.errors import CacheError, ClosedError
@@ -439,7 +439,14 @@ class LoopEngine:
         """Close the cache."""
         if self._is_member and loop_thread().has_exited and self._own_loop() is None:
             return  # The exit hook has closed it, or it never started.
-        self.run(self.root.close)
+        loop = self._loop()
+        check_may_wait(loop, may_block_loop=self._may_block_loop)
+        future = submit(loop, self.root.close)
+        try:
+            delay_exit(future)
+        finally:
+            future.cancel()  # Only Ctrl-C leaves it unfinished.
+        wait_for(future)
 
 
 async def _end(keys: Any) -> None:  # Any: an async generator

@@ -43,6 +43,33 @@ async def close(node, close=Node.close):
 Node.close = close
 """
 
+INTERRUPTED: Final = """
+import atexit
+from cache.cluster import Node
+
+handled = threading.Event()
+
+def handle(*_):
+    handled.set()
+    sys.exit(7)
+
+async def hand_over(node, hand_over=Node._hand_over):
+    handled.clear()
+    while not handled.wait(0.1):
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
+    return await hand_over(node)
+
+atexit.register(os._exit, 7)  # Runs after the exit hook of the cache.
+signal.signal(signal.SIGTERM, handle)
+Node._hand_over = hand_over
+"""
+
+CLOSING: Final = """
+with open_shop() as shop:
+    shop.set_many({key: key for key in range(5000)})  # The dump takes many iterations of the loop.
+    shop.incr("n")
+"""
+
 TOO_LATE: Final = """
 import atexit
 atexit.register(lambda: print(shop.incr("n")))
@@ -111,8 +138,17 @@ def run() -> Iterator[Run]:
         (HANDLED + TERMINATED, 7),
         (UVICORN, 0),
         (TWICE + TERMINATED, -signal.SIGTERM),
+        (INTERRUPTED + TERMINATED, 7),
+        (INTERRUPTED + CLOSING, 7),
     ],
-    ids=["no handler", "the application's handler", "uvicorn", "twice"],
+    ids=[
+        "no handler",
+        "the application's handler",
+        "uvicorn",
+        "twice",
+        "the application's handler during the exit",
+        "the application's handler during close",
+    ],
 )
 def test_sigterm_keeps_the_entries(run: Run, program: str, status: int) -> None:
     """The next process counts on."""
