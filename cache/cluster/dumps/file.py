@@ -31,7 +31,7 @@ from xxhash import xxh3_64_digest
 from cache.clock import Clock
 from cache.cluster.dumps.messages import Share
 from cache.cluster.dumps.room import Footprint
-from cache.cluster.replication.messages import Evictions
+from cache.cluster.replication.messages import Evictions, OperationRecord
 from cache.file_locks import HAS_FILE_LOCKS, lock_file
 
 MAGIC: Final = b"cachegrid dump "
@@ -100,8 +100,8 @@ class Block(_Record, frozen=True, tag=2):
     """One for each entry, or a single one for all."""
     ttls: list[float]
     """Seconds left, -1 for an entry that does not expire; one for each entry, or a single one for all."""
-    done: list[tuple[int, str, bytes, bytes | None]] = []
-    """Operations that callers may retry, as (id, map, key, result). Only in a partition's first block."""
+    done: list[OperationRecord] = []
+    """Operations that callers may retry. Only in a partition's first block."""
 
     def __post_init__(self) -> None:
         count = len(self.keys)

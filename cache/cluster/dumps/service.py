@@ -27,6 +27,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO, Final
 
+import msgspec
+
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.finder import Finder
@@ -395,7 +397,7 @@ class Dumps:
             end = start + count
             replica.fill(name, block.keys[start:end], entries[start:end])
             start = end
-        replication.remember(replica, _operations(block))
+        replication.remember(replica, _operations(block, now - written_at))
         replication.budget.evict(block.partition, replica, self._placed, names=block.maps)
         return len(entries)
 
@@ -555,7 +557,8 @@ class Dumps:
             *(for_each(block.origins, size), for_each(self._left(block, written_at), size)),
             strict=True,
         )
-        return Offer(block.partition, [EntryRecord(*one) for one in columns], _operations(block))
+        operations = _operations(block, self._clock.monotonic() - written_at)
+        return Offer(block.partition, [EntryRecord(*one) for one in columns], operations)
 
     # -- progress of the start ---------------------------------------------------------------
 
@@ -801,7 +804,7 @@ class Dumps:
 def _blocks(partition: int, replica: PartitionReplica, now: float) -> Iterator[Block]:
     """Yield the entries of a replica, tombstones included. Their times to live count from `now`."""
     cutter = Cutter(replica, replica.everything(), BLOCK_BYTES)
-    done = [(one.id, one.map, one.key, one.result) for one in replica.operations.all()]
+    done = replica.operations.to_pass_on(now)
     while (cut := cutter.cut(partition, 0, now)) is not None:
         columns = (cut.keys, cut.values, cut.hlcs, cut.origins, cut.ttls)
         yield Block(partition, cut.maps, cut.counts, *columns, done)
@@ -819,5 +822,10 @@ def _names(block: Block) -> list[str]:
     return [name for name, count in pairs for _ in range(count)]
 
 
-def _operations(block: Block) -> list[OperationRecord]:
-    return [OperationRecord(*one) for one in block.done]
+def _operations(block: Block, age: float) -> list[OperationRecord]:
+    """Return the operations that may still be retried `age` seconds after the dump was written."""
+    return [
+        msgspec.structs.replace(one, ttl=one.ttl - age)
+        for one in block.done
+        if one.ttl is not None and one.ttl > age
+    ]

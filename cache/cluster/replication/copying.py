@@ -217,7 +217,8 @@ class Copier:
         if watermarks := ownership.replica.watermarks():
             message = Replicate(*place, entries=[], operations=[], evicted=watermarks)
             await replication.rpc.call(address, message, timeout=window.timeout(0))
-        for done, size in in_chunks(operations.all(), replication.config.chunk_bytes):
+        passed_on = operations.to_pass_on(self._clock.monotonic())
+        for done, size in in_chunks(passed_on, replication.config.chunk_bytes):
             message = Replicate(*place, entries=[], operations=done, evicted=[])
             await window.open()
             call = replication.rpc.call(address, message, timeout=window.timeout(size))

@@ -41,6 +41,8 @@ class OperationRecord(WireMessage, frozen=True):
     key: bytes
     result: bytes | None
     """Encoded reply for a retry, or None for a plain write."""
+    ttl: SecondsRemaining | None = None
+    """Seconds for which a retry may still arrive. Only records for a new replica or a dump have them."""
 
 
 class Replicate(WireMessage, frozen=True, tag=40):

@@ -6,7 +6,8 @@ run the operation again. The effect keeps its original position in the order of 
 Callers number their operations (`OperationIds`). Each request says which ones are *over*, meaning that they
 will not be retried (`Callers`). Their records are discarded, so memory follows the number of operations in
 flight. The last records of an inactive caller stay for at most two generations. A generation is longer than
-any call.
+any call. A record moves to a new replica or a dump with its remaining time, because members that are replaced
+often would otherwise pass it on without end.
 
 Source: Lee et al., "Implementing Linearizability at Large Scale and Low Latency" (RIFL), SOSP 2015.
 """
@@ -19,8 +20,14 @@ from typing import Final, Protocol
 
 import msgspec
 
+from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
 from cache.cluster.replication.messages import EntryRecord, OperationRecord
 from cache.cluster.replication.usage import Usage
+
+KEPT_SECONDS: Final = 2 * OPERATION_TIMEOUT_MAX
+"""Minimum seconds for which the operations of an inactive caller are kept. The caller may retry during the
+first half. The second half covers its last request, whose age `InboundConnection.end_if_stale` limits.
+"""
 
 SPAN_BITS: Final = 20
 """Low bits of an operation number. The other bits, its span, are random and identify the caller."""
@@ -204,11 +211,13 @@ class Operations:
         unsorted: holds further plain writes of this partition.
     """
 
-    __slots__ = ("_unsorted", "_usage", "before", "recent", "size_bytes", "unsent")
+    __slots__ = ("_deadlines", "_unsorted", "_usage", "before", "recent", "size_bytes", "unsent")
 
     def __init__(self, usage: Usage, unsorted: Unsorted | None = None) -> None:
         self._usage = usage
         self._unsorted = Unsorted(Callers(), {}) if unsorted is None else unsorted
+        self._deadlines: dict[int, float] = {}
+        """For the operations that came with a `ttl`: the instant after which no retry arrives."""
         self.recent: dict[int, Completed] = {}
         """Operations of this generation, oldest first. Hot paths add plain writes directly."""
         self.before: dict[int, Completed] = {}
@@ -230,6 +239,12 @@ class Operations:
         if operation.id not in self.recent:
             self._count(_size(operation))
         self.recent[operation.id] = operation
+
+    def inherit(self, operation: OperationRecord, counted_from: float) -> None:
+        """Record an operation that another replica has passed on with a `ttl`."""
+        assert operation.ttl is not None, "`remember` takes the others"
+        self._deadlines[operation.id] = counted_from + operation.ttl
+        self.remember(msgspec.structs.replace(operation, ttl=None))
 
     def remember_unchanged(self, operation: OperationRecord) -> None:
         """Record an operation that changed nothing.
@@ -264,6 +279,15 @@ class Operations:
         self._unsorted.sort()
         return [_record(*pair) for kept in (self.before, self.recent) for pair in kept.items()]
 
+    def to_pass_on(self, now: float) -> list[OperationRecord]:
+        """Return the operations that may still be retried, oldest first, each with its `ttl`."""
+        latest = now + KEPT_SECONDS
+        return [
+            msgspec.structs.replace(operation, ttl=ttl)
+            for operation in self.all()
+            if (ttl := self._deadlines.get(operation.id, latest) - now) > 0
+        ]
+
     def about(self, records: Iterable[EntryRecord]) -> list[OperationRecord]:
         """Return the operations on the keys of these entries, oldest first.
 
@@ -280,6 +304,7 @@ class Operations:
         self.recent = _under_way(self.recent, callers)
         self.before = _under_way(self.before, callers)
         self._measure()
+        self._drop_deadlines()
         if self.unsent:
             self.unsent = {number: None for number in self.unsent if self.get(number) is not None}
 
@@ -295,10 +320,19 @@ class Operations:
         """Start a generation and discard the oldest one. Call `Unsorted.sort` first."""
         self.before, self.recent = self.recent, {}
         self._measure()
+        self._drop_deadlines()
 
     def close(self) -> None:
         """Stop counting the memory of the results, because the replica is dropped."""
         self._count(-self.size_bytes)
+
+    def _drop_deadlines(self) -> None:
+        if self._deadlines:
+            self._deadlines = {
+                number: deadline
+                for number, deadline in self._deadlines.items()
+                if number in self.recent or number in self.before
+            }
 
     def _measure(self) -> None:
         if self.size_bytes:

@@ -315,7 +315,10 @@ class ReplicationService:
     def remember(self, replica: PartitionReplica, operations: Sequence[OperationRecord]) -> None:
         """Record operations in a replica, and free results if they use too much memory."""
         for operation in operations:
-            replica.operations.remember(operation)
+            if operation.ttl is None:
+                replica.operations.remember(operation)
+            else:
+                replica.operations.inherit(operation, self.clock.monotonic())
         usage = self.budget.usage
         if usage.result_bytes > usage.result_bytes_due:
             for copy in self.copies.values():

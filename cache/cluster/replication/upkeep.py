@@ -6,18 +6,13 @@ import asyncio
 import itertools
 from typing import Final
 
-from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
 from cache.cluster.replication.commits import Commits
+from cache.cluster.replication.operations import KEPT_SECONDS
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import STALL_LIMIT, ReplicationService
 from cache.metrics import Metrics
 
 VALID_INTERVAL: Final = 0.25
-
-KEPT_SECONDS: Final = 2 * OPERATION_TIMEOUT_MAX
-"""Minimum seconds for which the operations of an inactive caller are kept. The caller may retry during the
-first half. The second half covers its last request, whose age `InboundConnection.end_if_stale` limits.
-"""
 
 SWEEP_INTERVAL: Final = 0.5
 SWEEP_LIMIT: Final = 512

@@ -166,6 +166,18 @@ async def test_an_operation_that_is_repeated_after_the_restart_is_known(
         assert done == {number: operations(after).get(number) for number in done}
 
 
+async def test_restarts_do_not_renew_the_results_of_operations(folder: Path) -> None:
+    """A script runs every 50 seconds. No caller can retry after 120."""
+    counts = []
+
+    for run in range(5):
+        async with later(folder, 50.0 * run, partition_count=1) as script:
+            counts.append(len(operations(script)))
+            await script.map("shop").incr("count")
+
+    assert [0, 1, 2, 2, 2] == counts
+
+
 async def test_a_reader_of_a_reliable_topic_goes_on_after_a_restart(folder: Path) -> None:
     """From where it was, with nothing missed."""
     async with worker(folder) as before:

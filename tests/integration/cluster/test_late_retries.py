@@ -12,7 +12,7 @@ from typing import Any, Final
 import pytest
 
 from cache.cluster import DistributedMap
-from cache.cluster.replication.upkeep import KEPT_SECONDS
+from cache.cluster.replication.operations import KEPT_SECONDS
 from cache.errors import IndeterminateError
 from cache.testing import TestCluster, run_cluster
 from tests.integration.inside import node_of

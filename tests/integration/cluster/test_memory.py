@@ -13,6 +13,7 @@ from cache.cluster.config.maps import MapPolicy
 from cache.cluster.maps.messages import Outcomes, SetMany
 from cache.cluster.node import Node
 from cache.cluster.replication.entries import ENTRY_BYTES, Entry
+from cache.cluster.replication.operations import KEPT_SECONDS
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.usage import Usage
 from cache.cluster.wire.messages import NEVER
@@ -329,3 +330,22 @@ async def test_the_small_results_of_a_dead_caller_block_no_write(cluster: TestCl
     await cluster.kill(1)
 
     assert await cluster.member(0).map("m").set("new", 1)
+
+
+@pytest.mark.slow
+@cluster_test("simulated", size=2, partition_count=1)
+async def test_results_expire_although_members_are_replaced_all_the_time(
+    cluster: TestCluster,
+) -> None:
+    """No member lives for a generation. A retry finds the result for as long as it may arrive."""
+    await cluster.member(0).map("m").incr("n")
+    counts = []
+
+    for oldest in range(5):
+        await cluster.add_member()
+        await cluster.remove_member(oldest)
+        await cluster.wait_for_convergence()
+        counts.append(len(_node(cluster, oldest + 2)._services.replication.copies[0].operations))
+        await cluster.sleep(0.4 * KEPT_SECONDS)
+
+    assert ([1, 1, 1], 0) == (counts[:3], counts[-1])

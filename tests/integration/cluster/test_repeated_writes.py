@@ -24,7 +24,8 @@ from cache.cluster.maps.messages import (
     Set,
     SetMany,
 )
-from cache.cluster.replication.upkeep import KEPT_SECONDS, SWEEP_INTERVAL
+from cache.cluster.replication.operations import KEPT_SECONDS
+from cache.cluster.replication.upkeep import SWEEP_INTERVAL
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
