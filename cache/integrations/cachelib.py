@@ -8,7 +8,7 @@ from typing import Any  # cachelib stores values of every type.
 from cachelib import BaseCache
 from cachelib.serializers import BaseSerializer
 
-from cache.integrations.stored import add, pack, store, unpack
+from cache.integrations.stored import add, pack, read, read_many, store
 from cache.sync import SyncCache
 
 Timeout = int | timedelta | None
@@ -30,11 +30,11 @@ class Cache(BaseCache):
         return self._normalize_timeout(timeout) or None
 
     def get(self, key: str) -> Any:
-        return unpack(self._cache.get(key), self.serializer.loads)
+        return read(self._cache, key, self.serializer.loads)
 
     def get_many(self, *keys: str) -> list[Any]:
-        found = self._cache.get_many(keys)
-        return [unpack(found.get(key), self.serializer.loads) for key in keys]
+        found = read_many(self._cache, keys, self.serializer.loads)
+        return [found.get(key) for key in keys]
 
     def has(self, key: str) -> bool:
         return self._cache.exists(key)

@@ -10,7 +10,7 @@ from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 from cache.errors import ConfigError
-from cache.integrations.stored import add, pack, store, unpack
+from cache.integrations.stored import add, pack, read, read_many, store
 from cache.sync import SyncCache
 
 Version = int | None
@@ -37,13 +37,12 @@ class Cache(BaseCache):
         return self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
 
     def get(self, key: str, default: object = None, version: Version = None) -> Any:
-        stored = self._cache.get(self.make_and_validate_key(key, version))
-        return default if stored is None else unpack(stored, pickle.loads)
+        return read(self._cache, self.make_and_validate_key(key, version), pickle.loads, default)
 
     def get_many(self, keys: Iterable[str], version: Version = None) -> dict[str, Any]:
         names = {self.make_and_validate_key(key, version): key for key in keys}
-        found = self._cache.get_many(names)
-        return {key: unpack(found[n], pickle.loads) for n, key in names.items() if n in found}
+        found = read_many(self._cache, names, pickle.loads)
+        return {key: found[name] for name, key in names.items() if name in found}
 
     def has_key(self, key: str, version: Version = None) -> bool:
         return self._cache.exists(self.make_and_validate_key(key, version))

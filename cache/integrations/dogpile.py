@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Iterable, Mapping
 from typing import Any  # The arguments of a region have no types.
 
-from dogpile.cache.api import NO_VALUE, BytesBackend, CacheMutex, SerializedReturnType
+from dogpile.cache.api import (
+    NO_VALUE,
+    BytesBackend,
+    CacheMutex,
+    CantDeserializeException,
+    SerializedReturnType,
+)
 
 from cache.errors import ConfigError, LockTimeoutError
+from cache.integrations.stored import count_unreadable
 from cache.sync import SyncCache, SyncLock
 
 
@@ -25,6 +33,7 @@ class Backend(BytesBackend):
         self._cache = SyncCache.shared(arguments["url"], blocking="allow").namespace("dogpile")
         self._has_locks = arguments["url"].lower().startswith(("cluster:", "client:"))
         self._lease = float(arguments.get("lease", 10.0))
+        self.deserializer = _unpickle
 
     def get_mutex(self, key: str) -> CacheMutex | None:
         return _Mutex(self._cache.lock(key, lease=self._lease)) if self._has_locks else None
@@ -48,6 +57,14 @@ class Backend(BytesBackend):
 
     def delete_multi(self, keys: Iterable[str]) -> None:
         self._cache.delete_many(keys)
+
+
+def _unpickle(pickled: bytes) -> object:
+    try:
+        return pickle.loads(pickled)  # noqa: S301  # dogpile's own default does the same.
+    except Exception as error:
+        count_unreadable(error)
+        raise CantDeserializeException from error  # The region treats this as a miss.
 
 
 class _Mutex(CacheMutex):

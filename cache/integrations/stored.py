@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from typing import Any  # Frameworks store values of every type.
 
+from cache.errors import CacheError, CodecError
 from cache.sync import SyncCache
+from cache.unusable import ABSENT, Unusable
 
 
 def pack(value: object, dumps: Callable[[Any], bytes | None]) -> int | bytes | None:
@@ -14,9 +18,40 @@ def pack(value: object, dumps: Callable[[Any], bytes | None]) -> int | bytes | N
     return value if type(value) is int and -(2**63) <= value < 2**63 else dumps(value)
 
 
-def unpack(stored: object, loads: Callable[[bytes], Any]) -> Any:
-    """Reverse `pack`."""
-    return loads(stored) if isinstance(stored, bytes) else stored
+def read(cache: SyncCache, key: str, loads: Callable[[bytes], Any], default: object = None) -> Any:
+    """Return a value that `pack` serialized, or `default` if it is absent or unreadable."""
+    value = _unpack(cache, key, cache.get(key, ABSENT), loads)
+    return default if value is ABSENT else value
+
+
+def read_many(
+    cache: SyncCache, keys: Iterable[str], loads: Callable[[bytes], Any]
+) -> dict[str, Any]:
+    """Return the values of those `keys` that are present and readable."""
+    found = {key: _unpack(cache, key, raw, loads) for key, raw in cache.get_many(keys).items()}
+    return {key: value for key, value in found.items() if value is not ABSENT}
+
+
+def _unpack(cache: SyncCache, key: str, stored: object, loads: Callable[[bytes], Any]) -> object:
+    try:
+        return loads(stored) if isinstance(stored, bytes) else stored
+    except Exception as error:  # noqa: BLE001  # Unpickling runs the application's code.
+        count_unreadable(error)
+    # Frameworks follow a miss with `add` or `has`, which must not find the key either.
+    with suppress(CacheError):
+        cache.delete(key)
+    return ABSENT
+
+
+def count_unreadable(error: Exception) -> None:
+    """Count a value that could not be unpickled, and log the first one."""
+    unusable_pickles().count_unreadable(CodecError(f"{type(error).__name__}: {error}"))
+
+
+@functools.cache
+def unusable_pickles() -> Unusable:
+    """Return the counts of this process, because Django constructs a backend for each request."""
+    return Unusable("integrations")
 
 
 def store(cache: SyncCache, items: Mapping[str, object], ttl: float | None) -> None:

@@ -1,0 +1,63 @@
+"""Keys and pickles in the blocking backends. `tests/others` runs the suites of their frameworks."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from typing import Final
+
+import pytest
+from dogpile.cache import make_region, register_backend
+
+from cache import SyncCache
+from cache.integrations import cachelib, django, stored
+
+URL: Final = "local://?max_entries=78"
+
+
+class Moved:
+    """A class that a deploy removes."""
+
+
+@pytest.fixture(autouse=True)
+def _fresh_process() -> Iterator[None]:
+    with SyncCache.shared(URL):
+        yield
+    stored.unusable_pickles.cache_clear()
+
+
+def test_django_misses_and_replaces_a_pickle_whose_class_is_gone(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    django.Cache(URL, {}).set_many({"a": Moved(), "b": Moved(), "c": Moved(), "none": None})
+    monkeypatch.delattr(sys.modules[__name__], "Moved")
+
+    assert "default" == django.Cache(URL, {}).get("a", "default")
+    assert {"none": None} == django.Cache(URL, {}).get_many(["b", "none", "absent"])
+    assert [1, 1] == [django.Cache(URL, {}).get_or_set("c", value) for value in (1, 2)]
+    assert 1 == caplog.text.count("cache.value_unreadable")
+
+
+def test_cachelib_misses_a_pickle_whose_class_is_gone(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Flask-Caching's `cache_none` would return None as a hit if `has` still found the key."""
+    backend = cachelib.Cache(URL)
+    backend.set_many({"a": Moved(), "b": Moved(), "c": "text"})
+    monkeypatch.delattr(sys.modules[__name__], "Moved")
+
+    assert (None, False) == (backend.get("a"), backend.has("a"))
+    assert [None, "text"] == backend.get_many("b", "c")
+    assert 1 == caplog.text.count("cache.value_unreadable")
+
+
+def test_dogpile_misses_and_replaces_a_pickle_whose_class_is_gone(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    register_backend("cachegrid", "cache.integrations.dogpile", "Backend")  # type: ignore[no-untyped-call]  # no types
+    region = make_region().configure("cachegrid", arguments={"url": URL})
+    region.set("a", Moved())
+    monkeypatch.delattr(sys.modules[__name__], "Moved")
+
+    assert 1 == region.get_or_create("a", lambda: 1) == region.get("a")
+    assert 1 == caplog.text.count("cache.value_unreadable")
