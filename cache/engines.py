@@ -263,7 +263,7 @@ class LocalEngine:
         """Close the cache. Threads that wait for another thread's load get `ClosedError`."""
         with self.lock:
             waiting = [f for f in self._flights.loading.values() if isinstance(f, ThreadFlight)]
-            self._flights.loading.clear()
+            self._flights.outdate_all()
             self.run(self.root.close)
         for flight in waiting:
             flight.error = ClosedError("the cache was closed during the load")

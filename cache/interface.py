@@ -28,13 +28,20 @@ D = TypeVar("D")
 
 
 class Cache(ABC, Generic[V]):
-    """A cache with keys of type `str | bytes | int`; `async with` closes it."""
+    """A cache with keys of type `str | bytes | int`; `async with` closes it.
+
+    Entering a closed cache opens it again. A closed handle from `Node.map` stays closed.
+    """
 
     _definitions: dict[Key, object] | None = None
     """The decorated functions by the prefix of their default keys."""
 
     async def __aenter__(self) -> Self:
+        self._reopen()
         return self
+
+    def _reopen(self) -> None:
+        """Accept calls again if `close` has finished. Any thread may call this."""
 
     async def __aexit__(
         self,
@@ -207,7 +214,10 @@ class Cache(ABC, Generic[V]):
 
     @abstractmethod
     async def close(self) -> None:
-        """Cancel loads and release the cache's resources. Idempotent. Later calls raise `ClosedError`."""
+        """Cancel loads and release the cache's resources. Idempotent.
+
+        Later calls raise `ClosedError`, until `async with` opens the cache again.
+        """
 
     async def _peek(self, key: Key, default: object) -> object:
         """Like `get`, but leave the load from a store to a `get_or_set`, which has a `ttl` and tags."""
@@ -264,6 +274,7 @@ class ConnectedCache(Cache[V]):
         """Connect if necessary. Return the cache that serves the calls, if it is another one."""
 
     async def __aenter__(self) -> Self:
+        self._reopen()
         await self.open()
         return self
 

@@ -96,7 +96,7 @@ class SyncCache(Generic[V]):
         """Return this process's one cache for `url`. The first call opens it.
 
         The backends in `cache.integrations` use these caches. `close` closes the cache for all its users,
-        and the next call opens a new one.
+        and the next call opens a new one. Entering the closed cache again does not make it the shared one.
         """
         handles = SyncCache._shared.get(url)
         if handles is None:  # The loser of a race discards a cache that has started nothing.
@@ -144,6 +144,7 @@ class SyncCache(Generic[V]):
             self._run(root.open)
 
     def __enter__(self) -> Self:
+        self._cache._reopen()
         self.start()
         return self
 
@@ -338,7 +339,7 @@ class SyncCache(Generic[V]):
         return self._engine.stats(self._cache)
 
     def close(self) -> None:
-        """Close the cache. Idempotent. Closing a namespace does nothing."""
+        """Close the cache until `with` opens it again. Idempotent. Closing a namespace does nothing."""
         if not self._is_view:
             self._engine.close()
             for url, handles in self._shared.copy().items():

@@ -137,6 +137,10 @@ class RedisCache(ConnectedCache[V]):
         """
         await self._begun(self._here())
 
+    def _reopen(self) -> None:
+        if self.loop is None:
+            self._closed = False
+
     async def _begun(self, state: LoopState) -> LoopState:
         if state.is_begun:
             return state
@@ -157,7 +161,7 @@ class RedisCache(ConnectedCache[V]):
         if state is not None and state.loop is asyncio._get_running_loop() and not self._closed:
             return state
         if self._closed:
-            raise ClosedError(f"{self!r}: open a new cache")
+            raise ClosedError(f"{self!r}: enter it again with `async with`, or open a new cache")
         if state is not None and not state.loop.is_closed():
             raise WrongLoopError(
                 f"{self!r} runs on another event loop; use `cache.SyncCache` from threads, or one "

@@ -196,7 +196,7 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
             ConfigError: see `Node.map`.
         """
         if self._closed:
-            raise ClosedError(f"{self!r}: open a new cache")
+            raise ClosedError(f"{self!r}: enter it again with `async with`, or open a new cache")
         instance = self._instance
         if instance is not None and instance.loop.is_closed():
             self._end(instance)
@@ -207,6 +207,10 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
         else:
             instance.guard.check()
         return await asyncio.shield(instance.ready)
+
+    def _reopen(self) -> None:
+        if self.loop is None:
+            self._closed = False
 
     async def _run_instance(self, instance: _Instance[L]) -> None:
         try:

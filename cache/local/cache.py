@@ -496,6 +496,12 @@ class LocalCache(Cache[V]):
             bytes=store.size_bytes,
         )
 
+    def _reopen(self) -> None:
+        with self.flights.lock:
+            if self.flights.is_closed:
+                self.flights.outdate_all()  # A load may outlive its cancellation.
+                self._closed = self.flights.is_closed = False
+
     async def close(self) -> None:
         """Cancel loads and discard all entries. Idempotent. Later calls raise `ClosedError`."""
         with self._lock:

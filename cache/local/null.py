@@ -200,6 +200,12 @@ class NullCache(Cache[V]):
             bytes=0,
         )
 
+    def _reopen(self) -> None:
+        with self.flights.lock:
+            if self.flights.is_closed:
+                self.flights.outdate_all()  # A load may outlive its cancellation.
+                self._closed = self.flights.is_closed = False
+
     async def close(self) -> None:
         """Cancel running loads. Idempotent."""
         self._closed = True

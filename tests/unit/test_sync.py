@@ -12,6 +12,7 @@ from typing import Any, Final, assert_type, cast
 
 import pytest
 
+from cache import open as open_cache
 from cache.background import LoopThread, loop_thread, submit, wait_for
 from cache.cluster import ClusterConfig
 from cache.cluster.config import LimitsConfig
@@ -777,3 +778,34 @@ def test_another_thread_may_release_a_lock(cluster: SyncCache[Any], kind: str) -
     assert other.locked()
     assert [True] == together(lock.release, 1)
     assert not other.locked()
+
+
+@pytest.mark.parametrize("url", URLS.values(), ids=URLS)
+def test_entering_a_closed_cache_opens_it_again(url: str) -> None:
+    """Each `with TestClient(app)` runs the application's lifespan, on a new event loop."""
+    opened, blocking = open_cache(url), SyncCache.open(url)
+
+    async def lifespan() -> None:
+        async with opened:
+            assert 1 == await opened.get_or_set("n", lambda: 1)
+            assert (url != URLS["null"]) == await opened.exists("n")
+        async with opened.namespace("view"):
+            with pytest.raises(ClosedError):
+                await opened.get("n")
+
+    for _ in range(2):
+        asyncio.run(lifespan())
+        with blocking:
+            assert 1 == blocking.incr("n")
+        with pytest.raises(ClosedError):
+            blocking.get("n")
+
+
+def test_a_load_from_before_the_close_is_not_stored_afterwards(local: SyncCache[Any]) -> None:
+    def load() -> str:
+        local.close()
+        local.__enter__().set("k", "new")
+        return "old"
+
+    assert "old" == local.get_or_set("k", load)
+    assert "new" == local.get("k")

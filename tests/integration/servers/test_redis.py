@@ -711,6 +711,14 @@ def test_each_loop_gets_connections_of_its_own(redis_servers: RedisServers) -> N
         asyncio.run(use())
 
 
+async def test_entering_a_closed_cache_connects_again(redis_servers: RedisServers) -> None:
+    cache = opened(redis_servers.single().url)
+
+    for count in (1, 2):
+        async with cache:
+            assert count == await cache.incr("entered")
+
+
 def test_it_runs_on_uvloop(redis_servers: RedisServers) -> None:
     """Its transports are no subclasses of asyncio's."""
     server = redis_servers.single()

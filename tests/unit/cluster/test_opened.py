@@ -107,6 +107,20 @@ async def test_closing_it_while_it_starts_ends_both() -> None:
         await opening
 
 
+async def test_it_cannot_be_entered_until_it_has_closed() -> None:
+    """The caller would get the node that is leaving."""
+    cache = make()
+    await cache.open()
+    closing = asyncio.ensure_future(cache.close())
+    await asyncio.sleep(0)
+
+    with pytest.raises(ClosedError):
+        await cache.__aenter__()
+    await closing
+    async with cache:
+        assert await cache.set("k", 1)
+
+
 async def test_a_node_that_an_operator_drained_does_not_come_back() -> None:
     """It is closed, then."""
     cache = make()
