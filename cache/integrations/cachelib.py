@@ -17,7 +17,8 @@ Timeout = int | timedelta | None
 class Cache(BaseCache):
     """Stores pickled values in the namespace `key_prefix` of the cache at `url`.
 
-    Other options, such as `default_timeout`, go to `cachelib.BaseCache`.
+    A key is any object's text, as in the Redis backend. Other options, such as `default_timeout`, go to
+    `cachelib.BaseCache`.
     """
 
     serializer = BaseSerializer()
@@ -29,41 +30,43 @@ class Cache(BaseCache):
     def _ttl(self, timeout: Timeout) -> int | None:
         return self._normalize_timeout(timeout) or None
 
-    def get(self, key: str) -> Any:
-        return read(self._cache, key, self.serializer.loads)
+    def get(self, key: object) -> Any:
+        return read(self._cache, f"{key}", self.serializer.loads)
 
-    def get_many(self, *keys: str) -> list[Any]:
-        found = read_many(self._cache, keys, self.serializer.loads)
-        return [found.get(key) for key in keys]
+    def get_many(self, *keys: object) -> list[Any]:
+        found = read_many(self._cache, map(format, keys), self.serializer.loads)
+        return [found.get(f"{key}") for key in keys]
 
-    def has(self, key: str) -> bool:
-        return self._cache.exists(key)
+    def has(self, key: object) -> bool:
+        return self._cache.exists(f"{key}")
 
-    def set(self, key: str, value: object, timeout: Timeout = None) -> bool:
+    def set(self, key: object, value: object, timeout: Timeout = None) -> bool:
         return bool(self.set_many({key: value}, timeout))
 
-    def set_many(self, mapping: dict[str, Any], timeout: Timeout = None) -> list[str]:
+    def set_many(self, mapping: dict[Any, Any], timeout: Timeout = None) -> list[Any]:
         # A serializer reports a failure by returning None.
         packed = {key: pack(value, self.serializer.dumps) for key, value in mapping.items()}
         items = {key: value for key, value in packed.items() if value is not None}
-        store(self._cache, items, self._ttl(timeout))
+        store(self._cache, {f"{key}": value for key, value in items.items()}, self._ttl(timeout))
         return list(items)
 
-    def add(self, key: str, value: object, timeout: Timeout = None) -> bool:
+    def add(self, key: object, value: object, timeout: Timeout = None) -> bool:
         packed = pack(value, self.serializer.dumps)
-        return packed is not None and add(self._cache, key, packed, self._ttl(timeout))
+        return packed is not None and add(self._cache, f"{key}", packed, self._ttl(timeout))
 
-    def inc(self, key: str, delta: int = 1) -> int:
-        return self._cache.incr(key, delta, ttl=None)  # A counter in Redis does not expire either.
+    def inc(self, key: object, delta: int = 1) -> int:
+        return self._cache.incr(
+            f"{key}", delta, ttl=None
+        )  # A counter in Redis does not expire either.
 
-    def dec(self, key: str, delta: int = 1) -> int:
+    def dec(self, key: object, delta: int = 1) -> int:
         return self.inc(key, -delta)
 
-    def delete(self, key: str) -> bool:
-        return self._cache.delete(key)
+    def delete(self, key: object) -> bool:
+        return self._cache.delete(f"{key}")
 
-    def delete_many(self, *keys: str) -> list[str]:
-        self._cache.delete_many(keys)
+    def delete_many(self, *keys: object) -> list[Any]:
+        self._cache.delete_many(map(format, keys))
         return list(keys)
 
     def clear(self) -> bool:

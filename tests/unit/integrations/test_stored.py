@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from typing import Final
+from uuid import UUID
 
 import pytest
 from dogpile.cache import make_region, register_backend
@@ -61,3 +62,13 @@ def test_dogpile_misses_and_replaces_a_pickle_whose_class_is_gone(
 
     assert 1 == region.get_or_create("a", lambda: 1) == region.get("a")
     assert 1 == caplog.text.count("cache.value_unreadable")
+
+
+def test_cachelib_formats_keys_as_its_redis_backend_does() -> None:
+    backend, uuid = cachelib.Cache(URL), UUID(int=1)
+
+    assert [5, uuid] == backend.set_many({5: 1, uuid: "text"})
+    assert (1, 2, False) == (backend.get("5"), backend.inc(5), backend.add(5, 0))
+    assert [2, "text", "text"] == backend.get_many(5, uuid, str(uuid))
+    assert (True, "text", True) == (backend.has(uuid), backend.get(uuid), backend.delete(uuid))
+    assert ([5], False) == (backend.delete_many(5), backend.has("5"))
