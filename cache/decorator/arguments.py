@@ -13,6 +13,7 @@ import enum
 import hashlib
 import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping
+from pathlib import PosixPath, PurePosixPath, PureWindowsPath, WindowsPath
 from typing import Any, Final
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -191,7 +192,8 @@ def _joined(values: Iterable[object], depth: int) -> str:
     return ",".join([canonical_text(value, depth + 1) for value in values])
 
 
-def _datetime_text(value: dt.datetime) -> str:
+def _time_text(value: dt.datetime | dt.time) -> str:
+    what = type(value).__name__
     zone, kind = value.tzinfo, type(value.tzinfo)
     if zone is None or kind is dt.timezone:
         name = value.tzname() or ""
@@ -200,8 +202,8 @@ def _datetime_text(value: dt.datetime) -> str:
     elif type(zone) is ZoneInfo and zone.key:
         name = zone.key
     else:  # The offset is not enough, because the function's result may depend on the zone.
-        raise CodecError("is a datetime whose zone is neither a datetime.timezone nor a ZoneInfo")
-    return f"datetime({value.isoformat()},{value.fold},{name!a})"
+        raise CodecError(f"is a {what} whose zone is neither a datetime.timezone nor a ZoneInfo")
+    return f"{what}({value.isoformat()},{value.fold},{name!a})"
 
 
 ATOMS: Final[Mapping[type, Callable[[Any], str]]] = {  # Any: the type in the key
@@ -215,7 +217,13 @@ ATOMS: Final[Mapping[type, Callable[[Any], str]]] = {  # Any: the type in the ke
     UUID: lambda value: f"uuid({value.hex})",
     decimal.Decimal: lambda value: f"decimal({value})",
     dt.date: lambda value: f"date({value.isoformat()})",
-    dt.datetime: _datetime_text,
+    dt.datetime: _time_text,
+    dt.time: _time_text,
+    dt.timedelta: lambda value: f"timedelta({value.days},{value.seconds},{value.microseconds})",
+    **dict.fromkeys(
+        (PosixPath, PurePosixPath, PureWindowsPath, WindowsPath),
+        lambda value: f"{type(value).__name__}({str(value)!a})",
+    ),
 }
 """Converters to text, by exact type. Subclasses are excluded because they may behave differently."""
 

@@ -16,7 +16,7 @@ import inspect
 import string
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, time
 from enum import Enum
 from functools import partial
 from operator import attrgetter
@@ -161,10 +161,10 @@ class Template:
 
 
 def _key_text(value: object) -> str:
-    if type(value) in ATOMS and type(value) is not datetime:
+    if type(value) in ATOMS and type(value) not in (datetime, time):
         return str(value)
     exact = canonical_text(value)
-    has_named_zone = isinstance(value, datetime) and type(value.tzinfo) is ZoneInfo
+    has_named_zone = isinstance(value, (datetime, time)) and type(value.tzinfo) is ZoneInfo
     return f"{value}" if _is_scalar(value) and not has_named_zone else exact
 
 

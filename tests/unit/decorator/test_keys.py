@@ -8,6 +8,7 @@ import enum
 import itertools
 import uuid
 from collections.abc import Callable
+from pathlib import Path, PurePosixPath, PureWindowsPath
 from typing import Any, NamedTuple
 from zoneinfo import ZoneInfo
 
@@ -232,6 +233,18 @@ def test_named_zones_and_parsed_offsets_are_part_of_a_key(key: str | None) -> No
 
     assert key_for(fixed) == key_for(fixed.replace(tzinfo=TzInfo(3600)))
     assert 3 == len({key_for(when) for when in (fixed, *named)})
+
+
+@pytest.mark.parametrize("key", [None, "at:{user_id}"])
+def test_durations_times_and_paths_are_part_of_a_key(key: str | None) -> None:
+    zones = (None, dt.UTC, TzInfo(3600), ZoneInfo("Europe/Oslo"), ZoneInfo("Europe/Rome"))
+    values = [
+        *(dt.time(9, tzinfo=zone) for zone in zones),
+        *(dt.timedelta.max - dt.timedelta(microseconds=less) for less in (0, 1)),
+        *(Path("a"), PurePosixPath("a/b"), PureWindowsPath("a/b")),
+    ]
+
+    assert len(values) == len(set(map(cached(CACHE, key=key)(profile).key_for, values)))
 
 
 def test_long_arguments_become_a_digest() -> None:
