@@ -9,7 +9,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Iterable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, Never, Self, TypeVar, Unpack, overload
 
 from cache.durations import DEFAULT, Default, parse_ttl
 from cache.entries import CacheEntry, CacheStats, V
@@ -251,11 +251,11 @@ class Cache(ABC, Generic[V]):
         """
         return NamespacedCache(self, prefix, ttl=ttl)
 
-    def cached(self, **options: Unpack[CachedOptions]) -> AsyncDecorator:
+    def cached(self, *misplaced: Never, **options: Unpack[CachedOptions]) -> AsyncDecorator:
         """Return a decorator that stores function results in this cache. See `cache.cached`."""
         from cache.decorator import cached  # noqa: PLC0415  # Imported on first use.
 
-        return cached(self, **options)
+        return cached(self, *misplaced, **options)
 
 
 class ConnectedCache(Cache[V]):

@@ -82,17 +82,23 @@ def check_tags(tags: Iterable[str]) -> tuple[str, ...]:
     """
     if isinstance(tags, str):
         raise CodecError(f"tags={tags!r}: a list of tags is needed, as in tags=[{tags!r}]")
-    unique = tuple(dict.fromkeys(tags))
-    if len(unique) > TAGS_MAX:
-        raise CodecError(f"{len(unique)} tags; a value has at most {TAGS_MAX}")
-    for tag in unique:
+    unique: dict[str, None] = {}
+    for tag in tags:
         if not isinstance(tag, str) or not tag:
             kind = UnusableKeyError if isinstance(tag, str) else CodecError
-            raise kind(f"tag {tag!r}: tags are text and not empty")
+            remedy = (
+                "; unpack it, as in invalidate_tags(*tags)"
+                if isinstance(tag, (list, tuple, set))
+                else ""
+            )
+            raise kind(f"tag {tag!r}: tags are text and not empty{remedy}")
         try:
             size = len(tag.encode())
         except UnicodeEncodeError as error:
             raise UnusableKeyError(f"tag {tag[:32]!r} is not valid text: {error}") from error
         if size > TAG_BYTES_MAX:
             raise UnusableKeyError(f"tag {tag[:32]!r}... has {size} bytes; at most {TAG_BYTES_MAX}")
-    return unique
+        unique[tag] = None
+    if len(unique) > TAGS_MAX:
+        raise CodecError(f"{len(unique)} tags; a value has at most {TAGS_MAX}")
+    return tuple(unique)

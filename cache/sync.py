@@ -13,6 +13,7 @@ from typing import (
     Final,
     Generic,
     Literal,
+    Never,
     Protocol,
     Self,
     TypeVar,
@@ -346,11 +347,11 @@ class SyncCache(Generic[V]):
                 if self in handles:
                     self._shared.pop(url, None)
 
-    def cached(self, **options: Unpack[CachedOptions]) -> BlockingDecorator:
+    def cached(self, *misplaced: Never, **options: Unpack[CachedOptions]) -> BlockingDecorator:
         """Return a decorator that stores function results in this cache. See `cache.cached`."""
         from cache.decorator import cached  # noqa: PLC0415  # Imported on first use.
 
-        return cached(self, **options)
+        return cached(self, *misplaced, **options)
 
     def namespace(self, prefix: str, *, ttl: Ttl = DEFAULT) -> SyncCache[V]:
         """Return a view of this cache whose keys begin with `prefix` and a colon; see `Cache.namespace`."""

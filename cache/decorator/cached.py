@@ -17,6 +17,7 @@ from typing import (
     Any,
     Concatenate,
     Generic,
+    Never,
     ParamSpec,
     Self,
     TypeVar,
@@ -326,12 +327,16 @@ class BlockingDecorator:
 @overload
 def cached(
     cache: AsyncCache,
+    *misplaced: Never,
     **options: Unpack[CachedOptions],
 ) -> AsyncDecorator: ...
 @overload
-def cached(cache: BlockingCache, **options: Unpack[CachedOptions]) -> BlockingDecorator: ...
+def cached(
+    cache: BlockingCache, *misplaced: Never, **options: Unpack[CachedOptions]
+) -> BlockingDecorator: ...
 def cached(
     cache: AsyncCache | BlockingCache,
+    *misplaced: Never,
     **options: Unpack[CachedOptions],
 ) -> AsyncDecorator | BlockingDecorator:
     """Return a decorator that stores function results in `cache`.
@@ -352,8 +357,13 @@ def cached(
 
     Raises:
         ConfigError: an option is out of range.
-        TypeError: `cache` is not a cache, or an option is unknown.
+        TypeError: `cache` is not a cache, or an option is unknown or has no name.
     """
+    if misplaced:
+        raise TypeError(
+            "cached needs parentheses and takes its options by name, as in @users.cached() or "
+            "@users.cached(ttl='5m')"
+        )
     settings = check_options(options)
     if isinstance(cache, AsyncCache) and not isinstance(cache, type):
         return AsyncDecorator(cache, settings)

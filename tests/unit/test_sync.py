@@ -809,3 +809,8 @@ def test_a_load_from_before_the_close_is_not_stored_afterwards(local: SyncCache[
 
     assert "old" == local.get_or_set("k", load)
     assert "new" == local.get("k")
+
+
+def test_a_list_in_place_of_tags_is_named_with_the_remedy(cache: SyncCache[Any]) -> None:
+    with pytest.raises(CodecError, match=r"invalidate_tags\(\*tags\)"):
+        cache.invalidate_tags(cast(str, ["a"]))

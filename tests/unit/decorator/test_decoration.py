@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from cache import SyncCache
 from cache.decorator import cached
 from cache.decorator.calls import AsyncCalls
 from cache.decorator.options import CachedOptions
@@ -65,6 +66,14 @@ def test_the_cache_comes_first() -> None:
         wrong: Any = thing
         with pytest.raises(TypeError, match="takes a cache first"):
             cached(wrong)
+
+
+def test_missing_parentheses_are_named_with_the_remedy() -> None:
+    caches: list[Any] = [LocalCache(), SyncCache("local://")]
+
+    for cache in caches:
+        with pytest.raises(TypeError, match=r"parentheses.*cached\(\)"):
+            cache.cached(test_the_cache_comes_first)
 
 
 BAD_OPTIONS: list[tuple[CachedOptions, str]] = [
