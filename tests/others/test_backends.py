@@ -6,6 +6,7 @@ With `COMPARE_WITH_REDIS=1`, they also run against each framework's own Redis ba
 from __future__ import annotations
 
 import os
+import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
@@ -31,7 +32,21 @@ SUITES: Final = {
 """The release of each suite (None if the installed package has it), and how many of its tests must pass."""
 
 RETRY_COUNT: Final = 5
-"""Repetitions of a failed test. These suites assert on real time, which a busy machine delays."""
+"""Repetitions of a failed test in `TIMED`."""
+
+TIMED: Final = {
+    "aiohttp-session": r"::test_load_session_dont_load_expired_session",
+    "cachelib": r"::test_expiration",
+    "django": r"::test_(expiration|set_many_expiration|touch|view_decorator|cache_page_timeout)",
+    "dogpile": r"::test_(region_expire|threaded_dogpile)",
+    "flask-caching": r"::test_generic_timeout",
+    "limits": r"\.Test(Fixed|Sliding|Moving)Window::\w+|::test_expiry_\w+",
+}
+"""The tests that assert on real time, which a busy machine delays. Repeating others would hide a race."""
+
+
+def is_timed(project: str, name: str) -> bool:
+    return re.search(rf"({TIMED[project]})(\[|$)", name) is not None
 
 
 def run_suite(project: str, url: str) -> Outcomes:
@@ -45,9 +60,9 @@ def run_suite(project: str, url: str) -> Outcomes:
     env = {"BACKEND_URL": url, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     outcomes = run_pytest(folder, str(driver), *options, env=env)
     for _ in range(RETRY_COUNT):
-        if outcomes.failed:
-            print(f"repeating {outcomes.failed}")  # noqa: T201
-            names = (name.removeprefix(driver.stem) for name in outcomes.failed)
+        if timed := {name: why for name, why in outcomes.failed.items() if is_timed(project, name)}:
+            print(f"repeating {timed}")  # noqa: T201
+            names = (name.removeprefix(driver.stem) for name in timed)
             tests = [f"{driver}{'::' + name[1:] if name[0] == '.' else name}" for name in names]
             for name in run_pytest(folder, *tests, *options, env=env).passed:
                 del outcomes.failed[name]
@@ -76,3 +91,9 @@ def test_the_backends_pass_the_suites_of_their_frameworks(target: str) -> None:
     for project, outcomes in found.items():
         assert {} == outcomes.failed
         assert len(outcomes.passed) >= SUITES[project][1], project
+        assert any(is_timed(project, name) for name in outcomes.passed), project
+
+
+def test_only_tests_of_real_time_are_repeated() -> None:
+    assert is_timed("limits", "for_limits.TestFixedWindow::test_fixed_window[one]")
+    assert not is_timed("limits", "for_limits.TestConcurrency::test_fixed_window[one]")
