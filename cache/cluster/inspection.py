@@ -160,6 +160,7 @@ class Inspection:
         return {
             **fields,
             "id": self._replication.member,
+            "memory_bytes_max": self._config.limits.memory_bytes_max,
             "ready": ready,
             "settled": ready and stats.settled,
             "version": PROTOCOL_VERSION,

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import logging
 import math
 import os
 import socket
@@ -19,6 +20,9 @@ from contextlib import suppress
 from functools import wraps
 from typing import Any, Final, Generic, Protocol, TypeVar, cast
 
+import msgpack
+
+from cache.cluster.client.messages import Inspect, Inspected
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.hosts import settings_of_door
 from cache.cluster.discovery.siblings import Siblings
@@ -30,13 +34,15 @@ from cache.cluster.near.settings import NearCache
 from cache.cluster.node import Node
 from cache.cluster.scope import Scope
 from cache.durations import DEFAULT
-from cache.errors import ClosedError, UnavailableError
+from cache.errors import CacheError, ClosedError, UnavailableError
 from cache.forks import watch
 from cache.interface import Cache, CacheStats, ConnectedCache
 from cache.keys import Key, Ttl
 from cache.serializers import Serializer
 from cache.tasks import mark_retrieved
 from cache.values import ValueCodec
+
+logger = logging.getLogger(__name__)
 
 V = TypeVar("V")
 F = TypeVar("F", bound=Callable[..., object])
@@ -402,6 +408,7 @@ class ClusterCache(OpenedCache[V, Node]):
         if self._instance is not None:
             self._instance.starting = node
         await node.start()
+        node._scope.spawn_if_open(_compare_memory_limits(node), name="compare_limits")
 
     async def _start_beside(self, config: ClusterConfig, error: OSError) -> Node:
         """Start a node beside the process that has the configured port, and wait to take the port over.
@@ -436,6 +443,26 @@ class ClusterCache(OpenedCache[V, Node]):
             met = []
         peers = tuple(dict.fromkeys((*config.peers, *met)))
         return config.with_changes(peers=peers, name=_own_name(config))
+
+
+async def _compare_memory_limits(node: Node) -> None:
+    """Warn if the oldest other member has another memory limit, because only a key's owner evicts it."""
+    own, timeout = node.config.limits.memory_bytes_max, node.config.operation_timeout
+    with suppress(CacheError):
+        other = next((m for m in node.members() if m.holds_data and m.id != node.id), None)
+        if other is None or not node.config.data:
+            return
+        reply = await node._rpc.call(other.address, Inspect("status"), timeout=timeout)
+        assert isinstance(reply, Inspected)
+        if own != (theirs := msgpack.unpackb(reply.result).get("memory_bytes_max", own)):
+            logger.warning(
+                "cache.memory_limit_differs member=%s limit=%s other=%s other_limit=%s: the lower limit does"
+                " not hold; put the same limits.memory_bytes_max into every URL of this cluster",
+                node.id,
+                own,
+                other.id,
+                theirs,
+            )
 
 
 def _own_name(config: ClusterConfig) -> str | None:

@@ -13,10 +13,12 @@ from typing import Any, assert_type
 import pytest
 
 from cache.cluster import ClusterConfig, DistributedMap
+from cache.cluster.config import LimitsConfig
 from cache.cluster.ids import format_address
 from cache.cluster.opened import BOUND, ClusterCache
 from cache.errors import CacheError, ClosedError, WrongLoopError
 from cache.interface import Cache
+from tests.unit.cluster.transport.support import eventually
 
 
 def make(**overrides: Any) -> ClusterCache[Any]:  # Any: fields, and values of every type
@@ -131,6 +133,25 @@ async def test_a_node_that_an_operator_drained_does_not_come_back() -> None:
 
     with pytest.raises(ClosedError):
         await cache.get("k")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("usual", "other"), [(2**21, None), (None, 2**21)])
+async def test_only_a_member_with_another_memory_limit_warns(
+    usual: int | None, other: int | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    """An owner without the limit never evicts, so its backups outgrow their own limits."""
+    same, different = (LimitsConfig(memory_bytes_max=limit) for limit in (usual, other))
+    async with make(limits=same) as first:
+        peers = [first.node.address]
+        async with (
+            make(peers=peers, limits=same),
+            make(peers=peers, limits=different, data=False),
+            make(peers=peers, limits=different) as last,
+        ):
+            await eventually(lambda: f"memory_limit_differs member={last.node.id}" in caplog.text)
+
+    assert 1 == caplog.text.count("memory_limit_differs")
 
 
 def test_each_loop_gets_a_node_of_its_own() -> None:
