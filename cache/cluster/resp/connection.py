@@ -106,8 +106,9 @@ class RespConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Register the client, or reject it if there are too many."""
         self.stream = cast(asyncio.Transport, transport)
-        if self._shared.is_closed:
-            self.abort()  # The server closed after it accepted this connection.
+        peer = self.stream.get_extra_info("peername")
+        if self._shared.is_closed or peer is None:
+            self.abort()  # The server has closed, or the client has already reset the connection.
             return
         self._connections[self] = None
         self._counts.connections.add()
@@ -120,7 +121,7 @@ class RespConnection(asyncio.Protocol):
         if (connected := self.stream.get_extra_info("socket")) is not None:
             tune(connected)  # Without keepalive, clients of a dead host would never be dropped.
         self.stream.set_write_buffer_limits(high=CLIENT_HIGH_WATER)
-        host, port = self.stream.get_extra_info("peername")[:2]
+        host, port = peer[:2]
         self.client = Client(self._shared, self._number, f"{host}:{port}", self.push)
         self.client.waiting_bytes = self.held_bytes
         self.client.charge = partial(self._turns.charge, self)
