@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NoReturn
 
 from cache.cluster.ids import Address
 from cache.cluster.transport.base import Transport
@@ -183,7 +183,7 @@ class Link(Connection):
             CodecError: the request cannot be encoded or is over the frame limit.
         """
         if self._is_elsewhere and not anybody:
-            raise self._error(UnavailableError, ELSEWHERE)
+            self._reject_elsewhere()
         detached: Detached = ()
         body = None if self.looks_at else encode_message(request)
         if body is None or len(body) >= DETACHED_BYTES:
@@ -212,7 +212,7 @@ class Link(Connection):
             UnavailableError: the peer advertises another address.
         """
         if self._is_elsewhere:
-            raise self._error(UnavailableError, ELSEWHERE)
+            self._reject_elsewhere()
         body = encode_message(notice)
         self._admit(len(body), len(self._unsent_notices), now)
         self._notice_count += 1
@@ -221,6 +221,14 @@ class Link(Connection):
         else:
             self._unsent_notices.append(body)
             self._unsent_bytes += len(body)
+
+    def _reject_elsewhere(self) -> NoReturn:
+        """Raise `UnavailableError` and end this link, so that a retry dials the address again.
+
+        The right member may listen there by now, while a stranger keeps this stream to another one open.
+        """
+        self.abandon()
+        raise self._error(UnavailableError, ELSEWHERE)
 
     def _admit(self, size: int, waiting: int, now: float) -> None:
         """Check a message against the limits. On an idle link, start to measure the peer's silence."""

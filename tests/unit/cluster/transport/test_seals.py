@@ -18,6 +18,7 @@ from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.frames import encode_frame
 from cache.errors import CacheError, RemoteProtocolError
 from tests.unit.cluster.transport.support import GET, Endpoint, Endpoints, Relay, eventually
+from tests.unit.cluster.transport.test_notices import notice
 
 KEY = b"k" * 32
 SECRET = "a secret of these tests"
@@ -140,3 +141,23 @@ async def test_a_call_reaches_no_other_member_than_the_one_it_is_for(endpoints: 
         with pytest.raises(CacheError, match="advertises another address"):
             await caller.rpc.call(relay.address, GET, timeout=5)
     assert [b"key"] == served
+
+
+@pytest.mark.parametrize("sends", ["call", "notice"])
+async def test_a_member_is_reached_once_it_has_its_address_back(
+    endpoints: Endpoints, sends: str
+) -> None:
+    """A stranger who had the address may keep open the stream that it passed on to another member."""
+    caller, server, _ = await _serving(endpoints)
+    server.rpc.address = server.address
+    async with Relay(server.address) as relay:
+        await caller.rpc.call(relay.address, GET, timeout=5, anybody=True)
+        server.rpc.address = relay.address  # New streams reach the member of this address.
+
+        if sends == "notice":
+            assert not caller.rpc.notify(relay.address, notice())
+        else:
+            with pytest.raises(CacheError, match="advertises another address"):
+                await caller.rpc.call(relay.address, GET, timeout=5)
+
+        assert Value(b"key") == await caller.rpc.call(relay.address, GET, timeout=5)
