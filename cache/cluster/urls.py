@@ -83,7 +83,7 @@ Values = dict[str, Any]
 
 def _option(field: Field[Any]) -> Option:  # Any: of any type
     kind = str(field.type)
-    if field.name in ("secret", "password"):
+    if field.name.endswith(("secret", "password")):
         return SECRET
     if field.name in PARTS or field.name in ("lookup", "raft"):
         return OBJECT

@@ -151,6 +151,7 @@ def test_a_secret_may_be_kept_elsewhere(tmp_path: Path, monkeypatch: pytest.Monk
         f"redis://me:12/{SECRET}@host/0",
         f"redis://me:12?{SECRET}@host/0?db=1",
         f"redis://host?secret=a&{SECRET}=b",
+        f"cluster://127.0.0.1:7400/users?resp_password=a&{SECRET}=b",
         f"redis://host?secret%3D{SECRET}=",
         f"redis://host?secret_env={SECRET}",
         f"cluster://127.0.0.1:7400/users&secret={SECRET}",
