@@ -83,9 +83,12 @@ class Hold:
             self._context.forget(self)
 
     def extend(self, seconds: float) -> None:
-        """Let the lease expire in `seconds`."""
+        """Let the lease expire in `seconds`, or at once if the response took longer than the lease."""
         self.stop()
-        self._timer = asyncio.get_running_loop().call_later(seconds, self.end_lease)
+        if seconds > 0:
+            self._timer = asyncio.get_running_loop().call_later(seconds, self.end_lease)
+        else:
+            self.end_lease()
 
     def stop(self) -> None:
         """Cancel the lease timer."""

@@ -92,6 +92,7 @@ class ConsistentLock:
             RejectedError: the group is unavailable, or this task already holds the lock through this handle,
                 which is not reentrant.
             SessionLostError: this node's session was lost during the wait.
+            LockLostError: the lease expired before the grant arrived.
             IndeterminateError: the outcome is unknown; the request is withdrawn.
         """
         return await self._claims.acquire(wait=self._wait if wait is None else wait)

@@ -376,6 +376,29 @@ def test_a_lease_that_ended_during_a_long_wait_is_not_taken_for_held() -> None:
     play(scene)
 
 
+def test_a_grant_that_arrives_after_its_lease_is_not_returned(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Another caller holds the lock by then, and the block would begin with a token that is not lost."""
+
+    async def scene(replicas: Ground) -> None:
+        client = replicas.client()
+        slow, other = consistent(replicas, client), consistent(replicas, replicas.client())
+        command = client.command
+
+        async def answer_late(data: bytes) -> bytes:
+            monkeypatch.setattr(client, "command", command)
+            answer = await command(data)
+            await other.lock("x").acquire(wait="3s")
+            return answer
+
+        monkeypatch.setattr(client, "command", answer_late)
+        with pytest.raises(LockLostError, match="lease expired"):
+            await slow.lock("x", lease="200ms").acquire()
+
+    play(scene)
+
+
 def test_leases_have_a_range_and_only_leases_are_renewed() -> None:
     """Said at once."""
 
