@@ -46,6 +46,11 @@ class RaftConfig:
     snapshot_interval: int = 10_000
     """Entries applied between two snapshots; bounds the log, and the time a restart takes."""
 
+    snapshot_interval_bytes: int = 32 * MIB
+    """Bytes of entries applied between two snapshots, and kept below one; bounds a log of large entries. A
+    larger snapshot raises it to its own size, so that snapshots cost no more than the entries do.
+    """
+
     snapshot_trailing: int = 1_000
     """Entries kept below a snapshot, so that a follower that is a little late needs no snapshot."""
 

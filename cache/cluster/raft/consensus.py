@@ -21,7 +21,7 @@ from cache.cluster.raft.changes import Changes, VoteResult
 from cache.cluster.raft.election import Campaign, Election
 from cache.cluster.raft.following import Following
 from cache.cluster.raft.leadership import Leadership
-from cache.cluster.raft.log import Log
+from cache.cluster.raft.log import Log, size_of
 from cache.cluster.raft.messages import (
     AnyMessage,
     Append,
@@ -95,6 +95,8 @@ class Consensus:
         """The requests that are neither answered nor cancelled."""
         self._results: list[Failed] = []
         self._snapshot_asked_at = snapshot.index
+        self._applied_bytes = 0
+        """Bytes of the entries applied since a snapshot was last requested."""
         self._now = now
         self._told = self._role_now()
 
@@ -214,14 +216,16 @@ class Consensus:
             outputs.append(self._replica.take_restore())
         if entries := self._log.take_committed():
             outputs.append(Apply(entries, self._requests_of(entries)))
+            self._applied_bytes += sum(map(size_of, entries))
         if self._leadership is not None:
             for request in self._leadership.take_readable():
                 if request in self._reads:
                     del self._reads[request]
                     outputs.append(ReadReady(request))
         applied, interval = self._log.applied, self._replica.config.snapshot_interval
-        if applied - max(self._snapshot_asked_at, self._replica.snapshot.index) >= interval:
-            self._snapshot_asked_at = applied
+        count = applied - max(self._snapshot_asked_at, self._replica.snapshot.index)
+        if count >= interval or self._applied_bytes >= self._replica.snapshot_interval_bytes:
+            self._snapshot_asked_at, self._applied_bytes = applied, 0
             outputs.append(MakeSnapshot(applied))
 
     def _requests_of(self, entries: tuple[LogEntry, ...]) -> Mapping[int, int]:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from cache.cluster.config.raft import RaftConfig
 from cache.cluster.raft.changes import Changes
-from cache.cluster.raft.log import Log
+from cache.cluster.raft.log import Log, size_of
 from cache.cluster.raft.messages import AnyMessage, GroupId, LogEntry, Members, ReplicaId, Snapshot
 from cache.cluster.raft.outputs import HardState, Output, Persist, Restore, Send
 
@@ -43,6 +43,11 @@ class Replica:
         """
         term, time = self.heartbeat_time
         return max(self.log.last_time, time if term == self.log.last_term else 0.0)
+
+    @property
+    def snapshot_interval_bytes(self) -> int:
+        """Bytes of entries that are applied between two snapshots, and kept below one."""
+        return max(self.config.snapshot_interval_bytes, len(self.snapshot.data))
 
     def resume(self, entries: tuple[LogEntry, ...]) -> None:
         """Read the configurations in the stored `entries`, and have the stored snapshot restored."""
@@ -102,7 +107,12 @@ class Replica:
         self.snapshot = Snapshot(index, term, time, self.changes.at(index), data)
         self.snapshot_unsaved = True
         self.changes.compact(index)
-        self.log.compact(max(self.log.base_index, index - self.config.snapshot_trailing))
+        lowest = max(self.log.base_index, index - self.config.snapshot_trailing)
+        through, kept_bytes = index, 0
+        while through > lowest and kept_bytes < self.snapshot_interval_bytes:
+            kept_bytes += size_of(self.log.entry_at(through))
+            through -= 1
+        self.log.compact(through)
 
     def install(self, snapshot: Snapshot) -> None:
         """Install a leader's snapshot.

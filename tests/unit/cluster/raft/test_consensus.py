@@ -8,8 +8,10 @@ from typing import TypeVar
 
 import pytest
 
+from cache.cluster.config.limits import MIB
 from cache.cluster.config.raft import RaftConfig
 from cache.cluster.raft.consensus import Consensus
+from cache.cluster.raft.log import ENTRY_BYTES
 from cache.cluster.raft.messages import (
     AnyMessage,
     Append,
@@ -31,6 +33,7 @@ from cache.cluster.raft.outputs import (
     Cancel,
     Failed,
     HardState,
+    MakeSnapshot,
     Output,
     Persist,
     Persisted,
@@ -42,6 +45,7 @@ from cache.cluster.raft.outputs import (
     Role,
     RoleChanged,
     Send,
+    SnapshotMade,
 )
 from cache.cluster.raft.status import bootstrap
 
@@ -306,3 +310,23 @@ def test_a_replica_that_loses_its_vote_is_told() -> None:
     told = RoleChanged(Role.FOLLOWER, 2, OTHER, votes=True)
     assert told == only(before, RoleChanged)
     assert replace(told, votes=False) == only(outputs, RoleChanged)
+
+
+@pytest.mark.parametrize(("state_mib", "snapshots", "kept_max"), [(0, 9, 63), (100, 3, 199)])
+def test_a_log_of_large_entries_is_bounded_in_bytes(
+    state_mib: int, snapshots: int, kept_max: int
+) -> None:
+    """A large state is saved less often, so that snapshots cost no more than the entries do."""
+    consensus = machine()
+    command, state = bytes(MIB - ENTRY_BYTES), bytes(state_mib * MIB)
+    made, kept = 0, []
+
+    for index in range(2, 302):
+        entry = LogEntry(index, 1, data=command)
+        for output in step(consensus, Append(GROUP, OTHER, 1, index - 1, 1, index, (entry,))):
+            if isinstance(output, MakeSnapshot):
+                consensus.handle(SnapshotMade(output.index, state), LATER)
+                made += 1
+        kept.append(index + 1 - consensus.status().first_index)
+
+    assert (snapshots, kept_max) == (made, max(kept))
