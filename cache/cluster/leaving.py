@@ -87,7 +87,7 @@ class Leaving:
         clock, copies = self._replication.clock, self._replication.copies
         started_at = clock.monotonic()
         held = [copy for copy in copies.values() if copy.entry_count]
-        keys = sum(copy.value_count for copy in held) - self._behind.queued()
+        keys = sum(copy.live_total(started_at) for copy in held) - self._behind.queued()
         deadline = started_at + self._replication.config.leave_timeout
         self._dumps.is_closing = True
         # Flush the write-behind queues for up to half of the time. The rest moves with its partition.
@@ -102,7 +102,8 @@ class Leaving:
             await self._behind.flush(deadline)  # No member or dump takes the queues.
         is_safe = is_last and dumped is not None
         # Deletes matter only to members that stay.
-        is_safe = is_safe or (is_last and not any(copy.value_count for copy in copies.values()))
+        now = clock.monotonic()
+        is_safe = is_safe or (is_last and not any(copy.live_total(now) for copy in copies.values()))
         remaining = 0 if is_safe else self._remaining_with_data()
         queued = 0 if is_safe else self._behind.waiting()
         if (remaining or queued) and not is_last:

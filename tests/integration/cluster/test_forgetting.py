@@ -73,3 +73,14 @@ async def test_an_entry_stops_counting_at_the_instant_of_its_expiry(cluster: Tes
     for count in (2, 1, 0):
         assert count == member.node.stats().entries
         await cluster.sleep(0.02)
+
+
+@cluster_test("simulated", size=1)
+async def test_an_entry_that_has_just_expired_is_no_loss_of_a_drain(cluster: TestCluster) -> None:
+    """The sweep has not removed it yet."""
+    await cluster.member(0).map("users").set("ada", 1, ttl=0.01)
+    await cluster.sleep(0.02)
+
+    receipt = await cluster.remove_member(0)
+
+    assert (True, 0) == (receipt["complete"], receipt["keys"])
