@@ -309,3 +309,15 @@ async def test_strangers_keep_no_client_out(cluster: TestCluster) -> None:
     assert b"+OK\r\n" == await second.ask(b"AUTH", b"correct horse")
     assert (b"", b"+PONG\r\n") == (await stranger.end(), await first.ask(b"PING"))
     close([first, stranger, second])
+
+
+@cluster_test("sockets", size=1, resp_bind="127.0.0.1:0")
+async def test_command_info_limits_its_names(cluster: TestCluster) -> None:
+    """A description takes hundreds of times the memory of its name."""
+    address = cluster.member(0).node.resp_address
+    assert address is not None
+
+    async with RawClient(address) as client:
+        answer = await client.ask(b"COMMAND", b"INFO", *[b"get"] * 1025)
+
+    assert answer.startswith(b"-ERR COMMAND INFO accepts at most 1024 names")

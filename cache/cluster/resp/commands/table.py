@@ -21,6 +21,9 @@ from cache.cluster.resp.commands import (
 from cache.cluster.resp.patterns import matcher
 from cache.cluster.resp.replies import CommandError, Reply
 
+INFO_NAMES_MAX: Final = 1024
+"""Maximum number of names in one `COMMAND INFO`. Each description takes up to 6 KB to build."""
+
 
 def command_all(client: Client, words: list[bytes]) -> Reply:
     """COMMAND."""
@@ -42,6 +45,8 @@ def _find(name: bytes) -> RespCommand | None:
 def command_info(client: Client, words: list[bytes]) -> Reply:
     """COMMAND INFO [name…]."""
     names = words[2:] or list(TABLE)
+    if len(names) > INFO_NAMES_MAX:
+        raise CommandError(f"ERR COMMAND INFO accepts at most {INFO_NAMES_MAX} names")
     return [None if (one := _find(name)) is None else one.row() for name in names]
 
 
