@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import deque
+
 from cache.cluster.consistent.access import GroupAccess, Wait, seconds_of
 from cache.cluster.consistent.state.commands import (
     COUNT_MAX,
@@ -137,20 +139,20 @@ class ConsistentIds:
     def __init__(self, access: GroupAccess, block: int = 100) -> None:
         self._access = access
         self._block = _count(access, "block", block)
-        self._left: range = range(0)
+        self._left: deque[range] = deque()
+        """The unused ids. Concurrent calls may have reserved several blocks."""
 
     def __repr__(self) -> str:
         return f"<ConsistentIds {self._access.label}>"
 
     async def next(self) -> int:
         """Return a positive id from this handle's block; reserve another block when it is used up."""
-        while not self._left:
-            taken = await self.take(self._block)
-            # If another task took a block during the call, use that one.
-            if not self._left:
-                self._left = taken
-        number, self._left = self._left[0], self._left[1:]
-        return number
+        if not self._left:
+            self._left.append(await self.take(self._block))
+        block = self._left.popleft()
+        if len(block) > 1:
+            self._left.appendleft(block[1:])
+        return block[0]
 
     async def take(self, count: int) -> range:
         """Reserve and return `count` consecutive ids.

@@ -125,7 +125,8 @@ def test_tasks_that_share_a_handle_get_different_numbers() -> None:
     async def scene(replicas: Ground) -> None:
         ids = consistent(replicas, replicas.client()).ids("i", block=4)
         taken = await asyncio.gather(*(ids.next() for _ in range(10)))
-        assert 10 == len(set(taken))
+        taken += [await ids.next() for _ in range(30)]
+        assert list(range(1, 41)) == sorted(taken)
 
     play(scene)
 
