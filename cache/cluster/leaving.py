@@ -108,7 +108,7 @@ class Leaving:
         queued = 0 if is_safe else self._behind.waiting()
         if (remaining or queued) and not is_last:
             logger.warning(
-                "leaving.incomplete partitions=%d queued=%d: not handed over within leave_timeout=%.0f s",
+                "leaving.incomplete partitions=%d queued=%d: not handed over within leave_timeout=%g s",
                 *(remaining, queued, self._replication.config.leave_timeout),
             )
         voting = len(self._consensus.voting(with_state=True))

@@ -351,7 +351,7 @@ class Dumps:
     def _warn_of_few_members(self) -> None:
         logger.warning(
             "dumps.few_members members=%d before=%d: entries beyond their limits are evicted."
-            " Start all members within join_timeout=%.0f s, or raise it",
+            " Start all members within join_timeout=%g s, or raise it",
             *(len(self._others()) + 1, self._members_needed(), self._config.join_timeout),
         )
 
@@ -494,7 +494,7 @@ class Dumps:
             self._awaited.merge(dict.fromkeys(self._last_run, config.tombstone_lifetime), now)
             logger.warning(
                 "dumps.incomplete: entries of the last run may be missing, and no other host brought them"
-                " within %.0f s; serving without them. Other hosts join at their first call, unless they"
+                " within %g s; serving without them. Other hosts join at their first call, unless they"
                 " use SyncCache.start() or `async with`",
                 now - started_at,
             )
