@@ -18,9 +18,13 @@ from typing import Final, Protocol, TypeVar
 from cache.clock import Clock
 from cache.cluster.consistent.group import EVERY_SESSION, Group
 from cache.cluster.consistent.state.commands import (
+    BATCH_BYTES_MAX,
+    COMMAND_BYTES_MAX,
     NAME_BYTES_MAX,
+    VALUE_BYTES_MAX,
     Answer,
     AnyAnswer,
+    AppendRecords,
     Code,
     Command,
     CommandFailure,
@@ -192,8 +196,15 @@ class GroupAccess:
             RejectedError: the command was not applied.
             IndeterminateError: the command may be applied, now or later.
         """
-        data = await self.context.group.command(encode(command), deadline=deadline)
-        return self._checked(decode_answer(data), kind)
+        return self._checked(await self.send(command, deadline=deadline), kind)
+
+    async def send(self, command: Command, *, deadline: float | None = None) -> AnyAnswer:
+        """Like `apply`, but return a `CommandFailure` instead of raising it."""
+        data = encode(command)
+        if len(data) > COMMAND_BYTES_MAX:
+            is_batch = isinstance(command, AppendRecords) and len(command.values) > 1
+            return CommandFailure(Code.TOO_LARGE, BATCH_BYTES_MAX if is_batch else VALUE_BYTES_MAX)
+        return decode_answer(await self.context.group.command(data, deadline=deadline))
 
     async def query(self, query: Query, kind: type[A], *, lease: bool = False) -> A:
         """Return the response to `query`, which reflects every write acknowledged before this call."""

@@ -28,8 +28,6 @@ from cache.cluster.consistent.state.commands import (
     Renew,
     StructureKind,
     Withdraw,
-    decode_answer,
-    encode,
 )
 from cache.cluster.locks.caller import LockToken
 from cache.errors import (
@@ -180,11 +178,10 @@ class Claims:
     async def _claim(self, command: Acquire, attempt: _Attempt, seconds: float) -> LockToken:
         began_at = self._access.clock.monotonic()
         try:
-            data = await self._context.group.command(encode(command))
+            answer: Answer = await self._access.send(command)
         except RejectedError:
             attempt.is_open = False  # Not applied.
             raise
-        answer: Answer = decode_answer(data)
         if isinstance(answer, Queued | Granted):
             await self._require_session(answer.session)
         if isinstance(answer, Queued):

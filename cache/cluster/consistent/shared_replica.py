@@ -31,6 +31,7 @@ import msgspec
 
 from cache.clock import Clock
 from cache.cluster.consistent.earlier_log import reject_other_groups
+from cache.cluster.consistent.frames import FRAME_BYTES_MAX
 from cache.cluster.consistent.shared_log import (
     MOUNTS,
     NOT_LOCAL,
@@ -48,6 +49,7 @@ from cache.cluster.consistent.shared_state import (
     SharedState,
     SizedMachine,
 )
+from cache.cluster.consistent.state.commands import COMMAND_BYTES_MAX
 from cache.cluster.discovery.private import make_private_folder
 from cache.cluster.raft.sessions import Applied, Effect
 from cache.cluster.scope import Scope
@@ -67,8 +69,11 @@ logger = logging.getLogger(__name__)
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 """Bytes of records after which the file is rotated; twice the state's size if that is more."""
 
-BATCH_BYTES_MAX: Final = 1024 * 1024
-"""Bytes of operations after which a batch takes no more."""
+BATCH_BYTES_MAX: Final = FRAME_BYTES_MAX - COMMAND_BYTES_MAX - 1024
+"""Bytes of operations after which a batch takes no more. The last one and the head still fit into a frame."""
+
+OPERATION_BYTES: Final = 40
+"""Upper bound of the bytes that an operation takes besides its data."""
 
 INLINE_BYTES_MAX: Final = 512 * 1024
 """Size of the largest state that is written or read without a thread, which takes a few milliseconds."""
@@ -308,7 +313,7 @@ class SharedReplica:
         while self._queue:
             size, count = 0, 0
             while count < len(self._queue) and size < BATCH_BYTES_MAX:
-                size += len(self._queue[count][0].data)
+                size += OPERATION_BYTES + len(self._queue[count][0].data)
                 count += 1
             taken, self._queue = self._queue[:count], self._queue[count:]
             number, data = self._batch(tuple(operation for operation, _ in taken))

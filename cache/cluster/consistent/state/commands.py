@@ -53,6 +53,9 @@ BATCH_MAX: Final = 1000
 BATCH_BYTES_MAX: Final = 1024 * 1024
 """Bytes of one append; a read ends after the record that exceeds it."""
 
+COMMAND_BYTES_MAX: Final = BATCH_BYTES_MAX + 64 * 1024
+"""Bytes of an encoded command: the largest append with its framing. Larger ones enter no log."""
+
 LOG_ENTRIES_MAX: Final = 1_000_000
 LOG_BYTES_MAX: Final = 64 * 1024 * 1024
 """Upper bounds of a log's retention limits."""

@@ -10,7 +10,7 @@ import pytest
 
 from cache.cluster.consistent.access import WAIT_MAX, Wait, error_of, seconds_of
 from cache.cluster.consistent.map import Versioned
-from cache.cluster.consistent.state.commands import Code, CommandFailure
+from cache.cluster.consistent.state.commands import BATCH_BYTES_MAX, BATCH_MAX, Code, CommandFailure
 from cache.errors import CacheError, CodecError, ConfigError, NoQuorumError, WrongTypeError
 from cache.serializers import SignedPickle
 from tests.unit.cluster.consistent.groups import Ground, Replicas, consistent, play
@@ -211,6 +211,30 @@ def test_bad_counts_are_refused_at_once(bad: int) -> None:
         ):
             with pytest.raises(ConfigError, match="must be 1 to"):
                 make()
+
+    play(scene, names=("a",))
+
+
+def test_an_oversized_request_is_rejected_and_harms_no_other() -> None:
+    async def scene(replicas: Ground) -> None:
+        grid, large = consistent(replicas, replicas.client()), bytes(3 * BATCH_BYTES_MAX)
+
+        for call in (grid.register("x").set, grid.log("x").append, grid.election("x").campaign):
+            with pytest.raises(CodecError, match="over its limit"):
+                await call(large)
+
+        assert 1 == await grid.counter("n").add()
+
+    play(scene, names=("a",))
+
+
+def test_the_largest_appends_may_run_at_once() -> None:
+    async def scene(replicas: Ground) -> None:
+        log = consistent(replicas, replicas.client()).log("x")
+        await log.append(0)
+        value = bytes(BATCH_BYTES_MAX // BATCH_MAX - 1)
+
+        await asyncio.gather(log.append_many([value] * 997), log.append_many([value] * BATCH_MAX))
 
     play(scene, names=("a",))
 
