@@ -58,6 +58,8 @@ class Start:
         """Whether a member of this cluster serves and stays, so that the partitions here may serve, too."""
         self.saw_dumping = False
         """Whether a member has dumped during this start. The other leavers then lack its entries."""
+        self._saw_migrating = False
+        """Whether a companion migrates its entries here, so that this cluster is the one that has them."""
         self._me = me
         self._companions = set(known)
         """Members that cannot have formed another cluster."""
@@ -78,7 +80,8 @@ class Start:
 
     def receive(self, member: MemberId, answer: StartProgress, *, version: int) -> None:
         """Record a response of this round. `version` is `epoch_of` the table of this member."""
-        is_stranger = not self.is_ordinary_join and member not in self._companions
+        has_entries = self.is_ordinary_join or (self._saw_migrating and not self.saw_dumping)
+        is_stranger = not has_entries and member not in self._companions
         if answer.stage is Stage.STARTING:
             (self._companions.add if self._is_only_host else self._companions.discard)(member)
         elif answer.stage is Stage.DUMPING:
@@ -87,6 +90,8 @@ class Start:
             answer = replace(answer, is_loading=True)  # Its entries arrive with the merge.
         elif answer.stage is Stage.SERVING:
             self.is_ordinary_join = True
+        elif not is_stranger and not answer.is_loading:
+            self._saw_migrating = True
         self._answers[member] = answer
 
     def advance(

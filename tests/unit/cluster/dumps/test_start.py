@@ -117,3 +117,15 @@ def test_a_member_that_may_serve_another_cluster_is_awaited(is_only_host: bool) 
     phase = start.advance(EMPTY, 0.0, others=[OTHER], is_folder_busy=False)
 
     assert is_only_host == start.is_ordinary_join == (phase is Phase.COMPLETE)
+
+
+@pytest.mark.parametrize("leaver", ["migrating", "dumping"])
+def test_a_successor_that_serves_first_does_not_delay_the_others(leaver: str) -> None:
+    """Its table stays unsettled for the whole migration, while this member already owns partitions."""
+    start = begin(OTHER)
+
+    start.receive(OTHER, MEMBERS[leaver], version=VERSION)
+    start.receive(THIRD, replace(MEMBERS["serving"], settled_version=UNSETTLED), version=VERSION)
+    phase = start.advance(EMPTY, 0.0, others=[OTHER, THIRD], is_folder_busy=False)
+
+    assert (Phase.COMPLETE if leaver == "migrating" else Phase.LOADING) is phase
