@@ -159,10 +159,11 @@ def _difference(given: Any, rebuilt: Any, path: str) -> str | None:
         # NaN differs from itself, and so does a time in a repeated hour from its fixed offset.
         is_same = given == rebuilt or encode_value(given) == encode_value(_to_data(rebuilt))
         return None if is_same else f"{path}: {kind.__name__} would come back changed"
-    for name, part in parts.items():
+    # SQLAlchemy also maps relationships. They are no fields, and would come back empty.
+    for name in (*parts, *getattr(kind, "_sa_class_manager", ())):
         if name not in others:
             return f"{path}.{name} would be lost"
-        if problem := _difference(part, others[name], f"{path}.{name}"):
+        if problem := _difference(parts.get(name), others[name], f"{path}.{name}"):
             return problem
     is_grown = kind is other and len(others) > len(parts)
     return f"{path}: {kind.__name__} would come back longer" if is_grown else None

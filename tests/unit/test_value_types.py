@@ -236,6 +236,23 @@ def test_the_command_line_and_the_redis_port_show_plain_forms() -> None:
     assert [b"3", None] == [as_text(np.int8(3)), as_text(10**5000)]
 
 
+def test_a_row_whose_relationships_would_be_lost_is_rejected() -> None:
+    class Team(pydantic.BaseModel):
+        name: str
+
+    class Page(pydantic.BaseModel):
+        teams: list[Team]
+
+    codec, page = ValueType(Page), Page(teams=[Team(name="a")])
+    # SQLAlchemy lists the columns and relationships of a SQLModel table here.
+    Team._sa_class_manager = mapped = {"name": None}  # type: ignore[attr-defined]
+    assert page == codec.decode(codec.encode(page))
+
+    mapped["heroes"] = None
+    with pytest.raises(CodecError, match=r"\$.teams.0.heroes would be lost"):
+        codec.encode(page)
+
+
 def test_the_format_is_fixed() -> None:
     packed = encode_value((REPEATED, {2**64}))[1:]
 
