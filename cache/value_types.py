@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 import enum
 import typing
+from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
@@ -140,7 +141,9 @@ def _rebuild_model(kind: Any, data: object) -> object:
     if not hasattr(kind, "__pydantic_fields_set__"):
         return data  # msgspec checks that this is an instance of `kind`.
     try:
-        return kind.model_validate(data, strict=False, by_alias=False, by_name=True)
+        with suppress(TypeError):  # SQLModel overrides the method without the last two options.
+            return kind.model_validate(data, strict=False, by_alias=False, by_name=True)
+        return kind.model_validate(data, strict=False)
     except ValueError as error:
         # Pydantic's own message repeats the value, which must not be logged.
         first = error.errors()[0]  # type: ignore[attr-defined]  # A `ValidationError`

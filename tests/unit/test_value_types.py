@@ -253,6 +253,19 @@ def test_a_row_whose_relationships_would_be_lost_is_rejected() -> None:
         codec.encode(page)
 
 
+def test_a_model_may_override_model_validate_as_sqlmodel_does() -> None:
+    class Hero(pydantic.BaseModel):
+        role: Role
+
+        @classmethod
+        def model_validate(cls, obj: Any, *, strict: bool | None = None) -> Any:  # type: ignore[override]
+            return super().model_validate(obj, strict=strict)
+
+    codec, hero = ValueType(Hero), Hero(role=Role.ADMIN)
+
+    assert hero == codec.decode(codec.encode(hero))
+
+
 def test_the_format_is_fixed() -> None:
     packed = encode_value((REPEATED, {2**64}))[1:]
 
