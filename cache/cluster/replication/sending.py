@@ -29,6 +29,7 @@ from cache.cluster.replication.operations import fitted, without_keys
 from cache.cluster.replication.ownership import (
     BATCH_BYTES_MAX,
     BATCH_MAX,
+    REPEATS_MAX,
     Ownership,
     PendingBatch,
     PendingWrite,
@@ -271,8 +272,9 @@ class Sender:
         for holder in list(pending.waiting):
             self._send(holder, pending, message)
 
-    def _message(self, pending: PendingWrite) -> Replicate:
-        now, ownership = self._clock.monotonic(), pending.ownership
+    def _message(self, pending: PendingWrite, transit: float = 0.0) -> Replicate:
+        """Return the message of a write, with its times to live shortened by `transit` seconds."""
+        now, ownership = self._clock.monotonic() + transit, pending.ownership
         operations, plain, entries = [*pending.operations], pending.operation, []
         for name, key, entry in pending.changes:  # A comprehension costs a call before Python 3.12.
             entries.append(to_record(name, key, entry, now))
@@ -355,9 +357,9 @@ class Sender:
     ) -> None:
         """Handle a holder's response or error. `sent` is the instant and the epoch of the request."""
         if isinstance(outcome, Replicated):
-            if self._clock.monotonic() - sent[0] > TRANSIT_MAX and pending.may_repeat():
-                # The holder counted the times to live from an arrival that may have been late.
-                self._resend(holder, pending)
+            seconds = self._clock.monotonic() - sent[0]
+            if seconds > TRANSIT_MAX and pending.may_repeat():
+                self._correct_ttls(holder, pending, seconds)
                 return
             if outcome.newer and self._is_owned(pending.ownership):
                 self._reconcile(pending, outcome)
@@ -367,6 +369,23 @@ class Sender:
             self._refused(holder, pending, sent[1])
         else:
             self._missed(holder, pending, outcome)
+
+    def _correct_ttls(self, holder: MemberId, pending: PendingWrite, seconds: float) -> None:
+        """Resend a write whose confirmation took `seconds`, because it may have arrived late.
+
+        A repetition is enough after a stall. On a link that stays slow it is as late as the original, so the
+        last one subtracts half of `seconds`. All holders share the count of repetitions.
+        """
+        if holder not in pending.waiting:
+            self._note_delay(holder, pending)
+            return
+        round_trip = self._replication.round_trips.to(self._replication.address_of(holder))
+        if pending.repeats < REPEATS_MAX and round_trip <= TRANSIT_MAX:
+            self._resend(holder, pending)
+            return
+        pending.repeats = REPEATS_MAX
+        for waiting in list(pending.waiting):
+            self._resend(waiting, pending, seconds / 2)
 
     def _refused(self, holder: MemberId, pending: PendingWrite, epoch: int) -> None:
         """Handle a rejection by a holder that knows a newer epoch than `epoch`."""
@@ -391,11 +410,9 @@ class Sender:
         invalid, if either member is overloaded, or if only the route to it failed.
         """
         ownership = pending.ownership
+        self._note_delay(holder, pending)
         if holder not in pending.waiting:
             return
-        if (address := self._replication.address_of(holder)) is not None:
-            # The write may still arrive, with outdated times to live.
-            self._replication.delayed_ttls.note(ownership.partition, address, pending.mortal())
         ownership.deactivate(holder)
         if holder not in pending.waiting:
             return  # The ownership keeps the write until no other holder is awaited.
@@ -409,6 +426,12 @@ class Sender:
         if not isinstance(error, (OverloadedError, ReroutedError)):
             self._report_unreachable(holder)
         self._send_later(holder, pending)
+
+    def _note_delay(self, holder: MemberId, pending: PendingWrite) -> None:
+        """Record that `holder` may get a write late, so that the next repair corrects its times to live."""
+        if (address := self._replication.address_of(holder)) is not None:
+            partition = pending.ownership.partition
+            self._replication.delayed_ttls.note(partition, address, pending.mortal())
 
     def _send_later(self, holder: MemberId, pending: PendingWrite) -> None:
         """Resend a write to `holder` shortly, and hold back all later writes until then.
@@ -437,10 +460,10 @@ class Sender:
             else:
                 self._resend(holder, pending)
 
-    def _resend(self, holder: MemberId, pending: PendingWrite) -> None:
+    def _resend(self, holder: MemberId, pending: PendingWrite, transit: float = 0.0) -> None:
         if self._is_awaited(holder, pending):
             self._resent.add()
-            self._send(holder, pending, self._message(pending))
+            self._send(holder, pending, self._message(pending, transit))
 
     def _report_unreachable(self, holder: MemberId) -> None:
         """Report `holder` to the coordinator as unreachable, at most once per `CONFIRM_TIMEOUT`."""

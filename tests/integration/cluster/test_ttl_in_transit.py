@@ -134,3 +134,49 @@ async def test_large_entries_that_expire_are_copied_over_a_narrow_link(
 
     await cluster.wait_for_convergence(timeout=200)
     assert {2} == set(map(len, (await cluster.key_copies("files")).values()))
+
+
+@cluster_test("simulated", size=2, partition_count=1)
+async def test_a_write_that_is_slow_every_time_ends_in_time_on_its_backup(
+    cluster: TestCluster,
+) -> None:
+    """Resending alone corrects nothing, because each message is as late as the first."""
+    owner = await cluster.owner_of(0)
+    cluster.link(owner, 1 - owner, latency=0.7)
+    await cluster.sleep(15.0)  # The owner measures the round trip.
+    written_at = cluster.now()
+    await cluster.member(owner).map("users").set_many(dict.fromkeys(KEYS, 1), ttl=TTL)
+    cluster.mend(owner, 1 - owner)
+
+    await cluster.kill(owner)
+    await cluster.wait_for_convergence()
+
+    earliest, latest = await _ends(cluster, 1 - owner)
+    assert written_at + TTL - EARLY_MAX <= earliest
+    assert latest <= written_at + TTL + TRANSIT_MAX
+
+
+@cluster_test("simulated", size=2, partition_count=1)
+async def test_writes_that_reach_a_removed_backup_late_are_corrected(cluster: TestCluster) -> None:
+    """The first write times out and costs the backup its place; the others are still on their way."""
+    owner = await cluster.owner_of(0)
+    users = cluster.member(owner).map("users")
+    cluster.link(owner, 1 - owner, bandwidth=100_000)
+
+    async def write(key: str, delay: float) -> float:
+        await cluster.sleep(delay)
+        written_at = cluster.now()
+        await users.set(key, bytes(10_000), ttl=TTL)
+        return written_at
+
+    instants = await asyncio.gather(*(write(key, at / 20) for at, key in enumerate(KEYS)))
+    await cluster.wait_for_convergence()
+    await cluster.sleep(10.0)
+    cluster.mend(owner, 1 - owner)
+    await cluster.kill(owner)
+    await cluster.wait_for_convergence()
+
+    for key, written_at in zip(KEYS, instants, strict=True):
+        left = await cluster.member(1 - owner).map("users").ttl(key)
+        assert left is not None
+        assert cluster.now() + left <= written_at + TTL + TRANSIT_MAX
