@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
+from cache.cluster.replication.chunks import chunks
 from cache.cluster.replication.entries import entries_of, for_each
 from cache.cluster.replication.handover import Handover
 from cache.cluster.replication.messages import (
@@ -251,7 +252,8 @@ class Holder:
     def _on_fetch_buckets(self, message: FetchBuckets, peer: Peer) -> Reply:
         self._check_partition(message.partition)
         self._replication.comparisons[message.partition] += 1
-        return Buckets(digests=self._replication.copy_of(message.partition).bucket_digests())
+        replica = self._replication.copy_of(message.partition)
+        return Buckets(digests=replica.bucket_digests(), entry_count=replica.entry_count)
 
     def _on_fetch_versions(self, message: FetchVersions, peer: Peer) -> Reply:
         self._check_partition(message.partition)
@@ -262,7 +264,8 @@ class Holder:
     def _on_fetch_entries(self, message: FetchEntries, peer: Peer) -> Reply:
         self._check_partition(message.partition)
         replica = self._replication.copy_of(message.partition)
-        entries = replica.records_for(message.keys, self._replication.clock.monotonic())
+        chunk_bytes, now = self._replication.config.chunk_bytes, self._replication.clock.monotonic
+        entries: list[EntryRecord] = next(chunks(replica, message.keys, chunk_bytes, now), [])
         return Entries(entries=entries, operations=replica.operations.about(entries))
 
 

@@ -167,6 +167,8 @@ class Buckets(WireMessage, frozen=True, tag=45):
     """One digest per bucket of the partition."""
 
     digests: list[int]
+    entry_count: int = 0
+    """Entries of the replica, so that the caller can request their versions in batches."""
 
 
 class KeyVersion(WireMessage, frozen=True):
@@ -200,7 +202,7 @@ class FetchEntries(WireMessage, frozen=True, tag=48):
 
 
 class Entries(WireMessage, frozen=True, tag=49):
-    """Reply with the stored entries."""
+    """Reply with the stored entries, in the requested order. It ends after one chunk."""
 
     entries: list[EntryRecord]
     operations: list[OperationRecord]

@@ -82,6 +82,9 @@ acknowledged write is at stake, so the limit is `CONFIRM_TIMEOUT`.
 SETTLES_AT_ONCE: Final = 16
 """Unequal partitions that a new owner fetches from one holder concurrently. Each takes three round trips."""
 
+FETCH_KEYS_FIRST: Final = 256
+"""Keys in the first request of a fetch. Each later one has twice as many as the last reply covered."""
+
 DIGEST_BATCH: Final = 128
 """Partitions compared by one message."""
 
@@ -297,7 +300,7 @@ class Repair:
             partition, replica = ownership.partition, ownership.replica
             buckets = await self._differing_buckets(partition, replica, address)
             later: list[Key] = []
-            for some in batches(buckets, replica.entry_count):
+            for some in buckets:
                 theirs = await self._versions(partition, some, address)
                 later += difference(replica.versions(some), theirs)[1]
             await self._fetch(ownership, later, address)
@@ -319,7 +322,7 @@ class Repair:
         async with self._slots:
             ownership, round_trip = found.ownership, found.round_trip
             partition, replica, send = ownership.partition, ownership.replica, self._copier.send
-            buckets: list[int] = []
+            buckets: list[list[int]] = []
             if not found.is_empty:
                 asked_at = self._clock.monotonic()
                 buckets = await self._differing_buckets(partition, replica, address)
@@ -332,7 +335,7 @@ class Repair:
                 raise
             if found.is_empty:
                 await send(ownership, replica.everything(), address, round_trip)
-            for batch in batches(buckets, replica.entry_count):
+            for batch in buckets:
                 theirs = await self._versions(partition, batch, address)
                 later, fetch = difference(replica.versions(batch), theirs)
                 await send(ownership, by_map(later), address, round_trip)
@@ -340,14 +343,15 @@ class Repair:
 
     async def _differing_buckets(
         self, partition: int, replica: PartitionReplica, address: Address
-    ) -> list[int]:
-        """Return the buckets in which the replica at `address` differs."""
+    ) -> list[list[int]]:
+        """Return the buckets in which the replica at `address` differs, in batches for `_versions`."""
         answer = await self._rpc.call(
             address, FetchBuckets(partition=partition), timeout=CALL_TIMEOUT
         )
         assert isinstance(answer, Buckets)
         pairs = zip(replica.bucket_digests(), answer.digests, strict=False)
-        return [bucket for bucket, (mine, theirs) in enumerate(pairs) if mine != theirs]
+        buckets = [bucket for bucket, (mine, theirs) in enumerate(pairs) if mine != theirs]
+        return list(batches(buckets, max(replica.entry_count, answer.entry_count)))
 
     async def _versions(
         self, partition: int, buckets: list[int], address: Address
@@ -358,16 +362,19 @@ class Repair:
         return answer.versions
 
     async def _fetch(self, ownership: Ownership, keys: Sequence[Key], address: Address) -> None:
-        limit = self._config.limits.batch_keys_max
-        for start in range(0, len(keys), limit):
-            message = FetchEntries(
-                partition=ownership.partition, keys=list(keys[start : start + limit])
-            )
+        """Merge the entries of `keys` from the replica at `address`, one chunk for each request."""
+        start, count = 0, FETCH_KEYS_FIRST
+        while asked := list(keys[start : start + count]):
+            message = FetchEntries(partition=ownership.partition, keys=asked)
             sent_at = self._clock.monotonic()
             answer = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
             assert isinstance(answer, Entries)
             self._keys_fetched.add(len(answer.entries))
             self._merge(ownership, answer.entries, answer.operations, sent_at)
+            last = answer.entries[-1] if answer.entries else None
+            answered = len(asked) if last is None else asked.index((last.map, last.key)) + 1
+            start += answered
+            count = min(2 * answered, self._config.limits.batch_keys_max)
 
     def _merge(
         self,
@@ -504,7 +511,7 @@ class Repair:
         asked_at = self._clock.monotonic()
         buckets = await self._differing_buckets(partition, replica, address)
         round_trip = self._clock.monotonic() - asked_at
-        for batch in batches(buckets, replica.entry_count):
+        for batch in buckets:
             theirs = await self._versions(partition, batch, address)
             send, _ = difference(replica.versions(batch), theirs)
             chunk_bytes = self._config.chunk_bytes

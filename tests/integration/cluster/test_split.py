@@ -2,7 +2,8 @@
 
 import pytest
 
-from cache.testing import TestCluster, cluster_test
+from cache.cluster import LimitsConfig
+from cache.testing import TestCluster, cluster_test, run_cluster
 
 
 async def _sees(cluster: TestCluster, sizes: list[int]) -> None:
@@ -74,3 +75,49 @@ async def test_a_split_in_halves_of_ten_minutes_heals(cluster: TestCluster) -> N
     await cluster.wait_for_convergence(4, timeout=65)
 
     assert await cluster.member(3).map("users").size() >= 190
+
+
+SMALL_FRAMES = LimitsConfig(frame_bytes_max=100_000, value_bytes_max=10_000, key_bytes_max=1000)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("writer", [0, 1])
+@pytest.mark.parametrize(("count", "size_bytes"), [(30, 9000), (6000, 1)])
+def test_a_side_may_write_more_than_a_frame_holds(writer: int, count: int, size_bytes: int) -> None:
+    """The entries, or only their versions, do not fit into one reply."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        cluster.partition([0], [1])
+        await _sees(cluster, [1, 1])
+        await (
+            cluster.member(writer)
+            .map("users")
+            .set_many(dict.fromkeys(range(count), bytes(size_bytes)))
+        )
+
+        cluster.heal()
+        await cluster.wait_for_convergence(2, timeout=10)
+
+        assert [[0, 1]] * count == list((await cluster.key_copies("users")).values())
+
+    run_cluster(scenario, size=2, partition_count=1, limits=SMALL_FRAMES)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("writer", [0, 1])
+def test_a_split_heals_over_a_narrow_link(writer: int) -> None:
+    """The writes of one side take longer to cross the link than one request may wait."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        cluster.partition([0], [1])
+        await _sees(cluster, [1, 1])
+        await cluster.member(writer).map("users").set_many(dict.fromkeys(range(100), bytes(10_000)))
+        cluster.link(0, 1, bandwidth=100_000)
+        cluster.link(1, 0, bandwidth=100_000)
+
+        cluster.heal()
+        await cluster.wait_for_convergence(2)
+
+        assert [[0, 1]] * 100 == list((await cluster.key_copies("users")).values())
+
+    run_cluster(scenario, size=2, partition_count=1)
