@@ -8,6 +8,7 @@ from typing import Any, cast  # The cache may hold other values, too.
 
 from fastapi import HTTPException, Request
 from fastapi.requests import HTTPConnection
+from starlette.routing import Host, Mount
 
 from cache.integrations.rate import Limiter
 from cache.interface import Cache
@@ -25,8 +26,21 @@ def _place(scope: MutableMapping[str, Any]) -> tuple[object, ...]:
     # Recent versions of FastAPI keep the prefix of `include_router` out of the route's path.
     included = scope.get("fastapi", {}).get("effective_route_context")
     path, methods = getattr(included, "path", "") or route.path, getattr(route, "methods", ())
-    # Routers and mounted applications may repeat a path, so the endpoint counts, too.
-    return route.endpoint.__module__, route.name, path, sorted(methods), turn
+    # Middleware around a mounted application hides its mount, so the endpoint counts, too.
+    return _mounts(scope), route.endpoint.__module__, route.name, path, sorted(methods), turn
+
+
+def _mounts(scope: MutableMapping[str, Any]) -> str:
+    """Return the patterns that lead to the running application. A caller could vary `root_path`."""
+    found = [("", scope["router"].routes)]
+    for place, routes in found:
+        if routes is scope["app"].routes:
+            return place
+        for each in routes:
+            if isinstance(each, Mount | Host) and all(each.routes is not old for _, old in found):
+                pattern = each.path if isinstance(each, Mount) else each.host
+                found.append((place + pattern, each.routes))
+    return ""
 
 
 def limiter(

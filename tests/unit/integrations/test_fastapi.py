@@ -40,6 +40,32 @@ async def test_a_router_has_its_own_counts_under_each_prefix() -> None:
     assert [200, 200, 429] == await statuses(app, "/v1/a", "/v2/a", "/v1/b")
 
 
+@pytest.mark.parametrize(
+    ("attach", "places", "urls"),
+    [
+        (FastAPI.mount, ["/v1/{tenant}", "/v2/{tenant}"], ["/v1/a/", "/v2/a/", "/v1/b/"]),
+        (
+            FastAPI.host,
+            ["{tenant}.v1", "{tenant}.v2"],
+            ["http://a.v1", "http://a.v2", "http://b.v1"],
+        ),
+    ],
+)
+async def test_a_router_has_its_own_counts_in_each_mounted_application(
+    attach: Any, places: list[str], urls: list[str]
+) -> None:
+    """A caller cannot escape the limit by changing a parameter of the mount."""
+    app, router = FastAPI(), APIRouter(dependencies=[Depends(limiter(LocalCache(), "1/h"))])
+    router.get("/")(respond)
+    app.mount("/itself", app)
+    for place in places:
+        version = FastAPI()
+        version.include_router(router)
+        attach(app, place, version)
+
+    assert [200, 200, 429] == await statuses(app, *urls)
+
+
 async def test_a_limit_counts_the_handshakes_of_a_websocket() -> None:
     app = FastAPI(dependencies=[Depends(limiter(LocalCache(), "1/h"))])
     sent = []
