@@ -218,6 +218,6 @@ def submit(
         return asyncio.run_coroutine_threadsafe(coroutine, loop)
     except BaseException as error:
         coroutine.close()
-        if isinstance(error, RuntimeError):
+        if type(error) is RuntimeError:  # Not its subclass `RecursionError`.
             raise ClosedError("the event loop of this cache ended") from error
         raise

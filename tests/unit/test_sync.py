@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, assert_type, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -621,6 +622,14 @@ def test_calls_that_wait_when_the_background_ends_are_told() -> None:
         wait_for(future)
     with pytest.raises(ClosedError):
         submit(loop, forever)
+
+
+def test_a_full_stack_is_not_reported_as_a_closed_cache() -> None:
+    """`RecursionError` is a `RuntimeError`, like the error of a closed loop."""
+    loop = Mock(call_soon_threadsafe=Mock(side_effect=RecursionError))
+
+    with pytest.raises(RecursionError):
+        submit(loop, asyncio.Event().wait)
 
 
 # -- the rest ------------------------------------------------------------------------------------
