@@ -138,13 +138,19 @@ def _read_numpy(text: str) -> object:
     return number if dtype is None else dtype(name).type(number)
 
 
+def _plain_dict(value: Any) -> dict[Any, Any]:
+    if hasattr(value, "getlist"):  # The mark of Werkzeug's and Django's dicts with repeated keys.
+        raise TypeError(f"{type(value).__name__} would keep only one value of each key")
+    return dict(value.items())
+
+
 BASES: Final[Mapping[type, Callable[[Any], object]]] = {
     str: str.__str__,
     bytes: bytes,
     bytearray: bytes,
     float: float.__float__,
     list: list,
-    dict: lambda value: dict(value.items()),
+    dict: _plain_dict,
 }
 """Converts an instance of a subclass to the type that MessagePack knows."""
 

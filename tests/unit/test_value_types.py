@@ -22,6 +22,7 @@ import pydantic
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from werkzeug.datastructures import MultiDict
 
 import cache
 from cache import CodecError, ConfigError, SyncCache, ValueType
@@ -292,3 +293,8 @@ def test_decoding_imports_nothing_that_the_bytes_name(monkeypatch: pytest.Monkey
 def test_any_extension_decodes_or_raises_codec_error(code: int, payload: bytes) -> None:
     with suppress(CodecError):
         decode_value(extension(code, payload))
+
+
+def test_a_dict_with_repeated_keys_is_rejected() -> None:
+    with pytest.raises(CodecError, match="MultiDict would keep only one value of each key"):
+        encode_value({"query": MultiDict([("tag", "a"), ("tag", "b")])})
