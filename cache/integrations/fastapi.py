@@ -47,7 +47,7 @@ def limiter(
     cache: Cache[Any],
     rate: str,
     *,
-    key: Callable[[Request], Key] = _address,
+    key: Callable[[Request], Key | Awaitable[Key]] = _address,
     name: str | None = None,
 ) -> Callable[[HTTPConnection], Awaitable[None]]:
     """Return a dependency that responds with 429 and `Retry-After` to callers above a rate.
@@ -62,6 +62,8 @@ def limiter(
 
     async def check(request: HTTPConnection) -> None:
         caller = key(cast("Request", request))  # A `WebSocket` has the same address and headers.
+        if isinstance(caller, Awaitable):
+            caller = await caller
         if name is None:
             caller = f"{_place(request.scope)}{check_plain_key(caller)!r}"
         if not (verdict := await counts.hit(caller)):

@@ -6,7 +6,7 @@ from typing import Any
 
 import httpx
 import pytest
-from fastapi import APIRouter, Depends, FastAPI, WebSocket
+from fastapi import APIRouter, Depends, FastAPI, Request, WebSocket
 
 from cache.integrations.fastapi import limiter
 from cache.local import LocalCache
@@ -85,3 +85,13 @@ async def test_a_limit_counts_the_handshakes_of_a_websocket() -> None:
         await app(scope, receive, send)
 
     assert ["websocket.accept", 429] == sent[:2]
+
+
+async def test_the_key_may_be_async() -> None:
+    async def user(request: Request) -> str:
+        return request.query_params["user"]
+
+    app = FastAPI(dependencies=[Depends(limiter(LocalCache(), "1/h", key=user))])
+    app.get("/")(respond)
+
+    assert [200, 200, 429] == await statuses(app, "/?user=a", "/?user=b", "/?user=a")
