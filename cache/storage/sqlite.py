@@ -1,7 +1,7 @@
 """A store in a directory, on SQLite (WAL, `synchronous=FULL`), in its own thread.
 
-*Group commit.* All commits submitted during one transaction form the next one, with one fsync. Throughput
-therefore grows with the number of concurrent callers, and a single commit costs one fsync.
+*Group commit.* All commits submitted during one transaction form the next one. Throughput
+therefore grows with the number of concurrent callers. A transaction costs two fsyncs.
 
 *One process.* An open store locks the file `lock` (flock), and the system releases it when the process dies.
 A forked child closes its copy of the lock, and its calls raise `ForkedProcessError`. SQLite forbids a child
@@ -10,7 +10,7 @@ to close the connection, so the connection lives on the stack of the thread, whi
 *Damage or a torn tail.* SQLite treats a damaged record of its write-ahead log as the end, and silently drops
 the transactions after it. So each transaction has a number, and the file `mark` holds the last synced one.
 If the database is behind the mark, every group counts as damaged, because it may have lost a vote. The mark
-itself is not synced: after a power cut it may be behind, but never ahead.
+is synced after the log and before the acknowledgement, so this holds after a power cut too.
 Source: Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", 2018.
 
 *No retries.* A device error or a full disk stops the store. The transaction is rolled back, and pending and
@@ -106,7 +106,7 @@ class SqliteStorage(RecordedStorage):
         super().__init__(identity, pending_bytes_max=pending_bytes_max)
         self.directory = Path(directory).absolute()
         self.transaction_count = 0
-        """Transactions of this instance. Each takes one fsync and may hold many commits."""
+        """Transactions of this instance. Each may hold many commits."""
         self._size_bytes_max = size_bytes_max
         self._lock_descriptor: int | None = None
         self._mark_descriptor: int | None = None
@@ -297,12 +297,14 @@ class SqliteStorage(RecordedStorage):
         assert self._mark_descriptor is not None, "opened with the database"
         with contextlib.suppress(OSError):  # An outdated mark is still a valid lower bound.
             os.pwrite(self._mark_descriptor, records.seal_count(count).sealed, 0)
+            getattr(os, "fdatasync", os.fsync)(self._mark_descriptor)  # macOS has no `fdatasync`.
 
     def _compare_with_mark(self, connection: sqlite3.Connection) -> None:
         """Mark every group as permanently damaged if transactions are missing."""
         self._mark_descriptor = os.open(
             self.directory / MARK, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600
         )
+        sync_folder(self.directory)  # The mark and the database may be new.
         self._count = records.unseal_count(_SqliteReader(connection).find(records.COUNT_POSITION))
         try:
             marked = records.unseal_count(os.pread(self._mark_descriptor, 64, 0) or None)
@@ -360,9 +362,7 @@ class SqliteStorage(RecordedStorage):
         connection.execute(f"PRAGMA user_version = {FORMAT}")
         _apply(connection, records.seal_identity(self.identity))
         connection.execute("COMMIT")
-        # Make the names of the new files durable too.
-        for directory in (self.directory, self.directory.parent):
-            sync_folder(directory)
+        sync_folder(self.directory.parent)  # The folder itself may be new.
 
 
 class _SqliteReader:

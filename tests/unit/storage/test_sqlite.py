@@ -330,6 +330,31 @@ async def test_damage_to_the_write_ahead_log_is_found(
     await storage.close()
 
 
+async def test_damage_is_found_after_a_power_cut(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The mark keeps only its synced content, and only if its folder was synced with its name."""
+    mark, synced, sync = tmp_path / "alive" / "mark", {}, os.fsync
+
+    def record(descriptor: int) -> None:
+        sync(descriptor)
+        for path in mark, mark.parent:
+            if mark.exists() and os.path.samestat(os.fstat(descriptor), path.stat()):
+                synced[path] = mark.read_bytes()
+
+    for name in "fsync", "fdatasync":
+        monkeypatch.setattr(os, name, record, raising=False)
+    storage = await _crashed(tmp_path, _flip)
+    (storage.directory / "mark").write_bytes(synced.get(mark, b""))
+
+    await storage.open()
+
+    with pytest.raises(CorruptStorageError, match="state of group 'g' is damaged"):
+        storage.group("g")
+    assert mark.parent in synced
+    await storage.close()
+
+
 async def test_a_store_that_lost_every_log_does_not_open_as_a_new_one(tmp_path: Path) -> None:
     storage = await _crashed(tmp_path, Path.unlink)
 
