@@ -19,7 +19,7 @@ from typing import Any, Final, Protocol, TypeVar, runtime_checkable
 from cache.background import check_may_wait, delay_exit, loop_thread, submit, wait_for
 from cache.coroutines import run_at_once
 from cache.durations import Default
-from cache.errors import CacheError, ClosedError
+from cache.errors import CacheError, ClosedError, WrongLoopError
 from cache.exits import call_at_sigterm, is_child_exiting
 from cache.flights import Flight, Loaded, check_factory
 from cache.forks import watch
@@ -373,10 +373,25 @@ class LoopEngine:
             )
         return thread.loop()
 
+    def _check_may_wait(self, loop: asyncio.AbstractEventLoop) -> None:
+        running, connected = asyncio._get_running_loop(), self._connected
+        if (
+            running
+            and running is not loop
+            and connected is not None
+            and connected._has_member_on(running)
+        ):
+            raise WrongLoopError(
+                "a blocking call would wait for a member of the same cluster that runs on this thread's"
+                " event loop; await that cache here, or give the blocking backend a cluster of its own,"
+                " such as cluster://siblings/shop-limits"
+            )
+        check_may_wait(loop, may_block_loop=self._may_block_loop)
+
     def run(self, method: Method[R], *args: object, **kwargs: object) -> R:
         """Call an async method and return its result."""
         loop = self._loop()
-        check_may_wait(loop, may_block_loop=self._may_block_loop)
+        self._check_may_wait(loop)
         return wait_for(submit(loop, method, *args, **kwargs))
 
     def reader(self, cache: Cache[Any], *, loads: bool = True) -> Reader:
@@ -409,7 +424,7 @@ class LoopEngine:
             if value is not MISSING:
                 return value
         loop = self._loop()
-        check_may_wait(loop, may_block_loop=self._may_block_loop)
+        self._check_may_wait(loop)
         relay = FactoryRelay(loop, factory)
         options = {"ttl": ttl, "tags": tags, "min_ttl": min_ttl}
         future = submit(loop, cache.get_or_set, key, relay.request, **options)
@@ -440,7 +455,7 @@ class LoopEngine:
         if self._is_member and loop_thread().has_exited and self._own_loop() is None:
             return  # The exit hook has closed it, or it never started.
         loop = self._loop()
-        check_may_wait(loop, may_block_loop=self._may_block_loop)
+        self._check_may_wait(loop)
         future = submit(loop, self.root.close)
         try:
             delay_exit(future)

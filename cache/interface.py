@@ -273,6 +273,10 @@ class ConnectedCache(Cache[V]):
     async def open(self) -> Cache[V] | None:
         """Connect if necessary. Return the cache that serves the calls, if it is another one."""
 
+    def _has_member_on(self, loop: AbstractEventLoop) -> bool:
+        """Return whether `loop`, which runs in this thread, runs a member of this cache's cluster."""
+        return False
+
     async def __aenter__(self) -> Self:
         self._reopen()
         await self.open()

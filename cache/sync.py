@@ -61,7 +61,8 @@ class SyncCache(Generic[V]):
         cache: a cache or a URL, see `cache.open`. No other code may use a `LocalCache` that is passed here.
         loop: the cache's event loop, in another thread. Defaults to the running loop (during an
             application's start-up), or else to the background loop.
-        blocking: "allow" lets a call block the event loop of the calling thread, unless the cache runs on it.
+        blocking: "allow" lets a call block the event loop of the calling thread, unless the cache or another
+            member of its cluster runs on it.
         options: options of `cache.open`, if `cache` is a URL.
     """
 

@@ -18,7 +18,8 @@ from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import wraps
-from typing import Any, Final, Generic, Protocol, TypeVar, cast
+from typing import Any, ClassVar, Final, Generic, Protocol, TypeVar, cast
+from weakref import WeakKeyDictionary, WeakSet
 
 import msgpack
 
@@ -131,6 +132,13 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
         near_cache: settings for caching entries that other members own, see `NearCache`.
     """
 
+    config: ClusterConfig
+
+    # The process has one registry, because backends open their caches from a URL alone.
+    _members: ClassVar[WeakKeyDictionary[asyncio.AbstractEventLoop, WeakSet[ClusterCache[Any]]]] = (
+        WeakKeyDictionary()
+    )
+
     def __init__(
         self,
         name: str,
@@ -190,6 +198,18 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
             if self._instance is None or self._instance.loop.is_closed()
             else self._instance.loop
         )
+
+    def _has_member_on(self, loop: asyncio.AbstractEventLoop) -> bool:
+        return any(
+            member.loop is loop
+            and any(contact in member._contacts() for contact in self._contacts())
+            for member in self._members.get(loop, ())
+        )
+
+    def _contacts(self) -> list[object]:
+        """Return the discovery and the addresses by which this cache finds its cluster, or is found."""
+        discovery = self.config.discovery
+        return [*self.config.peers, *([] if discovery is None else [discovery])]
 
     async def open(self) -> DistributedMap[V]:
         """Start the node or client if necessary, and return the map. Concurrent callers share one start.
@@ -374,6 +394,10 @@ class ClusterCache(OpenedCache[V, Node]):
         link = None if self._instance is None else self._instance.link
         return self.config.bind if link is None else link.address
 
+    def _contacts(self) -> list[object]:
+        own = (self.config.bind, self._where())
+        return [*super()._contacts(), *(address for address in own if not address.endswith(":0"))]
+
     @property
     def node(self) -> Node:
         """The running node.
@@ -386,6 +410,7 @@ class ClusterCache(OpenedCache[V, Node]):
     async def _start(self) -> Node:
         config = self._config_here()
         loop = asyncio.get_running_loop()
+        self._members.setdefault(loop, WeakSet()).add(self)
         deadline = math.inf
         while True:
             node = Node(config, environment=self._environment)

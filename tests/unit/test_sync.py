@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any, Final, assert_type, cast
 from unittest.mock import Mock
 
@@ -762,6 +763,35 @@ def test_a_call_blocks_another_loop_if_allowed() -> None:
         assert 2 == asyncio.run(view())
         with pytest.raises(WrongLoopError, match="wait for itself"):
             allowed._run(view)
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "cluster://siblings/shop/other?directory={folder}&join_timeout=1",
+        "cluster://127.0.0.1:0/other?preset=local&peers={address}&join_timeout=1",
+        "client://{address}/other?operation_timeout=1",
+    ],
+)
+async def test_a_call_never_blocks_a_member_of_its_own_cluster(url: str, tmp_path: Path) -> None:
+    """The call would wait for that member, as slowapi's does beside `cache.open` of its URL."""
+    async with open_cache(f"cluster://siblings/shop?directory={tmp_path}") as shop:
+        assert isinstance(shop, ClusterCache)
+        url = url.format(folder=tmp_path, address=shop.node.address)
+        allowed = SyncCache.open(url, blocking="allow")
+
+        with pytest.raises(WrongLoopError, match="member of the same cluster"):
+            allowed.incr("n")
+        with pytest.raises(WrongLoopError, match="member of the same cluster"):
+            allowed.get_or_set("n", lambda: 1)
+
+    allowed.close()
+
+
+async def test_a_call_may_block_a_member_of_another_cluster() -> None:
+    async with open_cache(URLS["cluster"]):
+        with SyncCache.open(URLS["cluster"], blocking="allow") as allowed:
+            assert 1 == allowed.incr("n")
 
 
 def test_threads_share_one_cache_for_a_url_until_it_closes() -> None:
