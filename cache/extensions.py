@@ -139,7 +139,8 @@ def _read_numpy(text: str) -> object:
 
 
 def _plain_dict(value: Any) -> dict[Any, Any]:
-    if hasattr(value, "getlist"):  # The mark of Werkzeug's and Django's dicts with repeated keys.
+    # This marks Werkzeug's and Django's dicts with repeated keys. An instance may invent attributes.
+    if hasattr(type(value), "getlist"):
         raise TypeError(f"{type(value).__name__} would keep only one value of each key")
     return dict(value.items())
 

@@ -298,3 +298,12 @@ def test_any_extension_decodes_or_raises_codec_error(code: int, payload: bytes) 
 def test_a_dict_with_repeated_keys_is_rejected() -> None:
     with pytest.raises(CodecError, match="MultiDict would keep only one value of each key"):
         encode_value({"query": MultiDict([("tag", "a"), ("tag", "b")])})
+
+
+@pytest.mark.parametrize(
+    "lookup", [dict.__getitem__, dict.get, lambda self, name: self.setdefault(name, {})]
+)
+def test_a_dict_whose_keys_are_attributes_comes_back_as_a_dict(lookup: Any) -> None:
+    value = type("Dotted", (dict,), {"__getattr__": lookup})(a=1)
+
+    assert {"a": 1} == decode_value(encode_value(value)) == value
