@@ -138,7 +138,8 @@ def _read_numpy(text: str) -> object:
     return number if dtype is None else dtype(name).type(number)
 
 
-def _plain_dict(value: Any) -> dict[Any, Any]:
+def plain_dict(value: Any) -> dict[Any, Any]:
+    """Convert an instance of a subclass to a `dict`, or raise `TypeError` if that loses values."""
     # This marks Werkzeug's and Django's dicts with repeated keys. An instance may invent attributes.
     if hasattr(type(value), "getlist"):
         raise TypeError(f"{type(value).__name__} would keep only one value of each key")
@@ -151,7 +152,7 @@ BASES: Final[Mapping[type, Callable[[Any], object]]] = {
     bytearray: bytes,
     float: float.__float__,
     list: list,
-    dict: _plain_dict,
+    dict: plain_dict,
 }
 """Converts an instance of a subclass to the type that MessagePack knows."""
 

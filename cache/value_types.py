@@ -16,6 +16,7 @@ import msgspec
 
 from cache.codec import decode_value, encode_value
 from cache.errors import CodecError, ConfigError
+from cache.extensions import plain_dict
 from cache.sharing import IMMUTABLE, RECORD_MARKS
 
 # Any: values and annotations of every kind, in this whole module.
@@ -127,7 +128,7 @@ def _to_data(value: Any) -> Any:
 
 def _items_to_data(value: Any) -> Any:
     if isinstance(value, dict):
-        return {_to_data(key): _to_data(item) for key, item in value.items()}
+        return {_to_data(key): _to_data(item) for key, item in plain_dict(value).items()}
     items = [_to_data(item) for item in value]
     if isinstance(value, (list, tuple)):
         return items if isinstance(value, list) else tuple(items)

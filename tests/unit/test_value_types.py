@@ -307,3 +307,10 @@ def test_a_dict_whose_keys_are_attributes_comes_back_as_a_dict(lookup: Any) -> N
     value = type("Dotted", (dict,), {"__getattr__": lookup})(a=1)
 
     assert {"a": 1} == decode_value(encode_value(value)) == value
+
+
+def test_a_declared_type_rejects_a_dict_with_repeated_keys() -> None:
+    query = MultiDict([("tag", "a"), ("tag", "b")])
+
+    with pytest.raises(CodecError, match="MultiDict would keep only one value of each key"):
+        ValueType(tuple[User, dict[str, str]]).encode((User("Ada"), query))
