@@ -134,8 +134,13 @@ def _copy_object(value: Any, copies: Copies) -> Any:
             made = copies[id(value)] = copy(value)
         except (TypeError, KeyError):  # A subclass is read-only, or maps attributes to its keys.
             return value
-        has_items = made is not value and issubclass(kind, (dict, list, deque))
-        return _copy_items(value, made, copies) if has_items else made
+        if made is value or not issubclass(kind, (dict, list, deque, set)):
+            return made
+        if kind.__dictoffset__ and type(made).__dictoffset__:  # A subclass may have attributes.
+            for name, item in dict.items(vars(value)):
+                if dict.get(vars(made), name) is item:
+                    dict.__setitem__(vars(made), name, private_copy(item, copies))
+        return made if issubclass(kind, set) else _copy_items(value, made, copies)
     return value
 
 

@@ -63,6 +63,27 @@ def test_a_change_of_a_result_reaches_no_other_caller(value: Any) -> None:
     assert (type(expected), expected) == (type(read()), read())
 
 
+@pytest.mark.parametrize("base", [dict, list, set])
+def test_a_change_of_a_containers_attribute_reaches_no_other_caller(base: type) -> None:
+    value = type("Page", (base,), {})()
+    value.rows = [1]
+    read = returning(value)
+
+    for result in (read(), read(), value):
+        result.rows.append(2)
+
+    assert read().rows == [1]
+
+
+def test_an_item_that_is_also_an_attribute_stays_one_object() -> None:
+    value = type("Dotted", (dict,), {})(rows=[1])
+    value.__dict__ = value
+
+    result = returning(value)()
+
+    assert result.rows is result["rows"] is not value.rows
+
+
 async def test_async_callers_get_copies_on_every_path() -> None:
     async with world() as here:
         here.source.answer = lambda _: [1]
