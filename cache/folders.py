@@ -1,9 +1,14 @@
-"""Makes changes to a folder durable."""
+"""Makes files and folders durable."""
 
 from __future__ import annotations
 
 import os
 from pathlib import Path
+
+
+def sync_data(file: int) -> None:
+    """Flush the contents of an open file."""
+    getattr(os, "fdatasync", os.fsync)(file)  # macOS has no `fdatasync`.
 
 
 def sync_folder(folder: Path) -> None:

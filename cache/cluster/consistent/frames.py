@@ -33,10 +33,11 @@ def frame(mark: bytes, record: bytes) -> bytes:
 
 
 class Frames:
-    """An incremental parser that splits a file into records."""
+    """An incremental parser that splits a file into records of at most `bytes_max` bytes."""
 
-    def __init__(self, mark: bytes) -> None:
+    def __init__(self, mark: bytes, *, bytes_max: int = FRAME_BYTES_MAX) -> None:
         self._mark = mark
+        self._bytes_max = bytes_max
         self._rest = b""
         self._behind = b""
         """The last bytes before `_rest`, in which a mark may begin."""
@@ -47,7 +48,7 @@ class Frames:
         while len(data) - (at := self._align(data, at)) >= HEAD_BYTES:
             length, checksum = _HEAD.unpack_from(data, at + MARK_BYTES)
             end = at + HEAD_BYTES + length
-            is_frame = data.startswith(self._mark, at) and length <= FRAME_BYTES_MAX
+            is_frame = data.startswith(self._mark, at) and length <= self._bytes_max
             record = data[at + HEAD_BYTES : end]
             if is_frame and len(record) == length and crc32(record, _SEED) == checksum:
                 found.append(record)

@@ -36,7 +36,7 @@ from xxhash import xxh3_64, xxh3_64_digest
 
 from cache.cluster.consistent.frames import FRAME_BYTES_MAX, HEAD_BYTES, MARK_BYTES, Frames, frame
 from cache.cluster.consistent.log_witness import LogWitness
-from cache.folders import sync_folder
+from cache.folders import sync_data, sync_folder
 
 READ_BYTES: Final = 64 * 1024
 """Bytes that one `read` consumes. A process applies that much in one iteration of its event loop."""
@@ -351,7 +351,7 @@ class SharedLog:
 
         def flush() -> None:
             try:
-                _sync_data(file)
+                sync_data(file)
                 if self._synced < number:
                     sync_folder(self._folder)
                     sync_folder(self._folder.parent)
@@ -370,7 +370,7 @@ class SharedLog:
         try:
             is_new = not os.fstat(file).st_size
             os.write(file, frame(RECEIPT_MARK, index.to_bytes(8, "big")))
-            _sync_data(file)
+            sync_data(file)
         finally:
             os.close(file)
         if is_new:
@@ -391,11 +391,6 @@ class SharedLog:
 
 def _digest(state: bytes | bytearray) -> bytes:
     return xxh3_64_digest(state)
-
-
-def _sync_data(file: int) -> None:
-    # macOS has no `fdatasync`.
-    getattr(os, "fdatasync", os.fsync)(file)
 
 
 def file_system(mounts: str, device: int) -> str:

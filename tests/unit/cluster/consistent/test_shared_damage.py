@@ -37,7 +37,7 @@ ACTIONS = [*product(["writer", "other", "newcomer"], ["get", "add"]), ("all", "s
 
 @pytest.fixture(autouse=True)
 def _skip_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared_log, "_sync_data", lambda _: None)
+    monkeypatch.setattr(shared_log, "sync_data", lambda _: None)
     monkeypatch.setattr(shared_log, "sync_folder", lambda _: None)
 
 
@@ -175,7 +175,7 @@ def test_a_power_cut_during_a_flush_is_logged_and_is_no_damage(
         await counter.add(5)
         await pause(1.0)
         copies = {"newest": machine.file.read_bytes(), "previous": b""}
-        monkeypatch.setattr(shared_log, "_sync_data", cut)
+        monkeypatch.setattr(shared_log, "sync_data", cut)
         await counter.add()
         await pause(0.3)
         await machine.reboot("two", wall=1.0)
