@@ -1,0 +1,51 @@
+"""The exceptions of durable work. Those about the outcome of a call are in `cache.errors`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from cache.errors import CacheError, CodecError
+
+
+class Fatal(Exception):  # noqa: N818  # Applications write `raise Fatal(…)`.
+    """Raise this, or a subclass, in a task to fail it without a retry."""
+
+
+class TaskFailedError(CacheError):
+    """A run failed after its last attempt. `__cause__` is the exception of that attempt.
+
+    A step or an entity raises it in place of an exception whose class is unknown in this process.
+    """
+
+
+class RunCancelledError(CacheError):
+    """The run was cancelled, so it has no result."""
+
+
+class UnknownRunError(CacheError, LookupError):
+    """No run has this id. It was never submitted, or it ended and has been forgotten."""
+
+
+class KeyConflictError(CacheError):
+    """The key belongs to a call with other arguments. Nothing was changed."""
+
+
+class TooLargeError(CodecError):
+    """A value or a run exceeds a limit of `AppConfig`. It is never retried."""
+
+
+class UsageError(CacheError, RuntimeError):
+    """A call is not allowed where it was made, for example a step outside a run. It is never retried."""
+
+
+class FencedError(CacheError):
+    """Later owners have taken the shards in `shards`. Nothing was written."""
+
+    def __init__(self, shards: Collection[int]) -> None:
+        super().__init__(f"shards {sorted(shards)} have new owners")
+        self.shards = shards
+
+
+def is_final(error: Exception) -> bool:
+    """Return whether another attempt would fail in the same way."""
+    return isinstance(error, (Fatal, CodecError, UsageError, KeyConflictError))
