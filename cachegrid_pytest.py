@@ -1,4 +1,4 @@
-"""Fixtures for application tests: `frozen_clock`, `local_cache`, `cache_cluster`.
+"""Fixtures for application tests: `frozen_clock`, `local_cache`, `cache_cluster`, `simulated_work`.
 
 Pytest loads this plugin in every project of an environment, even in one that has its own module `cache`.
 The plugin therefore lies outside the package, and imports it only when a test requests a fixture.
@@ -17,7 +17,7 @@ import pytest
 if TYPE_CHECKING:
     from cache.clock import FrozenClock
     from cache.local import LocalCache
-    from cache.testing import TestCluster
+    from cache.testing import TestCluster, WorkSimulator
 
 MARKS = (
     "cluster: whole nodes, in any world",
@@ -79,6 +79,15 @@ def cache_cluster() -> ClusterMaker:
         return TestCluster(size, world=world, config=ClusterConfig.local(**config))
 
     return start
+
+
+@pytest.fixture
+def simulated_work() -> WorkSimulator:
+    """Runs an `App` of `cache.durable` in virtual time, with or without crashes."""
+    _check_not_hidden()
+    from cache.testing import WorkSimulator  # noqa: PLC0415  See the module's docstring.
+
+    return WorkSimulator()
 
 
 def _check_not_hidden() -> None:

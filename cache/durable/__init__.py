@@ -1,1 +1,75 @@
-"""Durable work."""
+"""Durable work without a broker: background tasks, cron, singletons, workflows and entities."""
+
+from cache.durable.app import App, TaskOptions
+from cache.durable.catalog import Tick
+from cache.durable.check import Difference
+from cache.durable.config import AppConfig
+from cache.durable.entities import Entities, Entity, task
+from cache.durable.errors import (
+    Fatal,
+    KeyConflictError,
+    RunCancelledError,
+    TaskFailedError,
+    TooLargeError,
+    UnknownRunError,
+    UsageError,
+)
+from cache.durable.ready import (
+    CommandError,
+    CommandResult,
+    HttpClientError,
+    HttpError,
+    HttpResponse,
+    http,
+    shell,
+)
+from cache.durable.records import RunState, Why
+from cache.durable.reports import Report, RunStatus, ScheduleStatus, SingletonStatus, StepStatus
+from cache.durable.steps import call_id, gather, now, restart, signal, sleep, token, version
+from cache.durable.sync import SyncApp, SyncRun
+from cache.durable.tasks import BlockingTask, Run, Task
+
+__all__ = [
+    "App",
+    "AppConfig",
+    "BlockingTask",
+    "CommandError",
+    "CommandResult",
+    "Difference",
+    "Entities",
+    "Entity",
+    "Fatal",
+    "HttpClientError",
+    "HttpError",
+    "HttpResponse",
+    "KeyConflictError",
+    "Report",
+    "Run",
+    "RunCancelledError",
+    "RunState",
+    "RunStatus",
+    "ScheduleStatus",
+    "SingletonStatus",
+    "StepStatus",
+    "SyncApp",
+    "SyncRun",
+    "Task",
+    "TaskFailedError",
+    "TaskOptions",
+    "Tick",
+    "TooLargeError",
+    "UnknownRunError",
+    "UsageError",
+    "Why",
+    "call_id",
+    "gather",
+    "http",
+    "now",
+    "restart",
+    "shell",
+    "signal",
+    "sleep",
+    "task",
+    "token",
+    "version",
+]

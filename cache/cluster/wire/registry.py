@@ -9,6 +9,7 @@ from __future__ import annotations
 from cache.cluster.client.messages import (
     Call,
     Called,
+    CallShard,
     ClusterView,
     Drain,
     FetchView,
@@ -174,6 +175,7 @@ Request = (
     | CallGroup
     | QueryGroup
     | Call
+    | CallShard
     | Inspect
     | Drain
 )

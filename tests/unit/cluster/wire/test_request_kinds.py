@@ -56,7 +56,7 @@ TRAITS: Final = {
     "CaughtUp ReleasePartitions Unreachable Fenced": Trait.NONE,
     "FetchProgress FetchView Inspect Drain": Trait.NONE,
     "FindGroup KnowGroup ForgetGroup ReserveMember EnlistReplica": Trait.NONE,
-    "OfferGroup CallGroup QueryGroup": Trait.NONE,
+    "OfferGroup CallGroup QueryGroup CallShard": Trait.NONE,
 }
 
 

@@ -1,0 +1,356 @@
+"""`App`: declares the durable work of an application, and makes its processes the workers."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+from collections.abc import Callable, Coroutine
+from types import TracebackType
+from typing import Any, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, overload
+from zoneinfo import ZoneInfo
+
+from cronsim import CronSimError
+
+from cache.cluster.config.checks import require
+from cache.durable.caller import Caller
+from cache.durable.catalog import Catalog, EntitySpec, Schedule, TaskSpec, Tick
+from cache.durable.check import Difference, differences
+from cache.durable.config import AppConfig, Duration, seconds
+from cache.durable.entities import TASK_MARK, E, Entities, Entity
+from cache.durable.host.store import HostStore
+from cache.durable.member import Member
+from cache.durable.places import place_of
+from cache.durable.records import decode_shard
+from cache.durable.reports import Report
+from cache.durable.tasks import BlockingTask, Run, Task, check_name, check_run_id
+from cache.errors import ConfigError
+from cache.forks import watch
+
+# Any: the application's functions, in this whole module.
+
+P = ParamSpec("P")
+R = TypeVar("R")
+F = TypeVar("F", bound=Callable[[], Any])
+
+
+class TaskOptions(TypedDict, total=False):
+    """The options of `App.task` and `App.cron`."""
+
+    name: str
+    """The name under which runs are stored; the function's name by default. Keep it when you rename."""
+    retries: int
+    """Number of further attempts after an exception; 3 by default."""
+    backoff: Duration
+    """The pause before the first retry; 1 s by default. It doubles, up to 5 minutes."""
+    timeout: Duration | None
+    """The limit for one attempt in one worker, including its sleeps; none by default."""
+    version: int
+    """The number that `version()` returns in runs that are submitted from now on; 1 by default."""
+    queue: str | None
+    """Runs of one queue start in the order of their submission, and all in one worker."""
+    concurrency: int | None
+    """Number of runs of the queue that execute at once. Without `queue`, the task gets one of its own."""
+
+
+class TaskDecorator(Protocol):
+    """Turns a function into a task."""
+
+    @overload
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> Task[P, R]: ...  # type: ignore[overload-overlap]  # The first match counts.
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> BlockingTask[P, R]: ...
+
+
+class App:
+    """The tasks, schedules and entities of an application. Use as `async with app:` in every worker.
+
+    Args:
+        url: `cluster://siblings/shop` stores the work in `~/.local/state/cachegrid/shop/work`, and
+            `cluster://siblings/shop?data_dir=/var/lib/jobs` in `/var/lib/jobs/shop/work`. All processes that
+            use one folder share the work. `local://` keeps it in memory, for tests.
+        config: timeouts and limits.
+
+    Raises:
+        ConfigError: the URL is malformed, or names several hosts.
+    """
+
+    def __init__(self, url: str, config: AppConfig | None = None) -> None:
+        self.config = config or AppConfig()
+        self._place = place_of(url)
+        self._catalog = Catalog()
+        self._caller = Caller(self.config)
+        self._is_open = False
+        watch(self, App._forked)
+
+    def __repr__(self) -> str:
+        return f"<App with {len(self._catalog.tasks)} tasks>"
+
+    # -- declarations ----------------------------------------------------------------------------
+
+    @overload
+    def task(  # type: ignore[overload-overlap]  # The first match counts.
+        self, function: Callable[P, Coroutine[Any, Any, R]], /, **options: Unpack[TaskOptions]
+    ) -> Task[P, R]: ...
+    @overload
+    def task(
+        self, function: Callable[P, R], /, **options: Unpack[TaskOptions]
+    ) -> BlockingTask[P, R]: ...
+    @overload
+    def task(self, /, **options: Unpack[TaskOptions]) -> TaskDecorator: ...
+    def task(self, function: Any = None, /, **options: Unpack[TaskOptions]) -> Any:
+        """Declare a function as a task: `@app.task`, or `@app.task(retries=5)`. See `TaskOptions`.
+
+        Raises:
+            ConfigError: an option is invalid, another task has the name, or the app is already running.
+        """
+        if function is None:
+            return functools.partial(self.task, **options)
+        spec = self._spec(function, options)
+        if (limit := options.get("concurrency")) is not None:
+            assert spec.queue is not None
+            known = self._catalog.concurrency.setdefault(spec.queue, limit)
+            require(known == limit, "concurrency", limit, f"queue {spec.queue} has {known} already")
+        self._catalog.tasks[spec.name] = spec
+        return (Task if spec.is_async else BlockingTask)(spec, self._caller)
+
+    def cron(self, when: str, *, tz: str = "UTC", **options: Unpack[TaskOptions]) -> TaskDecorator:
+        """Declare a task that one worker submits at each tick of a schedule. It receives a `Tick`.
+
+        A tick waits until the run of the previous one has ended. Ticks that were missed meanwhile, or while
+        no worker ran, become one.
+
+        Args:
+            when: a cron expression such as "0 3 * * *". With six fields, the first one is the second.
+            tz: the time zone, such as "Europe/Berlin". A time that a change of clocks skips or repeats
+                ticks once.
+            **options: see `TaskOptions`.
+
+        Raises:
+            ConfigError: the expression or the zone is unknown, or the function cannot take a `Tick`.
+        """
+        schedule = _schedule(when, tz)
+        if options.get("queue") or options.get("concurrency"):
+            raise ConfigError("cron runs one tick at a time; leave out queue and concurrency")
+
+        def declare(function: Any) -> Any:
+            _require_parameters(function, "one parameter, a Tick", None)
+            declared = self.task(function, **options)
+            spec = self._catalog.tasks[declared.name]
+            spec.signature.declare_first(Tick)
+            self._catalog.schedules[spec.name] = schedule
+            return declared
+
+        return declare
+
+    def singleton(self, function: F, /) -> F:
+        """Keep one call of an async function running, in one of the workers.
+
+        It is called again when it returns or raises, after a pause from 1 s to 5 minutes. It is cancelled
+        when its worker stops. It makes no steps, but it can submit tasks and call entities. A paused worker's
+        call may overlap with its successor's, so guard its writes with `token()`.
+        """
+        spec = self._spec(function, {})
+        _require_parameters(function, "no parameter")
+        if not spec.is_async:
+            raise ConfigError(
+                f"{spec.name}: define a singleton with async def, so that it can be stopped"
+            )
+        self._catalog.singletons[spec.name] = spec
+        return function
+
+    def entity(self, kind: type[E], /) -> Entities[E]:
+        """Declare a subclass of `Entity`, and return its entities. They are stored under the class's name.
+
+        Raises:
+            ConfigError: the class is unsuitable, another one has its name, or the app is already running.
+        """
+        if not (isinstance(kind, type) and issubclass(kind, Entity)):
+            raise ConfigError(f"{kind!r}: app.entity takes a subclass of Entity")
+        self._check_declarable(kind.__name__, is_taken=kind.__name__ in self._catalog.entities)
+        if kind.__init__ is not object.__init__:
+            raise ConfigError(
+                f"{kind.__name__}.__init__ is never called; give its attributes defaults"
+            )
+        spec = self._catalog.entities[kind.__name__] = EntitySpec(kind)
+        tasks: dict[str, Task[..., Any]] = {}
+        entities = Entities[E](spec, self._caller, tasks)
+        for name in spec.methods:
+            if hasattr(method := getattr(kind, name), TASK_MARK):
+                tasks[name] = self.task(
+                    _on_reference(method, entities), name=f"{kind.__name__}.{name}"
+                )
+        return entities
+
+    def _spec(self, function: Any, options: TaskOptions) -> TaskSpec:
+        if (
+            not callable(function)
+            or inspect.isgeneratorfunction(function)
+            or inspect.isasyncgenfunction(function)
+        ):
+            raise ConfigError(
+                f"{function!r}: a task is a function that returns; options take keywords"
+            )
+        if unknown := options.keys() - TaskOptions.__annotations__.keys():
+            known = ", ".join(TaskOptions.__annotations__)
+            raise ConfigError(f"{min(unknown)}: no such option of a task; there are {known}")
+        name = check_name("name", options.get("name", getattr(function, "__name__", None)))
+        self._check_declarable(
+            name, is_taken=name in self._catalog.tasks | self._catalog.singletons
+        )
+        queue, limit = options.get("queue"), options.get("concurrency")
+        timeout = options.get("timeout")
+        for option, least in (("retries", 0), ("version", 1), ("concurrency", 1)):
+            value = options.get(option)
+            is_valid = value is None or (type(value) is int and value >= least)
+            require(is_valid, option, value, f"must be a whole number of at least {least}")
+        if queue is not None:
+            require(
+                ":" not in check_name("queue", queue), "queue", queue, "must not contain a colon"
+            )
+        return TaskSpec(
+            name=name,
+            function=function,
+            retries=options.get("retries", 3),
+            backoff=seconds("backoff", options.get("backoff", 1.0)),
+            timeout=None if timeout is None else seconds("timeout", timeout),
+            version=options.get("version", 1),
+            queue=queue or (name if limit else None),
+        )
+
+    def _check_declarable(self, name: str, *, is_taken: bool) -> None:
+        if self._is_open:
+            raise ConfigError(
+                f"{name} is declared after the start; import its module before the app starts"
+            )
+        if is_taken:
+            raise ConfigError(f"{name} is declared twice; rename one, or give a task another name=")
+
+    # -- start and stop --------------------------------------------------------------------------
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        await self.close()
+
+    async def start(self, *, worker: bool = True) -> None:
+        """Join the other processes, and continue the stored work.
+
+        Args:
+            worker: whether this process executes runs. A script that only submits passes False.
+
+        Raises:
+            ConfigError: the app is already running, or its folder cannot be used.
+            StorageError: the journal is damaged, or the disk is full.
+        """
+        if (member := self._caller.member) is not None and member.has_stopped:
+            self._is_open = False  # Its event loop has ended without `close`.
+        if self._is_open:
+            raise ConfigError("the app is already running in this process; start it once")
+        self._is_open, self._caller.member = True, None
+        try:
+            opened = await self._place.open(self.config)
+            member = self._caller.member = Member(
+                opened.member,
+                opened.store,
+                catalog=self._catalog,
+                config=self.config,
+                environment=opened.environment,
+                is_worker=worker,
+            )
+            await member.start(opened.secret)
+        except BaseException:
+            self._forget_member()
+            raise
+
+    async def close(self) -> None:
+        """Let running tasks finish within `leave_timeout`, and leave the rest to others. Idempotent."""
+        if (member := self._caller.member) is not None:
+            try:
+                await member.close()
+            finally:
+                if self._caller.member is member:
+                    self._forget_member()
+
+    def _forget_member(self) -> None:
+        self._is_open, self._caller.member = False, None
+
+    def _forked(self) -> None:
+        self._inherited = self._caller.member  # Its finalizers must not run in this process.
+        self._forget_member()
+
+    def _running_loop(self) -> asyncio.AbstractEventLoop | None:
+        member = self._caller.member
+        return None if member is None or member.has_stopped else member.loop
+
+    # -- stored work -----------------------------------------------------------------------------
+
+    def run(self, run_id: str) -> Run[Any]:
+        """Return the handle of a run. Its result is plain data; `Task.run` also rebuilds classes."""
+        return Run(self._caller, check_run_id(run_id))
+
+    async def report(self) -> Report:
+        """Read all stored work. The app need not be running. The cost grows with the number of records."""
+        opened = await self._place.open(self.config, may_create=False)
+        contents = await opened.store.read_all()
+        return Report(map(decode_shard, contents.values()), opened.environment.clock.wall())
+
+    async def check(self) -> list[Difference]:
+        """Replay the unfinished runs against this code, and return those that it cannot continue.
+
+        No step is executed and nothing is stored. The code between the steps does run.
+        """
+        return await differences(await self.report(), self._catalog, self.config)
+
+    async def salvage(self) -> list[str]:
+        """Rewrite a damaged journal without its unreadable parts, and return their descriptions.
+
+        Runs may be lost or repeated, and entities may go back to an earlier state. The old files are kept.
+
+        Raises:
+            ConfigError: a process is using the journal.
+        """
+        store = (await self._place.open(self.config, may_create=False)).store
+        return await store.salvage() if isinstance(store, HostStore) else []
+
+
+def _schedule(when: str, tz: str) -> Schedule:
+    try:
+        zone = ZoneInfo(tz)
+    except (LookupError, ValueError, TypeError, OSError):
+        raise ConfigError(
+            f"tz={tz!r}: unknown time zone; write a name such as 'Europe/Berlin', and install tzdata if the"
+            " system has no zones"
+        ) from None
+    try:
+        next(Schedule(when, zone).after(0.0))
+    except (CronSimError, StopIteration, AttributeError) as error:
+        raise ConfigError(
+            f"when={when!r}: {str(error) or 'it never ticks'}; write minute, hour, day, month and weekday, as"
+            " in '0 3 * * *'"
+        ) from None
+    return Schedule(when, zone)
+
+
+def _require_parameters(function: Any, wanted: str, *args: object) -> None:
+    try:
+        inspect.signature(function).bind(*args)
+    except TypeError:
+        raise ConfigError(f"{getattr(function, '__name__', function)} must take {wanted}") from None
+
+
+def _on_reference(method: Any, entities: Entities[Any]) -> Callable[..., Coroutine[Any, Any, Any]]:
+    """Return a function that takes an entity's id in the place of `self`."""
+
+    @functools.wraps(method)
+    async def call(entity_id: str, /, *args: object, **kwargs: object) -> Any:
+        return await method(entities[entity_id], *args, **kwargs)
+
+    return call

@@ -1,0 +1,139 @@
+"""`Caller`: sends requests for the application's code. Inside a run, each request is a step."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from cache.durable.config import AppConfig
+from cache.durable.errors import RunCancelledError, TaskFailedError, UsageError
+from cache.durable.frames import CURRENT, Turn
+from cache.durable.member import Member
+from cache.durable.messages import Answer, Request, Watch
+from cache.durable.owner.execution import Branch, Step, Wait
+from cache.durable.records import RunRecord, RunState, StepKind, Why
+from cache.durable.values import Failure
+from cache.errors import ClosedError, IndeterminateError, RejectedError, WrongLoopError
+
+STEP_RETRY_INTERVAL: Final = 1.0
+"""Seconds for which a step pauses after its request has run out of time."""
+
+MakeRequest = Callable[[str, bool], Request]
+"""Builds a request from the id of its operation, and from whether that id must be remembered like a key."""
+
+
+class Caller:
+    """The link from tasks and handles to the member of their application, while that runs."""
+
+    def __init__(self, config: AppConfig) -> None:
+        self.config = config
+        self.member: Member | None = None
+
+    def running(self) -> Member:
+        """Return the member, or raise if this code cannot use it."""
+        member = self.member
+        if member is None or member.has_stopped:
+            raise ClosedError(
+                "the app is not running in this process; use it inside `async with app:`, or through SyncApp"
+            )
+        if member.loop is not asyncio.get_running_loop():
+            raise WrongLoopError(
+                "the app runs on another event loop; use SyncApp(app) in this thread"
+            )
+        return member
+
+    def new_id(self) -> str:
+        """Return a random id for a run or an operation."""
+        return f"{self.running().rng.getrandbits(96):024x}"
+
+    async def request(
+        self, kind: StepKind, name: str, digest: int, make: MakeRequest
+    ) -> tuple[bytes, str]:
+        """Make a request that takes effect once; return its result and the id of its operation."""
+        branch = _branch(name)
+        if branch is None:
+            operation = self.new_id()
+            return (await self.running().ask(make(operation, False))).check().value, operation
+
+        async def work(_: Step) -> bytes | Failure:
+            answer = await self._insist(branch, make(branch.operation(), True))
+            return answer.failure or answer.value
+
+        return await branch.step(kind, name, digest, work), branch.operation()
+
+    async def _insist(self, branch: Branch, request: Request) -> Answer:
+        """Repeat the request of a step until it has an answer. An outage is not an outcome to record."""
+        execution = branch.execution
+        while True:
+            with suppress(RejectedError, IndeterminateError):
+                return await self.running().ask(request)
+            await execution.pause(Why.RETRY, execution.place.clock.wall() + STEP_RETRY_INTERVAL)
+
+    async def record(self, run_id: str) -> RunRecord:
+        """Return the current record of a run."""
+        if (branch := _branch("status")) is not None:
+            raise UsageError(
+                f"the status of a run differs in each replay of {branch.call_id}; await its result instead"
+            )
+        record = (await self.running().ask(Watch(run_id, 0.0))).check().run
+        assert record is not None
+        return record
+
+    async def result(self, run_id: str, digest: int) -> bytes:
+        """Wait for the end of a run, and return its encoded result."""
+        if (branch := _branch("result")) is None:
+            outcome = await self._outcome(run_id)
+            if isinstance(outcome, Exception):
+                raise outcome
+            return outcome
+        return await branch.step(
+            StepKind.CALL, "result", digest, partial(self._await, branch, run_id)
+        )
+
+    async def _await(self, branch: Branch, run_id: str, _: Step) -> bytes | Failure:
+        outcome = await branch.execution.wait(Wait(Why.RUN, 0.0), self._outcome(run_id))
+        return Failure.of(outcome) if isinstance(outcome, Exception) else outcome
+
+    async def _outcome(self, run_id: str) -> bytes | Exception:
+        request = Watch(run_id, self.config.operation_timeout / 2)
+        while True:
+            await self.running().wait_if_owned(run_id)
+            try:
+                answer = await self.running().ask(request)
+            except (RejectedError, IndeterminateError):
+                continue
+            if answer.failure is not None:
+                return answer.failure.rebuild()
+            assert answer.run is not None
+            if answer.run.state.has_ended:
+                return _outcome_of(answer.run)
+
+
+def _outcome_of(record: RunRecord) -> bytes | Exception:
+    if record.state is RunState.DONE:
+        return record.result
+    if record.state is RunState.CANCELLED:
+        return RunCancelledError(f"run {record.id} of {record.task} was cancelled")
+    assert record.failure is not None
+    error = TaskFailedError(f"run {record.id} of {record.task} failed: {record.failure}")
+    error.__cause__ = record.failure.rebuild()
+    return error
+
+
+def _branch(name: str) -> Branch | None:
+    """Return the branch of the current run, if there is one. Raise inside a turn."""
+    frame = CURRENT.get()
+    if isinstance(frame, Turn):
+        raise turn_error(frame, name)
+    return frame if isinstance(frame, Branch) else None
+
+
+def turn_error(turn: Turn, name: str) -> UsageError:
+    """Return the error for a call that a plain method of an entity must not make."""
+    return UsageError(
+        f"a plain method of {turn.entity} cannot await {name}, because it holds the entity's lock;"
+        " mark the method with @task, or submit a task from it"
+    )

@@ -1,0 +1,152 @@
+"""The tasks, schedules and entity classes that an application has declared."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import datetime
+from functools import cached_property
+from random import Random
+from typing import Any, Final
+from zoneinfo import ZoneInfo
+
+import msgspec
+from cronsim import CronSim
+
+from cache.durable.values import PLAIN, Codec, Signature, check_size, digest_of
+
+# Any: the application's functions and values, in this whole module.
+
+BACKOFF_MAX: Final = 300.0
+"""Seconds of the longest pause before a retry."""
+
+_STATES: Final = msgspec.msgpack.Decoder(dict[str, bytes])
+
+
+@dataclass(frozen=True, slots=True)
+class Tick:
+    """The argument of a task that `App.cron` schedules."""
+
+    at: datetime
+    """The scheduled time, in the schedule's time zone."""
+    missed: int = 0
+    """Number of earlier ticks that this one replaces, because no worker ran or the task was still busy."""
+
+
+def backoff(first: float, failures: int, rng: Random) -> float:
+    """Return the seconds before a retry: `first`, doubled for each further failure, plus up to a quarter."""
+    pause = first * 2.0 ** min(failures - 1, 30) * rng.uniform(1.0, 1.25)
+    return min(pause, max(first, BACKOFF_MAX))
+
+
+@dataclass(frozen=True, kw_only=True)
+class TaskSpec:
+    """A function, with the options of `App.task`."""
+
+    name: str
+    function: Callable[..., Any]
+    retries: int
+    backoff: float
+    timeout: float | None
+    version: int
+    queue: str | None
+
+    @cached_property
+    def signature(self) -> Signature:
+        """Encodes the arguments and the result."""
+        return Signature(self.function, self.name)
+
+    @cached_property
+    def is_async(self) -> bool:
+        """Whether the function runs on the event loop. Otherwise it runs in a thread."""
+        return inspect.iscoroutinefunction(self.function)
+
+    @cached_property
+    def code(self) -> int:
+        """A hash of the function's source; 0 if that is unavailable."""
+        with suppress(OSError, TypeError):
+            return digest_of(inspect.getsource(self.function))
+        return 0
+
+
+@dataclass(frozen=True, slots=True)
+class Schedule:
+    """A cron expression in a time zone."""
+
+    when: str
+    zone: ZoneInfo
+
+    def after(self, instant: float) -> CronSim:
+        """Return an iterator over the ticks after a wall time."""
+        return CronSim(self.when, datetime.fromtimestamp(instant, self.zone))
+
+
+class EntitySpec:
+    """Builds the instances of an entity class from their stored state, and encodes that state."""
+
+    def __init__(self, kind: type) -> None:
+        self.kind = kind
+        self.methods = {
+            name: Signature(method, f"{kind.__name__}.{name}")
+            for name, method in inspect.getmembers(kind, inspect.iscoroutinefunction)
+            if not name.startswith("_")
+        }
+
+    @cached_property
+    def _codecs(self) -> dict[str, Codec]:
+        return {
+            name: Codec.of(annotation, getattr(sys.modules.get(base.__module__), "__dict__", {}))
+            for base in reversed(self.kind.__mro__)
+            for name, annotation in inspect.get_annotations(base).items()
+            if name != "id" and "ClassVar" not in str(annotation)
+        }
+
+    @cached_property
+    def _defaults(self) -> dict[str, Any]:
+        """The class attributes that each instance gets a copy of, so that none changes a shared one."""
+        return {
+            name: value
+            for name, value in inspect.getmembers(self.kind)
+            if name in self._codecs
+            or (isinstance(value, (list, dict, set)) and name[:2] != "__" and not name.isupper())
+        }
+
+    def build(self, entity_id: str, state: bytes | None) -> Any:
+        """Return an instance with the stored state. Attributes that it lacks have their defaults."""
+        entity: Any = object.__new__(self.kind)
+        entity.id = entity_id
+        stored = {} if state is None else _STATES.decode(state)
+        values = vars(entity)
+        for name, value in self._defaults.items():
+            if name not in stored:
+                values[name] = copy.deepcopy(value)
+        for name, encoded in stored.items():
+            values[name] = self._codecs.get(name, PLAIN).decode(encoded)
+        return entity
+
+    def state(self, entity: object, limit: int) -> bytes:
+        """Encode all attributes of an instance, or raise `CodecError`."""
+        owner = self.kind.__name__
+        attributes = {
+            name: self._codecs.get(name, PLAIN).encode(value, f"{owner}.{name}", limit)
+            for name, value in vars(entity).items()
+        }
+        encoded = msgspec.msgpack.encode(attributes, order="sorted")
+        check_size(encoded, f"the state of {owner}", limit)
+        return encoded
+
+
+@dataclass(slots=True)
+class Catalog:
+    """The declarations of one application, by name."""
+
+    tasks: dict[str, TaskSpec] = field(default_factory=dict)
+    concurrency: dict[str, int] = field(default_factory=dict)
+    """The limits of queues."""
+    schedules: dict[str, Schedule] = field(default_factory=dict)
+    singletons: dict[str, TaskSpec] = field(default_factory=dict)
+    entities: dict[str, EntitySpec] = field(default_factory=dict)

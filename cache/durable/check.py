@@ -1,0 +1,92 @@
+"""Replays unfinished runs against the current code, to find the differences before a deploy."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass
+from random import Random
+
+from cache.clock import SystemClock
+from cache.cluster.scope import Scope
+from cache.durable.catalog import Catalog, TaskSpec
+from cache.durable.config import AppConfig
+from cache.durable.owner.committer import Committer
+from cache.durable.owner.execution import Changed, Execution, Wait
+from cache.durable.owner.gates import Gate
+from cache.durable.owner.shard import Shard, Workplace
+from cache.durable.owner.stored_run import StoredRun
+from cache.durable.owner.threads import Threads
+from cache.durable.records import RunState
+from cache.durable.reports import Report
+from cache.durable.store import MemoryStore
+from cache.errors import CodecError
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """The first place at which the code does not match an unfinished run."""
+
+    run: str
+    task: str
+    text: str
+
+
+class _NoSeat:
+    """A `Seat` for executions that only replay, and so never park."""
+
+    def park(self, waits: Sequence[Wait]) -> None:
+        pass
+
+    async def resume(self) -> None:
+        pass
+
+
+async def differences(report: Report, catalog: Catalog, config: AppConfig) -> list[Difference]:
+    """Return the runs of `report` that the tasks of `catalog` cannot continue. Nothing is stored."""
+    store, scope = MemoryStore(), Scope("check")
+    place = Workplace(
+        member="check",
+        config=config,
+        catalog=catalog,
+        clock=SystemClock(),
+        rng=Random(),
+        scope=scope,
+        committer=Committer(store),
+        threads=Threads(1),
+        bodies=Gate(1),
+    )
+    shard, found = Shard(0, 0, place), []
+    scope.spawn(place.committer.run(), name="commit")
+    try:
+        for status in report.runs():
+            if status.state not in (RunState.DONE, RunState.CANCELLED):
+                run = StoredRun(report.stored[status.id], shard)
+                if text := await _difference(run, catalog.tasks.get(status.task)):
+                    found.append(Difference(status.id, status.task, text))
+    finally:
+        await scope.close()
+    return found
+
+
+async def _difference(run: StoredRun, spec: TaskSpec | None) -> str:
+    if spec is None:
+        return "no task has this name"
+    if not run.steps or not spec.is_async:  # Such a body does its own work, so it must not run.
+        try:
+            spec.signature.decode(run.arguments)
+        except CodecError as error:
+            return str(error)
+        return ""
+    execution = Execution(run, spec, _NoSeat())
+    execution.on_replayed = execution.halt
+    difference = ""
+
+    async def replay() -> None:
+        nonlocal difference
+        if isinstance(outcome := await execution.execute(), Changed):
+            difference = outcome.difference
+
+    async with asyncio.TaskGroup() as group:  # A halt cancels the task that executes.
+        group.create_task(replay())
+    return difference

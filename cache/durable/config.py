@@ -1,0 +1,99 @@
+"""The settings of an `App`."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Final
+
+from cache.cluster.config.checks import require, require_at_most, require_numbers
+from cache.cluster.config.limits import MIB
+from cache.cluster.transport.inbound import AGE_MAX
+from cache.durations import parse_ttl
+from cache.errors import ConfigError
+
+DAY: Final = 86_400.0
+
+Duration = float | timedelta | str
+"""Seconds, a `timedelta`, or text such as "1h30m"."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AppConfig:
+    """Timeouts and limits of durable work. Durations are seconds. Give all workers the same values."""
+
+    operation_timeout: float = 10.0
+    """Time for `submit` or another call to reach the disk. It outlasts `session_ttl`, so that a call
+    survives a worker that hangs. A method of an entity may take half of it.
+    """
+
+    session_ttl: float = 5.0
+    """Time for which a worker may hang or block its event loop before others take its work. The work of a
+    worker that died moves at once.
+    """
+
+    leave_timeout: float = 20.0
+    """Time for running tasks to finish at shutdown. gunicorn and Kubernetes kill a process after 30 s."""
+
+    cleanup_timeout: float = 10.0
+    """Time in which a cancelled run may still make steps."""
+
+    bodies_max: int = 100
+    """Runs that execute at once in one worker. A run that sleeps or waits for a signal does not count."""
+
+    threads_max: int = 16
+    """Calls of blocking tasks that execute at once in one worker."""
+
+    waiting_max: int = 100_000
+    """Unfinished runs of one queue, or of one task in one worker. Beyond it `submit` waits, then raises."""
+
+    crashes_max: int = 3
+    """A run fails when its worker has died this often without the run making progress."""
+
+    payload_bytes_max: int = 2 * MIB
+    """Size of the arguments of a call, a result, a signal or the state of an entity."""
+
+    steps_max: int = 10_000
+    """Steps of one run. `restart` begins a new count."""
+
+    run_bytes_max: int = 8 * MIB
+    """Size of all steps and unread signals of one run."""
+
+    keep_finished: float = 90.0
+    """Time for which a finished run without a key is remembered. It outlasts every retry of `submit`."""
+
+    keep_keyed: float = DAY
+    """Time for which a key is remembered after its run or its call of an entity has finished."""
+
+    keep_failed: float = 7 * DAY
+    """Time for which a failed run can be inspected and retried."""
+
+    def __post_init__(self) -> None:
+        require_numbers(self)
+        require_at_most(self, payload_bytes_max=32 * MIB, operation_timeout=3600)
+        least = AGE_MAX + 2 * self.operation_timeout
+        rule = f"must be at least {least:g} s, or a delayed retry of a call could take effect twice"
+        for name in ("keep_finished", "keep_keyed", "keep_failed"):
+            require(getattr(self, name) >= least, name, getattr(self, name), rule)
+
+
+def seconds(name: str, duration: Duration) -> float:
+    """Return a duration in seconds. A negative one counts as 0, because its end has passed.
+
+    Raises:
+        ConfigError: the duration is not understood or not finite. The message begins with `name`.
+    """
+    if isinstance(duration, timedelta):
+        duration = duration.total_seconds()
+    if isinstance(duration, (int, float)) and -math.inf < duration <= 0:
+        return 0.0
+    try:
+        parsed = parse_ttl(duration)
+    except ValueError:
+        parsed = None
+    if parsed is None:
+        raise ConfigError(
+            f"{name}={duration!r}: must be seconds, a timedelta, or text such as '1h30m'"
+        )
+    return parsed

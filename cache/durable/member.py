@@ -1,0 +1,319 @@
+"""`Member`: one process's part in durable work. It serves the shards that it owns, and calls their owners."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Coroutine
+from contextlib import AsyncExitStack, suppress
+from contextvars import Context
+from typing import Any, Final
+
+import msgspec
+
+from cache.cluster.client.messages import Called, CallShard
+from cache.cluster.config import ClusterConfig
+from cache.cluster.environment import Environment
+from cache.cluster.ids import Address, MemberId
+from cache.cluster.scope import Scope
+from cache.cluster.transport.base import Transport
+from cache.cluster.transport.rpc import Peer, RpcEndpoint
+from cache.durable.catalog import Catalog
+from cache.durable.config import AppConfig
+from cache.durable.messages import ANSWERS, REQUESTS, Answer, Request
+from cache.durable.owner.committer import Committer
+from cache.durable.owner.gates import Gate
+from cache.durable.owner.owner import Owner
+from cache.durable.owner.shard import Workplace
+from cache.durable.owner.threads import Threads
+from cache.durable.records import decode_shard
+from cache.durable.store import Store, shard_of
+from cache.errors import (
+    CacheError,
+    ClosedError,
+    IndeterminateError,
+    NotOwnerError,
+    OperationTimeoutError,
+    RejectedError,
+    StorageError,
+    UnavailableError,
+)
+from cache.metrics import Metrics
+
+logger = logging.getLogger(__name__)
+
+RETRY_INTERVAL_MIN: Final = 0.005
+RETRY_INTERVAL_MAX: Final = 0.1
+"""Seconds between two attempts of a call. The pause doubles from the minimum to the maximum."""
+
+STORE_RETRY_INTERVAL: Final = 1.0
+"""Seconds before shards are read or given again, after the store has failed."""
+
+FAREWELL_TIMEOUT: Final = 2.0
+"""Seconds for the last write of a leaving member."""
+
+ALONE: Final = Address("local:0")
+"""The address of a member that has no network."""
+
+
+class Member:
+    """Follows the keeper: reads the shards that it gains, and stops serving those that it loses."""
+
+    def __init__(
+        self,
+        name: str,
+        store: Store,
+        *,
+        catalog: Catalog,
+        config: AppConfig,
+        environment: Environment,
+        is_worker: bool,
+    ) -> None:
+        self.store = store
+        self.config = config
+        self.loop = asyncio.get_running_loop()
+        self.clock = environment.clock
+        self.rng = environment.seed(f"durable/{name}")
+        self._environment = environment
+        self._is_worker = is_worker
+        self._scope = Scope(name)
+        self._place = Workplace(
+            member=name,
+            config=config,
+            catalog=catalog,
+            clock=environment.clock,
+            rng=self.rng,
+            scope=self._scope,
+            committer=Committer(store),
+            threads=Threads(config.threads_max),
+            bodies=Gate(config.bodies_max if is_worker else 0),
+        )
+        self._owners: dict[int, Owner] = {}
+        self._fenced: dict[int, int] = {}
+        """Tokens that the store has refused, although the keeper may still list them."""
+        self._address = ALONE
+        self._rpc: RpcEndpoint | None = None
+        self._transport: Transport | None = None
+        self._called: dict[Address, int] = {}
+        """The members that were called, each with one of its shards."""
+        self._problem = ""
+        """The reason why shards cannot be read; empty if there is none."""
+        self._idle = asyncio.Event()
+        """Set whenever no shard is left to serve."""
+
+    @property
+    def has_stopped(self) -> bool:
+        """Whether the member was closed, or its event loop has shut down."""
+        return self._place.committer.has_stopped
+
+    # -- start and stop --------------------------------------------------------------------------
+
+    async def start(self, secret: str | None) -> None:
+        """Join, and read the first shards. Without a secret, the member has no network.
+
+        Raises:
+            StorageError: the store cannot be read or written.
+        """
+        try:
+            self._spawn(self._place.committer.run(), "commit")
+            if secret is not None:
+                await self._listen(secret)
+            await self.store.join(self._address, is_worker=self._is_worker)
+            await self._reconcile()
+            self._spawn(self._watch_keeper(), "watch")
+            self._spawn(self._follow(), "follow")
+        except BaseException:
+            await self.abort()
+            raise
+
+    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        Context().run(self._scope.spawn, work, name=name)
+
+    async def _listen(self, secret: str) -> None:
+        environment, config = self._environment, ClusterConfig.local(secret=secret)
+        self._transport = environment.transport(config.bind)
+        self._rpc = RpcEndpoint(
+            transport=self._transport,
+            config=config,
+            member=MemberId(self._place.member),
+            clock=environment.clock,
+            rng=environment.seed("rpc"),
+            metrics=Metrics(),
+            scope=self._scope,
+        )
+        self._rpc.register(CallShard, self._on_call)
+        self._address = await self._transport.listen(lambda *_: None, self._rpc.accept)
+        self._rpc.address = self._address
+
+    async def close(self) -> None:
+        """Start no further run, let the running ones finish within `leave_timeout`, and stop."""
+        try:
+            if not self.has_stopped:
+                await self._leave()
+        finally:
+            await self.abort()
+
+    async def _leave(self) -> None:
+        self._place.bodies.limit = 0
+        self.store.leave()
+        for owner in self._owners.values():
+            owner.schedules.stop()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self.config.leave_timeout):
+                while not all(owner.shard.is_idle for owner in self._owners.values()):
+                    self._idle.clear()
+                    self._place.attention.set()
+                    await self._idle.wait()
+        for owner in self._owners.values():
+            owner.runs.suspend()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FAREWELL_TIMEOUT):
+                await self._retire(list(self._owners))
+
+    async def abort(self) -> None:
+        """Stop at once, as a crash would. Idempotent."""
+        self._place.bodies.limit = 0
+        # The steps run from the last to the first. Each runs even if another fails or is cancelled.
+        async with AsyncExitStack() as steps:
+            if self._rpc is not None and self._transport is not None:
+                steps.push_async_callback(self._transport.close)
+                steps.push_async_callback(self._rpc.close)
+            steps.push_async_callback(self.store.close)
+            steps.push_async_callback(self._scope.close)
+            while self._owners:
+                self._owners.popitem()[1].close()
+
+    # -- shards ----------------------------------------------------------------------------------
+
+    async def _watch_keeper(self) -> None:
+        while True:
+            await self.store.changed()
+            self._drop_lost()
+            self._place.attention.set()
+            # A call to a paused member would otherwise wait until its deadline.
+            for address, shard in list(self._called.items()):
+                if self._rpc is not None and self.store.owner(shard) != address:
+                    del self._called[address]
+                    self._rpc.disconnect(address)
+
+    async def _follow(self) -> None:
+        attention = self._place.attention
+        while True:
+            await attention.wait()
+            attention.clear()
+            try:
+                await self._reconcile()
+                self._problem = ""
+            except StorageError as error:
+                if self._problem != str(error):
+                    logger.error("durable.takeover_failed %s", error)
+                self._problem = str(error)
+                await asyncio.sleep(STORE_RETRY_INTERVAL)
+                attention.set()
+
+    def _drop_lost(self) -> None:
+        owned = self.store.owned()
+        for number, owner in list(self._owners.items()):
+            if owner.shard.is_lost or owned.get(number) != owner.shard.token:
+                self._fenced[number] = owner.shard.token
+                self._owners.pop(number).close()
+
+    async def _reconcile(self) -> None:
+        """Stop serving lost shards, give idle ones that others should have, and read the new ones."""
+        self._drop_lost()
+        unwanted, is_leaving = (
+            set(self.store.unwanted()),
+            self._is_worker and not self._place.bodies.limit,
+        )
+        for number, owner in self._owners.items():
+            owner.shard.should_move = is_leaving or number in unwanted
+        if all(owner.shard.is_idle for owner in self._owners.values()):
+            self._idle.set()
+        busy = {number for number, owner in self._owners.items() if not owner.shard.is_idle}
+        owned = self.store.owned()
+        if leaving := {number: owned[number] for number in sorted(unwanted - busy)}:
+            await self._retire(list(leaving))
+            await self.store.give(leaving)
+        gained = {
+            number: token
+            for number, token in self.store.owned().items()
+            if number not in self._owners and self._fenced.get(number) != token
+        }
+        for number, stored in (await self.store.read(gained) if gained else {}).items():
+            self._owners[number] = Owner(number, gained[number], decode_shard(stored), self._place)
+            if stored:
+                await asyncio.sleep(0)
+        if gained:
+            self._place.attention.set()
+
+    async def _retire(self, numbers: list[int]) -> None:
+        """Stop serving shards, and wait until their last changes are stored."""
+        writes = []
+        for number in numbers:
+            if (owner := self._owners.pop(number, None)) is not None:
+                owner.close()
+                writes.append(self._place.committer.stored((number, owner.shard.token)))
+        await asyncio.gather(*writes, return_exceptions=True)
+
+    # -- calls -----------------------------------------------------------------------------------
+
+    async def ask(self, request: Request) -> Answer:
+        """Send a request to the owner of its shard, and repeat it until `operation_timeout` has passed.
+
+        Raises:
+            RejectedError: the request was not applied.
+            IndeterminateError: it may have been applied.
+        """
+        number, pause = shard_of(request.target), RETRY_INTERVAL_MIN
+        deadline = self.loop.time() + self.config.operation_timeout
+        may_be_applied = False
+        while True:
+            try:
+                return await self._ask_once(number, request, deadline)
+            except RejectedError as error:
+                problem: CacheError = error
+            except (IndeterminateError, ClosedError) as error:
+                problem, may_be_applied = error, True
+            if not self.has_stopped:
+                self.store.hurry()
+                await asyncio.sleep(pause)
+                pause = min(2 * pause, RETRY_INTERVAL_MAX)
+            if self.has_stopped or self.loop.time() + RETRY_INTERVAL_MAX >= deadline:
+                break
+        if may_be_applied:
+            raise OperationTimeoutError(f"{request.target}: no confirmation in time ({problem})")
+        if isinstance(problem, NotOwnerError):
+            raise UnavailableError(f"{request.target}: no worker served it in time ({problem})")
+        raise problem
+
+    async def wait_if_owned(self, run_id: str) -> None:
+        """Wait for the end of a run while this member owns it. That takes no polling."""
+        if (owner := self._owners.get(shard_of(run_id))) is not None:
+            await owner.runs.wait_for_end(run_id)
+
+    async def _ask_once(self, number: int, request: Request, deadline: float) -> Answer:
+        address = self.store.owner(number)
+        if self._rpc is None or address in (None, self._address):
+            return await self._serve(number, request, deadline)
+        assert address is not None
+        self._called[address] = number
+        call = CallShard(msgspec.msgpack.encode(request))
+        reply = await self._rpc.call(address, call, timeout=deadline - self.loop.time())
+        assert isinstance(reply, Called)
+        return ANSWERS.decode(reply.result)
+
+    async def _on_call(self, call: CallShard, _: Peer) -> Called:
+        request = REQUESTS.decode(call.request)
+        deadline = self.loop.time() + self.config.operation_timeout
+        answer = await self._serve(shard_of(request.target), request, deadline)
+        return Called(msgspec.msgpack.encode(answer))
+
+    async def _serve(self, number: int, request: Request, deadline: float) -> Answer:
+        if (owner := self._owners.get(number)) is None:
+            self.store.hurry()
+            raise NotOwnerError(self._problem or f"shard {number} is moving")
+        try:
+            async with asyncio.timeout_at(deadline):
+                return await owner.serve(request)
+        except TimeoutError:
+            raise OperationTimeoutError("the disk is slow or full, or an entity is busy") from None

@@ -1,0 +1,1 @@
+"""The side that serves a shard: its runs, entities and schedules."""

@@ -1,0 +1,133 @@
+"""`Committer`: stores the changes of all shards of a member, one write for each turn of the event loop.
+
+An owner changes its memory first, and hands the same changes to the committer. It shows nobody an effect of
+them before `stored` returns. The committer repeats a failed write before any later one, so the store always
+holds a state that the memory once had.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from dataclasses import dataclass, field
+from typing import Final
+
+from cache.durable.errors import FencedError
+from cache.durable.store import Changes, Records, ShardWrite
+from cache.errors import (
+    CacheError,
+    IndeterminateError,
+    NotOwnerError,
+    OverloadedError,
+    StorageError,
+    UnavailableError,
+)
+
+logger = logging.getLogger(__name__)
+
+RETRY_INTERVAL: Final = 0.25
+"""Seconds between two attempts to write to a failing store."""
+
+PENDING_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Bytes of unwritten changes above which new requests are rejected."""
+
+
+@dataclass(slots=True)
+class _Batch:
+    changes: Changes = field(default_factory=dict)
+    waiters: list[asyncio.Future[None]] = field(default_factory=list)
+
+    def finish(self, error: CacheError | None = None) -> None:
+        for waiter in self.waiters:
+            if waiter.done():
+                continue
+            if error is None:
+                waiter.set_result(None)
+            else:
+                waiter.set_exception(type(error)(*error.args))
+
+
+Ownership = tuple[int, int]
+"""A shard and its token."""
+
+
+class Committer:
+    """Gathers changes and writes them, for as long as `run` runs."""
+
+    def __init__(self, records: Records) -> None:
+        self._records = records
+        self._pending: dict[Ownership, _Batch] = {}
+        self._pending_bytes = 0
+        self._wake = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+        self._problem = ""
+        """The error of the store; empty while it works."""
+
+    @property
+    def has_stopped(self) -> bool:
+        """Whether `run` was cancelled. That is also the first sign of an event loop that shuts down."""
+        return self._task is not None and self._task.cancelling() > 0
+
+    def check_room(self) -> None:
+        """Raise a `RejectedError` if the store fails or is far behind."""
+        if self._problem:
+            raise UnavailableError(self._problem)
+        if self._pending_bytes > PENDING_BYTES_MAX:
+            raise OverloadedError(f"{self._pending_bytes:,} bytes wait for the disk; slow down")
+
+    def put(self, ownership: Ownership, key: bytes, value: bytes | None) -> None:
+        """Add a change to the next write."""
+        self._batch(ownership).changes[key] = value
+        self._pending_bytes += len(value or key)
+
+    def stored(self, ownership: Ownership) -> asyncio.Future[None]:
+        """Return a future for the next write, which also proves that the token is still the latest.
+
+        It raises `NotOwnerError` if that write was refused, and `IndeterminateError` if nobody knows.
+        """
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._batch(ownership).waiters.append(waiter)
+        return waiter
+
+    def _batch(self, ownership: Ownership) -> _Batch:
+        if (batch := self._pending.get(ownership)) is None:
+            batch = self._pending[ownership] = _Batch()
+            self._wake.set()
+        return batch
+
+    async def run(self) -> None:
+        """Write until cancelled."""
+        self._task = asyncio.current_task()
+        writing: dict[Ownership, _Batch] = {}
+        try:
+            while True:
+                await self._wake.wait()
+                self._wake.clear()
+                writing, self._pending, self._pending_bytes = self._pending, {}, 0
+                await self._write(writing)
+        finally:
+            for batch in (*writing.values(), *self._pending.values()):
+                batch.finish(IndeterminateError("the worker stopped during the write"))
+
+    async def _write(self, batches: dict[Ownership, _Batch]) -> None:
+        refusal: type[CacheError] = NotOwnerError
+        while batches:
+            try:
+                await self._records.write(
+                    [ShardWrite(*key, batches[key].changes) for key in batches]
+                )
+                break
+            except FencedError as error:
+                # A shard may be here twice, if it left and came back. The earlier token is the outdated one.
+                for shard in dict.fromkeys(error.shards):
+                    batches.pop(min(key for key in batches if key[0] == shard)).finish(
+                        refusal(f"shard {shard} has a new owner")
+                    )
+            except StorageError as error:
+                if not self._problem:
+                    logger.error("durable.write_failed %s", error)
+                self._problem, refusal = str(error), IndeterminateError
+                await asyncio.sleep(RETRY_INTERVAL)
+        self._problem = ""
+        for batch in batches.values():
+            batch.finish()

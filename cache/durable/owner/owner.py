@@ -1,0 +1,84 @@
+"""`Owner`: serves the requests for one shard."""
+
+from __future__ import annotations
+
+from typing import assert_never
+
+from cache.codec import encode_value
+from cache.durable.errors import KeyConflictError, TooLargeError, UnknownRunError
+from cache.durable.messages import Answer, CallEntity, Cancel, Request, Retry, Send, Submit, Watch
+from cache.durable.owner.replies import Replies
+from cache.durable.owner.runs import Runs
+from cache.durable.owner.schedules import Schedules
+from cache.durable.owner.shard import Shard, Workplace
+from cache.durable.owner.turns import Turns
+from cache.durable.records import ShardRecords
+from cache.durable.store import shard_of
+from cache.durable.values import Failure
+
+
+class Owner:
+    """Continues from the records of a shard: due runs start at once."""
+
+    def __init__(self, number: int, token: int, records: ShardRecords, place: Workplace) -> None:
+        self.shard = Shard(number, token, place)
+        self.runs = Runs(self.shard)
+        self.schedules = Schedules(self.shard, self.runs)
+        self._replies = Replies(self.shard, records.replies)
+        self._turns = Turns(self.shard, records.entities, self.runs, self._replies)
+        self.runs.restore(records.runs.values())
+        if not place.bodies.limit:
+            return
+        for name, schedule in place.catalog.schedules.items():
+            if shard_of(name) == number:
+                spec = place.catalog.tasks[name]
+                self.schedules.start_schedule(spec, schedule, records.schedules.get(name))
+        for name, spec in place.catalog.singletons.items():
+            if shard_of(name) == number:
+                self.schedules.start_singleton(spec)
+
+    async def serve(self, request: Request) -> Answer:
+        """Apply a request, and answer when all that the answer reveals is durable.
+
+        Raises:
+            RejectedError: the request was not applied.
+            IndeterminateError: it may have been applied.
+        """
+        self.shard.check()
+        self.shard.place.committer.check_room()
+        try:
+            answer = await self._apply(request)
+        except (KeyConflictError, TooLargeError, UnknownRunError) as error:
+            answer = Answer(failure=Failure.of(error.with_traceback(None)))
+        await self.shard.commit()
+        return answer
+
+    async def _apply(self, request: Request) -> Answer:
+        match request:
+            case Submit():
+                if self.runs.check_submit(request):
+                    self.runs.add(request)
+                return Answer()
+            case Watch():
+                return Answer(run=await self.runs.watch(request))
+            case CallEntity():
+                return await self._turns.call(request)
+            case Send() | Cancel() | Retry():
+                if (value := self._replies.find(request)) is None:
+                    value = encode_value(self._change_run(request))
+                    self._replies.add(request, value)
+                return Answer(value)
+            case _:
+                assert_never(request)
+
+    def _change_run(self, request: Send | Cancel | Retry) -> bool:
+        if isinstance(request, Send):
+            return self.runs.send(request)
+        change = self.runs.cancel if isinstance(request, Cancel) else self.runs.retry
+        return change(request.target)
+
+    def close(self) -> None:
+        """Stop serving. Changes that were made before are still written."""
+        self.shard.lose()
+        self.schedules.stop()
+        self.runs.close()

@@ -1,0 +1,452 @@
+"""The runs of one shard, from their submission until they are forgotten.
+
+    waiting → running → done, failed or changed
+       ↑ ________|   (a retry, a restart, a crash, or a body that parks)
+
+Any unfinished run can be cancelled. `retry` turns a failed or changed run into a waiting one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import logging
+import math
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+
+from cache.durable.catalog import TaskSpec, backoff
+from cache.durable.errors import Fatal, KeyConflictError, UnknownRunError
+from cache.durable.messages import Send, Submit, Watch
+from cache.durable.owner.execution import Changed, Execution, Outcome, Restarted, Wait
+from cache.durable.owner.gates import Gate, Slot
+from cache.durable.owner.shard import Shard
+from cache.durable.owner.stored_run import StoredRun
+from cache.durable.records import RunParts, RunRecord, RunState, SignalRecord, Why
+from cache.durable.values import Failure, digest_of
+from cache.errors import CacheError, OverloadedError
+
+logger = logging.getLogger(__name__)
+
+
+class CrashLoopError(Fatal):
+    """The workers that executed a run died too often. The run may be the cause."""
+
+
+class _Seat:
+    """The slot of one execution. It keeps the run's state in step with that slot."""
+
+    def __init__(self, run: StoredRun, queue: Gate | None) -> None:
+        self.slot: Slot | None = None
+        self.is_detached = False
+        """Whether the run's state no longer depends on this execution."""
+        self._run = run
+        self._queue = queue
+        self._is_taken = False
+
+    def request(self, on_granted: partial[None]) -> None:
+        """Wait for a slot."""
+        record, place = self._run.record, self._run.shard.place
+        is_suspect = record.crashes >= max(1, place.config.crashes_max - 1)
+        gates = (self._queue, place.suspects if is_suspect else None, place.bodies)
+        self.free()
+        self.slot = Slot([gate for gate in gates if gate is not None], on_granted)
+        self.slot.request()
+
+    def take(self) -> None:
+        """Record that the run executes here. A crash after that counts against it."""
+        self._is_taken = True
+        self._run.shard.add_busy(1)
+        if not self.is_detached:
+            record = self._run.record
+            record.state, record.member = RunState.RUNNING, self._run.shard.place.member
+            record.why, record.due, record.signals = Why.QUEUE, 0.0, ()
+            self._run.save()
+
+    def free(self) -> None:
+        """Give up the slot, or the wait for it."""
+        if self._is_taken:
+            self._is_taken = False
+            self._run.shard.add_busy(-1)
+        if self.slot is not None:
+            self.slot.release()
+
+    def park(self, waits: Sequence[Wait]) -> None:
+        """See `Seat.park`. A cancelled run does not park, because no later owner would resume it."""
+        if self.is_detached:
+            return
+        first, record = min(waits, key=lambda wait: wait.until), self._run.record
+        record.state, record.why, record.due = RunState.WAITING, first.why, first.until
+        record.signals = tuple(dict.fromkeys(one.signal for one in waits if one.signal is not None))
+        self._run.save()
+        self.free()
+
+    async def resume(self) -> None:
+        """See `Seat.resume`."""
+        if self._is_taken:
+            return
+        granted = asyncio.Event()
+        self.request(partial(self._take_and_wake, granted))
+        await granted.wait()
+
+    def _take_and_wake(self, granted: asyncio.Event) -> None:
+        self.take()
+        granted.set()
+
+
+class _Run(StoredRun):
+    """A run, with the state that only its current owner has."""
+
+    __slots__ = ("ended", "execution", "seat")
+
+    def __init__(self, parts: RunParts, shard: Shard) -> None:
+        super().__init__(parts, shard)
+        self.seat: _Seat | None = None
+        self.execution: Execution | None = None
+        self.ended: asyncio.Event | None = None
+        """Exists while somebody waits for the end."""
+
+    @property
+    def lane(self) -> str:
+        """The name under which the run counts toward `waiting_max`."""
+        return self.record.queue or self.record.task
+
+    def wake_watchers(self) -> None:
+        """End the waits of `Runs.wait_for_end`."""
+        if (ended := self.ended) is not None:
+            self.ended = None
+            ended.set()
+
+
+class Runs:
+    """Schedules and executes the runs of a shard. The caller commits before it shows a result."""
+
+    def __init__(self, shard: Shard) -> None:
+        self._shard = shard
+        self._place = shard.place
+        self._runs: dict[str, _Run] = {}
+        self._queues: dict[str, Gate] = {}
+        self._sequence = 0
+
+    def restore(self, stored: Iterable[RunParts]) -> None:
+        """Continue the runs of an earlier owner."""
+        grace = self._place.clock.wall() + self._place.config.keep_finished
+        for parts in sorted(stored, key=lambda one: (one.record.due, one.record.sequence)):
+            record = parts.record
+            run = self._runs[record.id] = _Run(parts, self._shard)
+            self._sequence = max(self._sequence, record.sequence)
+            if record.state.has_ended:
+                # After a long outage, a step that submitted this run may be about to repeat that.
+                self._forget_later(run, grace if record.is_keyed else 0.0)
+                if record.needs_cleanup:
+                    self._enqueue(run)
+                continue
+            self._place.unfinished[run.lane] += 1
+            if record.state is RunState.RUNNING:
+                self._count_crash(run)
+            else:
+                self._schedule(run)
+
+    def _count_crash(self, run: _Run) -> None:
+        record, limit = run.record, self._place.config.crashes_max
+        record.crashes += 1
+        if record.crashes < limit:
+            self._wait(run, Why.QUEUE, 0.0)
+            return
+        text = f"its worker died or hung {limit} times while it ran (crashes_max)"
+        self._fail(run, Failure.of(CrashLoopError(text)))
+
+    # -- requests --------------------------------------------------------------------------------
+
+    def has(self, run_id: str) -> bool:
+        """Return whether a run is remembered."""
+        return run_id in self._runs
+
+    def check_submit(self, request: Submit) -> bool:
+        """Return whether the run is new.
+
+        Raises:
+            KeyConflictError: its key belongs to another call.
+            OverloadedError: too many runs are unfinished.
+        """
+        if (run := self._runs.get(request.target)) is not None:
+            if run.record.digest != digest_of(request.task, request.arguments):
+                raise KeyConflictError(
+                    f"key {request.target!r} belongs to another call of {run.record.task}; pass the same"
+                    " arguments, or use another key"
+                )
+            return False
+        lane, limit = request.queue or request.task, self._place.config.waiting_max
+        if self._place.unfinished[lane] >= limit:
+            raise OverloadedError(
+                f"{lane} has waiting_max={limit:,} unfinished runs; submit later, or raise the limit"
+            )
+        return True
+
+    def add(self, request: Submit) -> None:
+        """Record a new run, and start it if it is due and a slot is free."""
+        now = self._place.clock.wall()
+        self._sequence += 1
+        record = RunRecord(
+            request.target,
+            request.task,
+            request.version,
+            digest_of(request.task, request.arguments),
+            request.queue,
+            request.is_keyed,
+            submitted=now,
+            sequence=self._sequence,
+            due=0.0,
+        )
+        run = self._runs[record.id] = _Run(RunParts(record), self._shard)
+        run.set_arguments(request.arguments)
+        self._place.unfinished[run.lane] += 1
+        self._wait(run, *((Why.DELAY, now + request.delay) if request.delay else (Why.QUEUE, 0.0)))
+
+    async def watch(self, request: Watch) -> RunRecord:
+        """Return a copy of a run's record, once it has ended or `request.wait` seconds have passed."""
+        run = self._find(request.target)
+        if request.wait and not run.record.state.has_ended:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(request.wait):
+                    await self.wait_for_end(request.target)
+        return copy.copy(run.record)
+
+    async def wait_for_end(self, run_id: str) -> None:
+        """Return when a run has ended or is unknown, or the shard is lost."""
+        if (run := self._runs.get(run_id)) is not None and not run.record.state.has_ended:
+            run.ended = run.ended or asyncio.Event()
+            await run.ended.wait()
+
+    def send(self, request: Send) -> bool:
+        """Store a signal; return False if the run can no longer receive it."""
+        run = self._find(request.target)
+        if run.record.state in (RunState.DONE, RunState.CANCELLED):
+            return False
+        run.check_room(len(request.value))
+        run.add_signal(SignalRecord(request.name, request.value))
+        if run.execution is not None:
+            run.execution.notice_signal()
+        elif run.seat is None and request.name in run.record.signals:
+            self._schedule(run)
+        return True
+
+    def cancel(self, run_id: str) -> bool:
+        """Cancel a run; return False if it has ended before."""
+        run = self._find(run_id)
+        if run.record.state.has_ended:
+            return False
+        has_started = run.execution is not None
+        run.record.needs_cleanup = has_started or (bool(run.steps) and not run.record.difference)
+        self._end(run, RunState.CANCELLED)
+        if has_started:
+            self._interrupt(run)
+        else:
+            self._detach(run)
+            if run.record.needs_cleanup:
+                self._enqueue(run)
+        return True
+
+    def retry(self, run_id: str) -> bool:
+        """Continue a failed or changed run; return False if it is neither."""
+        run = self._find(run_id)
+        record = run.record
+        if record.state is RunState.FAILED:
+            run.reopen("")
+            self._place.unfinished[run.lane] += 1
+            record.failures, record.crashes, record.ended = 0, 0, None
+        elif record.state is not RunState.CHANGED:
+            return False
+        self._detach(run)
+        self._wait(run, Why.QUEUE, 0.0)
+        return True
+
+    def _find(self, run_id: str) -> _Run:
+        if (run := self._runs.get(run_id)) is None:
+            raise UnknownRunError(
+                f"no run has the id {run_id!r}; a finished run is remembered for"
+                f" {self._place.config.keep_finished:g} s, or longer if it has a key"
+            )
+        return run
+
+    # -- scheduling ------------------------------------------------------------------------------
+
+    def _wait(self, run: _Run, why: Why, due: float) -> None:
+        record = run.record
+        record.state, record.why, record.due, record.signals = RunState.WAITING, why, due, ()
+        run.save()
+        self._schedule(run)
+
+    def _schedule(self, run: _Run) -> None:
+        record = run.record
+        self._shard.cancel_timer(run)
+        if record.due <= self._place.clock.wall() or any(map(run.has_signal, record.signals)):
+            self._enqueue(run)
+        elif record.due < math.inf:
+            self._shard.at(run, record.due, partial(self._enqueue, run))
+
+    def _enqueue(self, run: _Run) -> None:
+        record, catalog = run.record, self._place.catalog
+        if (spec := catalog.tasks.get(record.task)) is None:
+            if record.why is not Why.CODE and self._place.bodies.limit:
+                logger.warning("durable.unknown_task run=%s task=%s", record.id, record.task)
+                record.why = Why.CODE
+                run.save()
+            return
+        queue = None
+        if record.queue in catalog.concurrency:
+            queue = self._queues.setdefault(record.queue, Gate(catalog.concurrency[record.queue]))
+        run.seat = _Seat(run, queue)
+        run.seat.is_detached = record.needs_cleanup
+        run.seat.request(partial(self._start, run, spec, run.seat))
+
+    def _start(self, run: _Run, spec: TaskSpec, seat: _Seat) -> None:
+        if self._shard.is_lost:
+            return
+        run.record.difference = ""
+        seat.take()
+        # A run that was cancelled in storage first replays its steps, to reach the place where it waited.
+        on_replayed = partial(self._interrupt, run) if run.record.needs_cleanup else None
+        execution = run.execution = Execution(run, spec, seat, on_replayed=on_replayed)
+        task = self._shard.spawn(self._execute(run, execution, seat), f"run.{spec.name}")
+        task.add_done_callback(lambda _: seat.free())
+
+    async def _execute(self, run: _Run, execution: Execution, seat: _Seat) -> None:
+        with suppress(CacheError):  # The shard is lost, which the execution notices.
+            await self._shard.commit()
+        outcome = await execution.execute()
+        if run.execution is execution and not self._shard.is_lost:
+            self._detach(run)
+            self._conclude(run, execution.spec, outcome)
+
+    def _interrupt(self, run: _Run) -> None:
+        """Let the body of a cancelled run clean up, within `cleanup_timeout`."""
+        assert run.execution is not None
+        assert run.seat is not None
+        run.seat.is_detached = True
+        run.execution.cancel()
+        ends_at = self._place.clock.wall() + self._place.config.cleanup_timeout
+        self._shard.at((run, "cleanup"), ends_at, partial(self._end_cleanup, run))
+
+    def _end_cleanup(self, run: _Run) -> None:
+        self._shard.cancel_timer((run, "cleanup"))
+        self._detach(run)
+        run.record.needs_cleanup = False
+        run.save()
+
+    def _detach(self, run: _Run) -> None:
+        """Separate a run from its execution. A body that ignores the halt keeps its slot until it ends."""
+        execution, seat, run.execution, run.seat = run.execution, run.seat, None, None
+        if seat is not None:
+            seat.is_detached = True
+            if execution is None:
+                seat.free()
+            elif seat.slot is not None:
+                seat.slot.withdraw()
+        if execution is not None:
+            execution.halt()
+
+    # -- outcomes --------------------------------------------------------------------------------
+
+    def _conclude(self, run: _Run, spec: TaskSpec, outcome: Outcome) -> None:
+        record = run.record
+        if record.needs_cleanup:
+            self._end_cleanup(run)
+            return
+        record.crashes = 0
+        match outcome:
+            case bytes():
+                record.result = outcome
+                run.set_arguments(b"")
+                self._end(run, RunState.DONE)
+            case Changed(difference):
+                logger.error("durable.code_changed run=%s: %s", record.id, difference)
+                record.state, record.difference = RunState.CHANGED, difference
+                run.save()
+            case Restarted(arguments):
+                run.remove_steps(list(run.steps))
+                run.set_arguments(arguments)
+                record.version, record.failures = spec.version, 0
+                record.generation += 1
+                self._wait(run, Why.QUEUE, 0.0)
+            case Failure():
+                self._retry_or_fail(run, spec, outcome)
+            case None:
+                cancelled = RuntimeError(f"other code cancelled the asyncio task of {spec.name}")
+                self._retry_or_fail(run, spec, Failure.of(cancelled))
+
+    def _retry_or_fail(self, run: _Run, spec: TaskSpec, failure: Failure) -> None:
+        record = run.record
+        record.failures += 1
+        record.failure, record.code = failure, spec.code
+        if failure.is_final or record.failures > spec.retries:
+            self._fail(run, failure)
+            return
+        logger.info(
+            "durable.attempt_failed run=%s task=%s error=%s", record.id, spec.name, failure.kind
+        )
+        run.reopen("")
+        pause = backoff(spec.backoff, record.failures, self._place.rng)
+        self._wait(run, Why.RETRY, self._place.clock.wall() + pause)
+
+    def _fail(self, run: _Run, failure: Failure) -> None:
+        record = run.record
+        logger.error(
+            "durable.run_failed run=%s task=%s\n%s%s",
+            record.id,
+            record.task,
+            failure.trace,
+            failure,
+        )
+        record.failure = failure
+        self._end(run, RunState.FAILED)
+
+    def _end(self, run: _Run, state: RunState) -> None:
+        run.record.state, run.record.ended = state, self._place.clock.wall()
+        run.save()
+        self._uncount(run)
+        self._forget_later(run, 0.0)
+        run.wake_watchers()
+
+    def _uncount(self, run: _Run) -> None:
+        unfinished = self._place.unfinished
+        unfinished[run.lane] -= 1
+        if not unfinished[run.lane]:
+            del unfinished[run.lane]
+
+    def _forget_later(self, run: _Run, earliest: float) -> None:
+        record, config = run.record, self._place.config
+        keep = config.keep_keyed if record.is_keyed else config.keep_finished
+        if record.state is RunState.FAILED:
+            keep = max(keep, config.keep_failed)
+        assert record.ended is not None
+        self._shard.at(run, max(record.ended + keep, earliest), partial(self._forget, run))
+
+    def _forget(self, run: _Run) -> None:
+        self._shard.cancel_timer((run, "cleanup"))
+        self._detach(run)
+        run.remove()
+        del self._runs[run.record.id]
+
+    # -- the end of the ownership ----------------------------------------------------------------
+
+    def suspend(self) -> None:
+        """Halt the bodies, and record that their runs did not crash."""
+        for run in self._runs.values():
+            if run.record.state is RunState.RUNNING:
+                self._detach(run)
+                run.record.state = RunState.WAITING
+                run.save()
+
+    def close(self) -> None:
+        """Halt the bodies and free their slots, after the shard was lost."""
+        for run in self._runs.values():  # First, so that no freed slot goes to a run of this shard.
+            if run.seat is not None and run.seat.slot is not None:
+                run.seat.slot.withdraw()
+        for run in self._runs.values():
+            self._detach(run)
+            run.wake_watchers()
+            if not run.record.state.has_ended:
+                self._uncount(run)
+        self._runs.clear()

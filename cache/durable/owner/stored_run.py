@@ -1,0 +1,102 @@
+"""`StoredRun`: the records of one run in its owner's memory. Each change also goes to the store."""
+
+from __future__ import annotations
+
+import msgspec
+
+from cache.durable.errors import TooLargeError
+from cache.durable.owner.shard import Shard
+from cache.durable.records import (
+    ARGUMENTS,
+    RUN,
+    SIGNAL,
+    STEP,
+    RunParts,
+    SignalRecord,
+    StepRecord,
+    key_of,
+    steps_to_repeat,
+)
+
+
+class StoredRun:
+    """Changes the parts of a run, and keeps their size within `run_bytes_max`."""
+
+    __slots__ = ("_size_bytes", "_sizes", "arguments", "record", "shard", "signals", "steps")
+
+    def __init__(self, parts: RunParts, shard: Shard) -> None:
+        self.shard = shard
+        self.record = parts.record
+        self.arguments = parts.arguments
+        self.steps = parts.steps
+        self.signals = parts.signals
+        self._sizes: dict[object, int] = {
+            name: len(msgspec.msgpack.encode(part))
+            for name, part in (*self.steps.items(), *self.signals.items())
+        }
+        """Bytes of each step and signal."""
+        self._size_bytes = sum(self._sizes.values())
+
+    def save(self) -> None:
+        """Store `record`."""
+        self.shard.put(key_of(RUN, self.record.id), self.record)
+
+    def set_arguments(self, arguments: bytes) -> None:
+        """Replace the arguments. Empty ones are deleted."""
+        self.arguments = arguments
+        self.shard.put(key_of(ARGUMENTS, self.record.id), arguments or None)
+
+    def check_room(self, size_bytes: int) -> None:
+        """Raise `TooLargeError` if a further result or signal of this size does not fit."""
+        limit = self.shard.place.config.run_bytes_max
+        if self._size_bytes + size_bytes > limit:
+            raise TooLargeError(
+                f"the steps and signals of run {self.record.id} exceed run_bytes_max={limit:,}; pass"
+                " ids instead of data, or begin again with `return await restart(…)`"
+            )
+
+    def save_step(self, place: str, step: StepRecord) -> None:
+        """Store a step."""
+        self.steps[place] = step
+        self._put(STEP, place, step)
+
+    def reopen(self, prefix: str) -> None:
+        """Prepare a new attempt of the body whose steps begin with `prefix`."""
+        self.remove_steps(steps_to_repeat(self.steps, prefix))
+
+    def remove_steps(self, places: list[str]) -> None:
+        """Delete steps."""
+        for place in places:
+            del self.steps[place]
+            self._put(STEP, place, None)
+
+    def add_signal(self, signal: SignalRecord) -> None:
+        """Store a signal behind the unread ones."""
+        number = max(self.signals, default=0) + 1
+        self.signals[number] = signal
+        self._put(SIGNAL, number, signal)
+
+    def has_signal(self, name: str) -> bool:
+        """Return whether a signal of this name is unread."""
+        return any(signal.name == name for signal in self.signals.values())
+
+    def take_signal(self, name: str) -> bytes:
+        """Delete the oldest unread signal of this name, and return its value."""
+        number = min(one for one, signal in self.signals.items() if signal.name == name)
+        self._put(SIGNAL, number, None)
+        return self.signals.pop(number).value
+
+    def remove(self) -> None:
+        """Delete all records of the run."""
+        self.remove_steps(list(self.steps))
+        for number in self.signals:
+            self._put(SIGNAL, number, None)
+        if self.arguments:
+            self.set_arguments(b"")
+        self.shard.put(key_of(RUN, self.record.id), None)
+
+    def _put(self, kind: bytes, name: str | int, part: StepRecord | SignalRecord | None) -> None:
+        size = self.shard.put(key_of(kind, self.record.id, name), part)
+        self._size_bytes += size - self._sizes.pop(name, 0)
+        if part is not None:
+            self._sizes[name] = size

@@ -1,0 +1,60 @@
+"""Runs blocking tasks in threads."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from concurrent.futures import Executor, Future
+from contextlib import suppress
+from contextvars import Context
+from typing import Any, TypeVar
+
+R = TypeVar("R")
+
+
+class Threads:
+    """Runs up to `limit` calls at once, each in a daemon thread of its own.
+
+    A pool would keep a task that hangs from ever letting the process exit. It would also pass the stale
+    database connections of one task to the next, because Django keeps them for each thread.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self._room = asyncio.Semaphore(limit)
+
+    async def call(self, function: Callable[[], R], context: Context) -> R:
+        """Return the result of `function`. After a cancellation its thread runs on, and keeps its place."""
+        loop = asyncio.get_running_loop()
+        await self._room.acquire()
+
+        def run() -> R:
+            try:
+                return context.run(function)
+            except StopIteration as error:  # A future cannot carry it.
+                raise RuntimeError("the task raised StopIteration") from error
+            finally:
+                with suppress(RuntimeError):  # The loop is closed.
+                    loop.call_soon_threadsafe(self._room.release)
+
+        try:
+            result = loop.run_in_executor(_OwnThread(), run)
+        except RuntimeError:
+            self._room.release()
+            raise
+        return await result
+
+
+class _OwnThread(Executor):
+    def submit(self, function: Callable[..., R], /, *args: Any, **kwargs: Any) -> Future[R]:
+        outcome: Future[R] = Future()
+        outcome.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                outcome.set_result(function(*args, **kwargs))
+            except BaseException as error:  # noqa: BLE001  # The future raises it.
+                outcome.set_exception(error)
+
+        threading.Thread(target=run, name="cache.task", daemon=True).start()
+        return outcome

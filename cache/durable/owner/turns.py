@@ -1,0 +1,117 @@
+"""`Turns`: runs the methods of a shard's entities, one at a time for each entity."""
+
+from __future__ import annotations
+
+import asyncio
+from contextvars import Context
+from weakref import WeakValueDictionary
+
+from cache.durable.catalog import EntitySpec
+from cache.durable.errors import KeyConflictError
+from cache.durable.frames import CURRENT, Turn
+from cache.durable.messages import Answer, CallEntity, Submit
+from cache.durable.owner.replies import Replies
+from cache.durable.owner.runs import Runs
+from cache.durable.owner.shard import Shard
+from cache.durable.records import ENTITY, key_of
+from cache.durable.values import Failure, digest_of
+from cache.errors import UnavailableError
+
+
+class Turns:
+    """Holds the encoded states of entities. An instance exists only during its turn."""
+
+    def __init__(
+        self, shard: Shard, states: dict[str, bytes], runs: Runs, replies: Replies
+    ) -> None:
+        self._shard = shard
+        self._states = states
+        self._runs = runs
+        self._replies = replies
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    async def call(self, request: CallEntity) -> Answer:
+        """Run a turn. Its new state, its reply and its runs go into one write, which the caller awaits.
+
+        Raises:
+            RejectedError: nothing was changed.
+            KeyConflictError: the request's key, or that of a run which it submits, belongs to another call.
+        """
+        kind = request.target.partition("/")[0]
+        spec = self._shard.place.catalog.entities.get(kind)
+        if spec is None or request.method not in spec.methods:
+            raise UnavailableError(
+                f"the worker that owns {request.target} lacks {kind}.{request.method}; start workers that"
+                " declare it with app.entity"
+            )
+        digest = digest_of(request.method, request.arguments)
+        async with self._locks.setdefault(request.target, asyncio.Lock()):
+            self._shard.check()
+            if (value := self._replies.find(request, digest)) is not None:
+                return Answer(value)
+            turn = Turn(
+                f"{request.target}/{request.operation}", self._shard.token, 1, request.target
+            )
+            outcome = await self._in_own_task(spec, request, turn)
+            self._shard.check()
+            if isinstance(outcome, Failure):
+                return Answer(failure=outcome)
+            has_changed = self._apply(turn, outcome[0])
+            # Without an effect, a second turn is as good as the first, whose reply was never seen.
+            if has_changed or request.is_reply_pinned:
+                self._replies.add(request, outcome[1], digest)
+            return Answer(outcome[1])
+
+    async def _in_own_task(
+        self, spec: EntitySpec, request: CallEntity, turn: Turn
+    ) -> tuple[bytes, bytes] | Failure:
+        """Run the method apart from its caller's context variables, which a remote caller would not have."""
+        self._shard.add_busy(1)
+        try:
+            async with asyncio.TaskGroup() as group:
+                task = group.create_task(self._run(spec, request, turn), context=Context())
+        finally:
+            turn.has_ended = True
+            self._shard.add_busy(-1)
+        if task.cancelled():
+            self._shard.check()
+            return Failure.of(
+                RuntimeError(f"{request.method} awaited something that was cancelled")
+            )
+        return task.result()
+
+    async def _run(
+        self, spec: EntitySpec, request: CallEntity, turn: Turn
+    ) -> tuple[bytes, bytes] | Failure:
+        """Return the new state and the reply."""
+        config, signature = self._shard.place.config, spec.methods[request.method]
+        CURRENT.set(turn)
+        limit, size = asyncio.timeout(config.operation_timeout / 2), config.payload_bytes_max
+        try:
+            entity = spec.build(request.target.partition("/")[2], self._states.get(request.target))
+            (_, *args), kwargs = signature.decode(request.arguments)
+            async with limit:
+                result = await getattr(entity, request.method)(*args, **kwargs)
+            reply = signature.result.encode(result, f"the result of {request.method}", size)
+            return spec.state(entity, size), reply
+        except (Exception, SystemExit) as error:  # noqa: BLE001  # The root of the application's code.
+            if limit.expired():
+                text = f"{request.method} took over half of operation_timeout; mark it with @task"
+                return Failure.of(TimeoutError(text))
+            return Failure.of(error if isinstance(error, Exception) else RuntimeError(repr(error)))
+
+    def _apply(self, turn: Turn, state: bytes) -> bool:
+        """Apply the effects of a turn, all or none; return whether it had any."""
+        new: dict[str, Submit] = {}
+        for submit in turn.submits:
+            if self._runs.check_submit(submit) and new.setdefault(submit.target, submit) != submit:
+                raise KeyConflictError(
+                    f"one turn gave the key of {submit.target!r} to different calls"
+                )
+        for submit in new.values():
+            self._runs.add(submit)
+        if state == self._states.get(turn.entity):
+            return bool(new)
+        self._states[turn.entity] = state
+        self._shard.put(key_of(ENTITY, turn.entity), state)
+        return True

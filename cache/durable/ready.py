@@ -1,0 +1,165 @@
+"""Functions to declare as tasks: `run_command = app.task(shell)`, `call_api = app.task(http, retries=5)`."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import tempfile
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from typing import IO, Any, Final
+
+from cache.durable.errors import Fatal, TooLargeError
+from cache.durable.frames import CURRENT
+
+OUTPUT_BYTES_MAX: Final = 256 * 1024
+"""Bytes that are kept of the end of a command's stdout, and of its stderr."""
+
+BODY_BYTES_MAX: Final = 1024 * 1024
+"""Size of the largest HTTP response."""
+
+RETRIED_STATUSES: Final = frozenset({408, 409, 425, 429})
+"""The client errors that may pass. An API answers 409 while it still works on the same idempotency key."""
+
+_WATCHED: Final = (
+    'exec 3<&0 </dev/null; (read _ <&3; kill -KILL 0) >/dev/null 2>&1 & exec "$@" 3<&-'
+)
+"""Runs a command beside a process that kills their group when the worker's end of a pipe closes. A worker
+that is killed therefore leaves no command running beside its repetition.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class CommandResult:
+    """The outcome of `shell`. A negative exit code is the number of the signal that ended the command."""
+
+    exit_code: int
+    stdout: str
+    stderr: str
+
+
+class CommandError(Exception):
+    """A command of `shell` has ended with an exit code other than 0."""
+
+    def __init__(self, exit_code: int, stderr: str) -> None:
+        super().__init__(f"exit code {exit_code}: {stderr.strip()[-1000:]}")
+        self.exit_code = exit_code
+
+
+async def shell(
+    command: str | list[str],
+    *,
+    timeout: float | None = None,
+    cwd: str | None = None,
+    env: dict[str, str] | None = None,
+    check: bool = True,
+) -> CommandResult:
+    """Run a command. Its whole process group is killed when it ends, times out or loses its worker.
+
+    Args:
+        command: a program with its arguments, or a line for `sh`. Never build a line from a user's input.
+        timeout: seconds after which `TimeoutError` is raised.
+        cwd: the working directory.
+        env: further environment variables. `CACHE_CALL_ID` holds the `call_id()`.
+        check: whether an exit code other than 0 raises `CommandError`, so that the task is retried.
+    """
+    arguments = ["sh", "-c", command] if isinstance(command, str) else command
+    frame = CURRENT.get()
+    own = {} if frame is None else {"CACHE_CALL_ID": frame.call_id}
+    with ExitStack() as files:
+        stdout, stderr = (files.enter_context(tempfile.TemporaryFile()) for _ in range(2))
+        watched, held = os.pipe()
+        files.callback(os.close, watched)
+        files.callback(os.close, held)
+        process = await asyncio.create_subprocess_exec(
+            *("sh", "-c", _WATCHED, "sh", *arguments),
+            stdin=watched,
+            stdout=stdout,
+            stderr=stderr,
+            cwd=cwd,
+            env={**os.environ, **own, **(env or {})},
+            start_new_session=True,
+        )
+        try:
+            async with asyncio.timeout(timeout):
+                code = await process.wait()
+        except TimeoutError:
+            raise TimeoutError(f"the command took over timeout={timeout:g} s") from None
+        finally:
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(process.pid, signal.SIGKILL)
+            await process.wait()
+        result = CommandResult(code, _tail(stdout), _tail(stderr))
+    if check and code:
+        raise CommandError(code, result.stderr)
+    return result
+
+
+def _tail(file: IO[bytes]) -> str:
+    file.seek(max(0, file.seek(0, os.SEEK_END) - OUTPUT_BYTES_MAX))
+    return file.read().decode(errors="replace")
+
+
+@dataclass(frozen=True, slots=True)
+class HttpResponse:
+    """The outcome of `http`. The names of the headers are in lower case."""
+
+    status: int
+    headers: dict[str, str]
+    body: bytes
+
+
+class HttpError(Exception):
+    """The server has answered `http` with a status of 400 or above."""
+
+    def __init__(self, status: int, body: bytes) -> None:
+        super().__init__(f"status {status}: {body[:200].decode(errors='replace')}")
+        self.status = status
+
+
+class HttpClientError(HttpError, Fatal):
+    """The server has rejected the request itself, so it is not retried."""
+
+
+async def http(
+    method: str,
+    url: str,
+    *,
+    json: Any = None,  # Any: JSON values
+    body: bytes | None = None,
+    headers: dict[str, str] | None = None,
+    timeout: float = 30.0,
+) -> HttpResponse:
+    """Send an HTTP request with the header `Idempotency-Key`, which is the same in all attempts.
+
+    Redirects are not followed. The arguments are stored on the disk, including the headers.
+
+    Raises:
+        HttpError: the status is 500 or above, 408, 409, 425 or 429. The task is retried.
+        HttpClientError: the status is another one of 400 or above.
+        TooLargeError: the response is over 1 MiB.
+        TimeoutError, aiohttp.ClientError: no response arrived. The task is retried.
+    """
+    import aiohttp  # noqa: PLC0415  # heavy
+
+    frame = CURRENT.get()
+    own = {} if frame is None else {"Idempotency-Key": frame.call_id}
+    async with (
+        aiohttp.ClientSession(headers=own, timeout=aiohttp.ClientTimeout(timeout)) as session,
+        session.request(
+            method, url, json=json, data=body, headers=headers, allow_redirects=False
+        ) as response,
+    ):
+        content = bytearray()
+        async for chunk in response.content.iter_any():
+            content += chunk
+            if len(content) > BODY_BYTES_MAX:
+                raise TooLargeError(
+                    f"the response is over {BODY_BYTES_MAX:,} bytes; write your own task"
+                )
+    if response.status >= 400:
+        is_retried = response.status >= 500 or response.status in RETRIED_STATUSES
+        raise (HttpError if is_retried else HttpClientError)(response.status, bytes(content))
+    names = {name.lower(): value for name, value in response.headers.items()}
+    return HttpResponse(response.status, names, bytes(content))

@@ -1,0 +1,257 @@
+"""The records that a shard stores, and their keys. Pure.
+
+A key is one byte for the kind, a name, and for parts of a run a NUL and the part's name. Values are
+MessagePack arrays, to which a later version may append fields with defaults. Instants are wall time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum, auto
+from typing import Final
+
+import msgspec
+
+from cache.durable.values import Failure
+
+RUN: Final = b"r"
+ARGUMENTS: Final = b"a"
+STEP: Final = b"s"
+SIGNAL: Final = b"g"
+ENTITY: Final = b"e"
+REPLY: Final = b"c"
+SCHEDULE: Final = b"t"
+SINGLETON: Final = b"o"
+
+
+def key_of(kind: bytes, name: str, part: object = None) -> bytes:
+    """Return the key of a record."""
+    return kind + (name if part is None else f"{name}\0{part}").encode()
+
+
+class RunState(StrEnum):
+    """The state of a run."""
+
+    WAITING = auto()
+    RUNNING = auto()
+    CHANGED = auto()
+    """The code no longer matches the recorded steps. The run waits for code that does."""
+    DONE = auto()
+    FAILED = auto()
+    CANCELLED = auto()
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the run has an outcome."""
+        return self in (RunState.DONE, RunState.FAILED, RunState.CANCELLED)
+
+
+class Why(StrEnum):
+    """The reason for which a run waits."""
+
+    QUEUE = auto()
+    """It is due, and a limit on concurrency holds it back."""
+    DELAY = auto()
+    SLEEP = auto()
+    SIGNAL = auto()
+    RETRY = auto()
+    RUN = auto()
+    """It waits for the result of another run."""
+    CODE = auto()
+    """Its worker does not know the task."""
+
+
+class RunRecord(msgspec.Struct, array_like=True):
+    """One recorded call of a task. Its arguments, steps and signals are separate records."""
+
+    id: str
+    task: str
+    version: int
+    digest: int
+    """Hash of the task's name and the submitted arguments."""
+    queue: str | None
+    is_keyed: bool
+    submitted: float
+    sequence: int
+    """Orders the runs of a shard by their submission."""
+    due: float
+    """The run continues at this instant: at once if it is 0, and only on a signal if it is infinite."""
+    state: RunState = RunState.WAITING
+    why: Why = Why.QUEUE
+    signals: tuple[str, ...] = ()
+    """Names of the signals for which it waits."""
+    difference: str = ""
+    """Describes how the code has changed."""
+    failures: int = 0
+    crashes: int = 0
+    """Deaths of its workers since it last made progress."""
+    generation: int = 0
+    """Number of times that it has called `restart`."""
+    member: str = ""
+    """The member that executed it last."""
+    result: bytes = b""
+    failure: Failure | None = None
+    """The exception of the last failed attempt."""
+    code: int = 0
+    """Hash of the task's source at that attempt."""
+    ended: float | None = None
+    needs_cleanup: bool = False
+    """Whether it was cancelled, and its body has yet to react."""
+
+
+class StepKind(StrEnum):
+    """The kinds of steps."""
+
+    CALL = auto()
+    TURN = auto()
+    SLEEP = auto()
+    SIGNAL = auto()
+    GATHER = auto()
+
+
+class Attempt(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One try of a step, for its timeline."""
+
+    started: float
+    ended: float
+    member: str
+    error: str | None
+
+
+class StepRecord(msgspec.Struct, array_like=True):
+    """One step of a run. Its place is "2" for the second step, and "2/1" for the first step inside that.
+
+    The branches of a `gather` at "4" have the steps "4/0/1", "4/1/1" and so on.
+    """
+
+    kind: StepKind
+    name: str
+    digest: int
+    """Hash of the arguments."""
+    result: bytes | None = None
+    failure: Failure | None = None
+    until: float | None = None
+    """The end of its sleep, of its wait for a signal, or of its pause before a retry."""
+    failures: int = 0
+    attempts: tuple[Attempt, ...] = ()
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the step has an outcome."""
+        return self.result is not None or self.failure is not None
+
+
+class SignalRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A signal that its run has not received yet."""
+
+    name: str
+    value: bytes
+
+
+class ReplyRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The result of a call, for its retries."""
+
+    digest: int
+    value: bytes
+    expires: float
+    is_keyed: bool
+
+
+class ScheduleRecord(msgspec.Struct, frozen=True, array_like=True):
+    """The progress of a cron schedule."""
+
+    when: str
+    zone: str
+    last: float
+    """All ticks up to this instant are accounted for."""
+    run: str = ""
+    """Id of the latest tick's run."""
+    missed: int = 0
+    """Number of ticks that the latest one replaced."""
+
+
+class SingletonRecord(msgspec.Struct, frozen=True, array_like=True):
+    """The latest start of a singleton."""
+
+    member: str
+    since: float
+    error: str | None
+    """The exception that ended its previous call."""
+
+
+@dataclass(slots=True)
+class RunParts:
+    """All records of one run."""
+
+    record: RunRecord
+    arguments: bytes = b""
+    steps: dict[str, StepRecord] = field(default_factory=dict)
+    signals: dict[int, SignalRecord] = field(default_factory=dict)
+    """Unread signals, by their order of arrival."""
+
+
+@dataclass(slots=True)
+class ShardRecords:
+    """The decoded records of a shard."""
+
+    runs: dict[str, RunParts] = field(default_factory=dict)
+    entities: dict[str, bytes] = field(default_factory=dict)
+    replies: dict[bytes, ReplyRecord] = field(default_factory=dict)
+    schedules: dict[str, ScheduleRecord] = field(default_factory=dict)
+    singletons: dict[str, SingletonRecord] = field(default_factory=dict)
+
+
+_RUNS: Final = msgspec.msgpack.Decoder(RunRecord)
+_STEPS: Final = msgspec.msgpack.Decoder(StepRecord)
+_REPLIES: Final = msgspec.msgpack.Decoder(ReplyRecord)
+
+
+def decode_shard(stored: Mapping[bytes, bytes]) -> ShardRecords:
+    """Decode the records of a shard. Unknown kinds are skipped, and so are parts of a missing run."""
+    found, decode = ShardRecords(), msgspec.msgpack.decode
+    for key, value in stored.items():
+        if key.startswith(RUN):
+            found.runs[key[1:].decode()] = RunParts(_RUNS.decode(value))
+    for key, value in stored.items():
+        kind, (name, _, part) = key[:1], key[1:].decode().partition("\0")
+        run = found.runs.get(name)
+        if kind == ARGUMENTS and run is not None:
+            run.arguments = value
+        elif kind == STEP and run is not None:
+            run.steps[part] = _STEPS.decode(value)
+        elif kind == SIGNAL and run is not None:
+            run.signals[int(part)] = decode(value, type=SignalRecord)
+        elif kind == ENTITY:
+            found.entities[name] = value
+        elif kind == REPLY:
+            found.replies[key] = _REPLIES.decode(value)
+        elif kind == SCHEDULE:
+            found.schedules[name] = decode(value, type=ScheduleRecord)
+        elif kind == SINGLETON:
+            found.singletons[name] = decode(value, type=SingletonRecord)
+    return found
+
+
+def steps_to_repeat(steps: Mapping[str, StepRecord], prefix: str) -> list[str]:
+    """Return the places of the steps below `prefix` that a new attempt runs again.
+
+    Those are the failed or unfinished steps at the end of each branch. A failure that later steps follow
+    stays, because the body has handled it: those steps may have undone the earlier ones.
+    """
+    inside = [place.removeprefix(prefix) for place in steps if place.startswith(prefix)]
+    if not inside:
+        return []
+    last = f"{prefix}{max(int(rest.partition('/')[0]) for rest in inside)}"
+    step = steps.get(last)
+    if step is not None and step.kind is StepKind.GATHER:
+        branches: dict[str, dict[str, StepRecord]] = {}
+        for place in (one for one in steps if one.startswith(f"{last}/")):
+            number = place.removeprefix(f"{last}/").partition("/")[0]
+            branches.setdefault(f"{last}/{number}/", {})[place] = steps[place]
+        return [one for start, own in branches.items() for one in steps_to_repeat(own, start)]
+    if step is not None and step.result is not None:
+        return []
+    # An unfinished sleep or wait keeps its end.
+    is_repeated = step is not None and (step.has_ended or step.kind is StepKind.CALL)
+    return [last] * is_repeated + steps_to_repeat(steps, f"{last}/")

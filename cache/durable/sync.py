@@ -1,0 +1,127 @@
+"""`SyncApp`: durable work from blocking code, such as Flask and Django views."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Coroutine
+from contextvars import Context
+from typing import Any, Generic, ParamSpec, Self, TypeVar
+
+from cache.background import check_may_wait, loop_thread, submit, wait_for
+from cache.durable.app import App
+from cache.durable.config import Duration, seconds
+from cache.durable.reports import RunStatus
+from cache.durable.tasks import BaseTask, Run
+from cache.errors import ClosedError
+from cache.exits import call_at_sigterm
+from cache.forks import watch
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class SyncApp:
+    """Runs an `App` on a background thread, and closes it when the process exits.
+
+    It starts at its first call. Call `start` when a worker boots, so that stored runs and schedules continue
+    without a request. If the app already runs on an event loop, calls from other threads go there.
+
+    Args:
+        app: the application.
+        worker: whether this process executes runs. A script that only submits passes False.
+    """
+
+    def __init__(self, app: App, *, worker: bool = True) -> None:
+        self.app = app
+        self._is_worker = worker
+        self._renew()
+        watch(self, SyncApp._renew)
+
+    def _renew(self) -> None:
+        self._lock = threading.Lock()
+        """Guards the start."""
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def start(self) -> None:
+        """Start the app in this process, unless it is running. See `App.start` for the errors."""
+        self._loop()
+
+    def close(self) -> None:
+        """Close the app, see `App.close`. A later call starts it again."""
+        if (loop := self.app._running_loop()) is not None:
+            check_may_wait(loop)
+            wait_for(submit(loop, self.app.close))
+
+    def _loop(self) -> asyncio.AbstractEventLoop:
+        with self._lock:
+            if (loop := self.app._running_loop()) is None:
+                thread = loop_thread()
+                if thread.has_exited:
+                    raise ClosedError("this process is exiting")
+                call_at_sigterm(thread.exit)
+                loop = thread.loop()
+                wait_for(Context().run(submit, loop, self.app.start, worker=self._is_worker))
+                thread.adopt(self.app)
+            return loop
+
+    def call(
+        self, function: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R:
+        """Call an async function of the app, and wait for it: `jobs.call(counters["ada"].increment, 5)`.
+
+        Raises:
+            WrongLoopError: this thread runs an event loop. Await the function there.
+        """
+        loop = self._loop()
+        check_may_wait(loop)
+        return wait_for(submit(loop, lambda: function(*args, **kwargs)))
+
+    def submit(self, task: BaseTask[P, R], /, *args: P.args, **kwargs: P.kwargs) -> SyncRun[R]:
+        """Record a call of a task, see `Task.submit`."""
+        return SyncRun(self.call(task.submit, *args, **kwargs), self.call)
+
+    def run(self, run_id: str) -> SyncRun[Any]:
+        """Return the handle of a run, see `App.run`."""
+        return SyncRun(self.app.run(run_id), self.call)
+
+
+class SyncRun(Generic[R]):
+    """The blocking form of `Run`."""
+
+    def __init__(self, run: Run[R], call: Callable[..., Any]) -> None:  # Any: see `SyncApp.call`
+        self.id = run.id
+        self._run = run
+        self._call = call
+
+    def __repr__(self) -> str:
+        return f"<SyncRun {self.id}>"
+
+    def result(self, timeout: Duration | None = None) -> R:
+        """Return the result, see `Run.result`. After `timeout`, raise `TimeoutError`; the run goes on."""
+        limit = None if timeout is None else seconds("timeout", timeout)
+        result: R = self._call(lambda: asyncio.wait_for(self._run.result(), limit))
+        return result
+
+    def status(self) -> RunStatus:
+        """Return the current state of the run."""
+        status: RunStatus = self._call(self._run.status)
+        return status
+
+    def send(self, name: str, value: object = None) -> bool:
+        """Store a signal, see `Run.send`."""
+        return bool(self._call(self._run.send, name, value))
+
+    def cancel(self) -> bool:
+        """Cancel the run, see `Run.cancel`."""
+        return bool(self._call(self._run.cancel))
+
+    def retry(self) -> bool:
+        """Continue a failed or changed run, see `Run.retry`."""
+        return bool(self._call(self._run.retry))

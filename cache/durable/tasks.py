@@ -1,0 +1,222 @@
+"""Tasks, which are functions whose calls can be recorded, and the handles of those calls."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import functools
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, Generic, ParamSpec, Self, TypeVar
+
+import msgspec
+
+from cache.codec import decode_value
+from cache.durable.caller import Caller, MakeRequest, turn_error
+from cache.durable.catalog import TaskSpec
+from cache.durable.config import Duration, seconds
+from cache.durable.errors import UsageError
+from cache.durable.frames import CURRENT, Turn
+from cache.durable.messages import Cancel, Retry, Send, Submit
+from cache.durable.owner.execution import Branch
+from cache.durable.records import StepKind
+from cache.durable.reports import RunStatus, status_of
+from cache.durable.values import PLAIN, Codec, digest_of
+from cache.errors import ConfigError
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+NAME_LENGTH_MAX: Final = 256
+
+
+def check_name(what: str, name: object, *, length_max: int = NAME_LENGTH_MAX) -> str:
+    """Return `name`, or raise `ConfigError` unless it is printable text of a permitted length."""
+    if not (isinstance(name, str) and 0 < len(name) <= length_max and name.isprintable()):
+        raise ConfigError(f"{what}={name!r:.300}: must be 1 to {length_max} printable characters")
+    return name
+
+
+class Run(Generic[R]):
+    """A handle of a recorded call. Any process of the application can get one with `app.run(id)`.
+
+    Each method raises `UnknownRunError` if the run has been forgotten, see `AppConfig.keep_finished`. Inside
+    another run, each method but `status` is a step.
+    """
+
+    def __init__(self, caller: Caller, run_id: str, codec: Codec = PLAIN) -> None:
+        self.id = run_id
+        """The key that was given, behind "queue:" if the task has a queue; otherwise a random id."""
+        self._caller = caller
+        self._codec = codec
+
+    def __repr__(self) -> str:
+        return f"<Run {self.id}>"
+
+    async def result(self) -> R:
+        """Wait for the end of the run, however long that takes, and return its result.
+
+        Raises:
+            TaskFailedError: its last attempt failed. `__cause__` is that attempt's exception.
+            RunCancelledError: it was cancelled.
+        """
+        result: R = self._codec.decode(await self._caller.result(self.id, digest_of(self.id)))
+        return result
+
+    async def status(self) -> RunStatus:
+        """Return the current state of the run."""
+        record = await self._caller.record(self.id)
+        return status_of(record, self._caller.running().clock.wall())
+
+    async def send(self, name: str, value: object = None) -> bool:
+        """Store a signal for `signal(name)`; return False if the run is done or cancelled.
+
+        The run receives each signal once, in the order of sending, even if it asks for it later.
+        """
+        check_name("name", name)
+        limit = self._caller.config.payload_bytes_max
+        encoded = Codec(type(value)).encode(value, f"signal {name}", limit)
+        return await self._change(
+            f"send {name}", encoded, functools.partial(Send, self.id, name=name, value=encoded)
+        )
+
+    async def cancel(self) -> bool:
+        """Cancel the run; return False if it had ended before.
+
+        A body that has started gets `CancelledError`, and may make steps for `cleanup_timeout`. The thread of
+        a blocking task cannot be stopped, and its result is discarded.
+        """
+        return await self._change("cancel", b"", functools.partial(Cancel, self.id))
+
+    async def retry(self) -> bool:
+        """Continue a failed or changed run, which keeps its successful steps; return False for other runs."""
+        return await self._change("retry", b"", functools.partial(Retry, self.id))
+
+    async def _change(self, name: str, value: bytes, make: MakeRequest) -> bool:
+        result, _ = await self._caller.request(StepKind.CALL, name, digest_of(self.id, value), make)
+        return bool(decode_value(result))
+
+
+class BaseTask(Generic[P, R]):
+    """The part that `Task` and `BlockingTask` share."""
+
+    def __init__(self, spec: TaskSpec, caller: Caller) -> None:
+        functools.update_wrapper(self, spec.function, updated=())  # type: ignore[arg-type]  # Subclasses are callable.
+        self.name = spec.name
+        """The name under which runs are stored."""
+        self._spec = spec
+        self._caller = caller
+        self._key: str | None = None
+        self._delay = 0.0
+
+    def __repr__(self) -> str:
+        return f"<Task {self.name}>"
+
+    def options(self, *, key: str | None = None, delay: Duration = 0) -> Self:
+        """Return this task with options for `submit`.
+
+        Args:
+            key: the id of the run. While a run with this key is remembered, `submit` returns that run.
+            delay: the time before the run starts.
+        """
+        other = copy.copy(self)
+        other._key = None if key is None else check_name("key", key)
+        other._delay = seconds("delay", delay)
+        return other
+
+    async def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> Run[R]:
+        """Record a call, and return when it is on the disk. It then runs at least once, in some worker.
+
+        Raises:
+            CodecError: an argument cannot be stored; `TooLargeError` if it is too large.
+            KeyConflictError: the key belongs to a call with other arguments.
+            RejectedError: the call was not stored; `OverloadedError` if too many runs wait.
+            IndeterminateError: the call may be stored. Submit it again with the same key.
+        """
+        spec, frame = self._spec, CURRENT.get()
+        arguments = spec.signature.encode(args, kwargs, self._caller.config.payload_bytes_max)
+
+        def make(operation: str, is_keyed: bool) -> Submit:
+            run_id, is_keyed = self._id(operation), is_keyed or self._key is not None
+            return Submit(
+                run_id, spec.name, spec.version, arguments, spec.queue, is_keyed, self._delay
+            )
+
+        if isinstance(frame, Turn):
+            run_id = self._submit_in(frame, make(self._caller.new_id(), is_keyed=False))
+        else:
+            name, digest = f"submit {spec.name}", digest_of(arguments, self._key, spec.queue)
+            run_id = self._id((await self._caller.request(StepKind.CALL, name, digest, make))[1])
+        return Run(self._caller, run_id, spec.signature.result)
+
+    def run(self, run_id: str) -> Run[R]:
+        """Return the handle of a run of this task. Unlike `App.run`, it rebuilds a result's class."""
+        return Run(self._caller, check_run_id(run_id), self._spec.signature.result)
+
+    def _id(self, operation: str) -> str:
+        own = self._key or operation
+        return own if self._spec.queue is None else f"{self._spec.queue}:{own}"
+
+    def _submit_in(self, turn: Turn, submit: Submit) -> str:
+        """Add a run to the write of a turn. Its id puts it into the entity's shard."""
+        if turn.has_ended:
+            raise UsageError(f"{self.name} was submitted after the turn of {turn.entity} had ended")
+        if submit.queue is not None:
+            raise UsageError(
+                f"a plain method of {turn.entity} cannot submit {self.name}, because its queue is stored"
+                " elsewhere; mark the method with @task"
+            )
+        run_id = f"{turn.entity}:{submit.target}"
+        turn.submits.append(msgspec.structs.replace(submit, target=run_id))
+        return run_id
+
+    async def _call(self, args: tuple[object, ...], kwargs: dict[str, object]) -> R:
+        if self._key is not None or self._delay:
+            raise UsageError(f"{self.name}.options(…) applies only to submit; add .submit(…)")
+        frame, spec = CURRENT.get(), self._spec
+        result: R
+        if isinstance(frame, Branch):
+            result = await frame.call(spec, args, kwargs)
+        elif isinstance(frame, Turn):
+            raise turn_error(frame, self.name)
+        elif spec.is_async:
+            result = await spec.function(*args, **kwargs)
+        else:
+            result = await asyncio.to_thread(spec.function, *args, **kwargs)
+        return result
+
+
+class Task(BaseTask[P, R]):
+    """An async function whose calls can be recorded. `App.task` creates it.
+
+    Consistency: at least once, with an idempotent effect if the body uses `call_id`.
+    An ack means: the call is flushed to the host's disk.
+    Under pause: a paused worker's body may run on beside its successor. It records nothing, and `token` can
+    keep it out of a database.
+    Tested by: `tests/unit/durable`, `tests/integration/durable`.
+    """
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
+        """Call the function here and now. Inside a run, the call is a step: it is retried and recorded."""
+        return self._call(args, kwargs)
+
+
+class BlockingTask(BaseTask[P, R]):
+    """A plain function whose calls can be recorded. Its runs execute in threads, and have no steps."""
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call the function here and now. An async task uses `step` instead."""
+        if isinstance(CURRENT.get(), (Branch, Turn)) and asyncio._get_running_loop() is not None:
+            raise UsageError(
+                f"{self.name} would block the event loop; write `await {self.name}.step(…)` in an async task"
+            )
+        function: Callable[P, R] = self._spec.function
+        return function(*args, **kwargs)
+
+    def step(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
+        """Call the function in a thread. Inside a run, the call is a step: it is retried and recorded."""
+        return self._call(args, kwargs)
+
+
+def check_run_id(run_id: object) -> str:
+    """Return `run_id`, or raise `ConfigError` if no run can have it."""
+    return check_name("run_id", run_id, length_max=4 * NAME_LENGTH_MAX)

@@ -1,0 +1,244 @@
+"""Encodes the arguments, results and exceptions of calls. Decoding imports nothing and runs no pickle."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import traceback
+import typing
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import cached_property
+from types import SimpleNamespace
+from typing import Any, Final
+
+import msgspec
+from xxhash import xxh3_64_intdigest
+
+from cache.codec import decode_value, encode_value
+from cache.durable.errors import TaskFailedError, TooLargeError, is_final
+from cache.errors import CodecError
+from cache.value_types import ValueType, names_class
+
+# Any: values and annotations of every kind, in this whole module.
+
+TEXT_MAX: Final = 2000
+"""Characters that are kept of an exception's message, and of its traceback."""
+
+FAILURE_BYTES_MAX: Final = 16_384
+"""Size above which an argument list or attribute of an exception is not kept."""
+
+_ARGUMENTS: Final = msgspec.msgpack.Decoder(dict[str, bytes])
+
+
+class Codec:
+    """Encodes values of one annotation. It is needed only for classes, such as dataclasses and models."""
+
+    def __init__(self, annotation: Any = Any) -> None:
+        self._type = ValueType(annotation) if names_class(annotation) else None
+
+    @classmethod
+    def of(cls, annotation: Any, namespace: dict[str, Any]) -> Codec:
+        """Return the codec of an annotation that may be text. An unknown name counts as no annotation."""
+        try:
+            holder = SimpleNamespace(__annotations__={"value": annotation})
+            return cls(typing.get_type_hints(holder, namespace)["value"])
+        except (NameError, AttributeError, TypeError):
+            return cls()
+
+    def encode(self, value: object, what: str, bytes_max: int) -> bytes:
+        """Encode a value. `what` names it in errors.
+
+        Raises:
+            CodecError: the value cannot be stored; `TooLargeError` if it is over `bytes_max`.
+        """
+        try:
+            encoded = encode_value(value) if self._type is None else self._type.encode(value)
+        except CodecError as error:
+            problem = str(error).partition(";")[0]
+            raise CodecError(
+                f"{what} cannot be stored: {problem}. Use plain data, or annotate it with its"
+                " dataclass, model or enum"
+            ) from error
+        check_size(encoded, what, bytes_max)
+        return encoded
+
+    def decode(self, encoded: bytes) -> Any:
+        """Decode a value, or raise `CodecError` if it does not fit the annotation."""
+        return decode_value(encoded) if self._type is None else self._type.decode(encoded)
+
+
+PLAIN: Final = Codec()
+
+
+def check_size(encoded: bytes, what: str, bytes_max: int) -> None:
+    """Raise `TooLargeError` if a value is over `bytes_max`."""
+    if len(encoded) > bytes_max:
+        raise TooLargeError(
+            f"{what} has {len(encoded):,} bytes, over payload_bytes_max={bytes_max:,}; store the data"
+            " elsewhere, and pass its id"
+        )
+
+
+def digest_of(*parts: object) -> int:
+    """Return a hash of texts, numbers and bytes that is the same in every process."""
+    return xxh3_64_intdigest(msgspec.msgpack.encode(parts))
+
+
+class Signature:
+    """Encodes the arguments and the result of one function by its annotations.
+
+    Arguments are stored by name. A later version of the function may reorder them, or add one with a default.
+    """
+
+    def __init__(self, function: Callable[..., object], name: str) -> None:
+        self._name = name
+        self._signature = inspect.signature(function)
+        self._namespace = getattr(inspect.unwrap(function), "__globals__", {})
+
+    @cached_property
+    def result(self) -> Codec:
+        """The codec of the return value. It is lazy, because an annotation may name a later class."""
+        return Codec.of(self._signature.return_annotation, self._namespace)
+
+    @cached_property
+    def _codecs(self) -> dict[str, Codec]:
+        return {name: self._codec(one) for name, one in self._signature.parameters.items()}
+
+    def _codec(self, parameter: inspect.Parameter) -> Codec:
+        annotation: Any = parameter.annotation
+        if parameter.kind is parameter.VAR_POSITIONAL:
+            annotation = tuple[annotation, ...]
+        elif parameter.kind is parameter.VAR_KEYWORD:
+            annotation = dict[str, annotation]
+        return Codec.of(annotation, self._namespace)
+
+    def declare_first(self, annotation: Any) -> None:
+        """Give the first parameter this annotation, whichever it has."""
+        first, *rest = self._signature.parameters.values()
+        self._signature = self._signature.replace(
+            parameters=[first.replace(annotation=annotation), *rest]
+        )
+
+    def encode(self, args: tuple[object, ...], kwargs: Mapping[str, object], limit: int) -> bytes:
+        """Encode the arguments of a call.
+
+        Raises:
+            TypeError: they do not fit the parameters.
+            CodecError: one cannot be stored, or all together exceed `limit` bytes.
+        """
+        try:
+            given = self._signature.bind(*args, **kwargs).arguments
+        except TypeError as error:
+            raise TypeError(f"{self._name}{self._signature}: {error}") from None
+        encoded = msgspec.msgpack.encode(
+            {
+                name: self._codecs[name].encode(value, f"argument {name} of {self._name}", limit)
+                for name, value in given.items()
+            },
+            order="sorted",
+        )
+        check_size(encoded, f"the call of {self._name}", limit)
+        return encoded
+
+    def decode(self, encoded: bytes) -> tuple[tuple[object, ...], dict[str, object]]:
+        """Return the positional and the keyword arguments of a stored call.
+
+        Raises:
+            CodecError: they do not fit the current parameters or annotations.
+        """
+        try:
+            stored = _ARGUMENTS.decode(encoded)
+            if unknown := stored.keys() - self._codecs.keys():
+                raise TypeError(f"it has no parameter {min(unknown)}")
+            bound = self._signature.bind_partial()
+            bound.arguments.update(
+                {name: self._codecs[name].decode(stored[name]) for name in stored}
+            )
+            args, kwargs = bound.args, bound.kwargs
+            if len(stored) < len(self._codecs):
+                self._signature.bind(*args, **kwargs)
+        except (TypeError, CodecError, msgspec.DecodeError) as error:
+            raise CodecError(f"the stored arguments do not fit {self._name}: {error}") from error
+        return args, kwargs
+
+
+class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A stored exception."""
+
+    module: str
+    kind: str
+    message: str
+    trace: str
+    is_final: bool
+    arguments: bytes | None
+    attributes: dict[str, bytes]
+
+    @classmethod
+    def of(cls, error: Exception) -> Failure:
+        """Describe an exception. Its arguments and attributes are kept if they are plain data."""
+        attributes = {name: _encode_if_small(value) for name, value in vars(error).items()}
+        trace = "".join(traceback.format_tb(error.__traceback__))[-TEXT_MAX:]
+        return cls(
+            type(error).__module__,
+            type(error).__qualname__,
+            _message(error),
+            _valid(trace),
+            is_final(error),
+            _encode_if_small(error.args),
+            {name: value for name, value in attributes.items() if value is not None},
+        )
+
+    def __str__(self) -> str:
+        return f"{self.kind}: {self.message}" if self.message else self.kind
+
+    def rebuild(self) -> Exception:
+        """Return an exception of the same class, or `TaskFailedError` if this process cannot build one."""
+        kind: Any = sys.modules.get(self.module)
+        for part in self.kind.split("."):
+            kind = getattr(kind, part, None)
+        error = self._instance(kind)
+        if error is None:
+            error = (_FinalError if self.is_final else TaskFailedError)(str(self))
+        if self.trace:
+            error.__notes__ = [f"It was raised here:\n{self.trace.rstrip()}"]
+        return error
+
+    def _instance(self, kind: Any) -> Exception | None:
+        if not (isinstance(kind, type) and issubclass(kind, Exception)):
+            return None
+        args: Any = (self.message,) if self.arguments is None else decode_value(self.arguments)
+        # Many constructors take other arguments than they keep, so the built-in base class goes first.
+        base: Any = next(one for one in kind.__mro__ if one.__module__ == "builtins")
+        for initialize in (base.__init__, kind.__init__):
+            with suppress(Exception):
+                error = kind.__new__(kind, *args)
+                initialize(error, *args)
+                vars(error).update(
+                    {name: decode_value(one) for name, one in self.attributes.items()}
+                )
+                str(error)  # This fails if the class needs an attribute that was not kept.
+                return error
+        return None
+
+
+class _FinalError(TaskFailedError, CodecError):
+    """Stands in for an exception that must not be retried."""
+
+
+def _message(error: Exception) -> str:
+    try:
+        return _valid(str(error)[:TEXT_MAX])
+    except Exception:  # noqa: BLE001  # The `__str__` of an application's class may raise anything.
+        return ""
+
+
+def _valid(text: str) -> str:
+    return text.encode(errors="backslashreplace").decode()
+
+
+def _encode_if_small(value: object) -> bytes | None:
+    with suppress(CodecError):
+        if len(encoded := encode_value(value)) <= FAILURE_BYTES_MAX:
+            return encoded
+    return None

@@ -1,0 +1,187 @@
+"""Entities: turns, their atomicity, keys, traits and calls between entities."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from cache.durable import App, AppConfig, Entity, KeyConflictError, TooLargeError, UsageError, task
+from cache.errors import CodecError, ConfigError
+from tests.unit.durable.worlds import crash, elapsed, simulate, simulate_crashes, wait
+
+
+@dataclass
+class Change:
+    by: int
+
+
+class Audited:
+    changes: list[Change] = []  # noqa: RUF012  # Each entity gets a copy.
+
+    async def history(self) -> list[Change]:
+        return self.changes
+
+    async def _audit(self, by: int) -> None:
+        self.changes.append(Change(by))
+
+
+class Counter(Audited, Entity):
+    value: int = 0
+
+    async def increment(self, by: int = 1, *, pause: float = 0.01) -> int:
+        before = self.value
+        await self._audit(by)
+        await wait(pause)
+        self.value = before + by
+        if self.value < 0:
+            raise ValueError(f"{self.id} would be {self.value}")
+        return self.value
+
+    async def keep(self, size: int) -> None:
+        self.extra = bytes(size) if size else object()
+
+
+def test_turns_of_one_entity_never_overlap_and_others_do_not_wait() -> None:
+    app = App("local://")
+    counters = app.entity(Counter)
+
+    async def scenario() -> object:
+        calls = [counters[name].increment() for name in ("a", 7) for _ in range(20)]
+        return await asyncio.gather(*calls), elapsed(), await counters["7"].increment(0)
+
+    assert ([*range(1, 21)] * 2, 0.2, 20) == simulate(app, scenario)
+
+
+def test_a_crash_at_any_write_counts_each_call_once() -> None:
+    app = App("local://")
+    counters = app.entity(Counter)
+
+    async def scenario() -> object:
+        values = await asyncio.gather(*(counters["a"].increment() for _ in range(3)))
+        return sorted(values), await counters["a"].history(), await counters["b"].history()
+
+    passes = simulate_crashes(app, scenario)
+
+    assert [([1, 2, 3], [Change(1)] * 3, [])] * len(passes) == passes
+
+
+@pytest.mark.parametrize(
+    ("call", "error", "text"),
+    [
+        (lambda one: one.increment(-9), ValueError, "a would be -4"),
+        (lambda one: one.increment(pause=60), TimeoutError, "mark it with @task"),
+        (lambda one: one.keep(0), CodecError, r"Counter\.extra cannot be stored"),
+        (lambda one: one.keep(990), TooLargeError, "the state of Counter has"),
+    ],
+    ids=["exception", "slow", "unstorable", "large"],
+)
+def test_a_failed_turn_changes_nothing(call: Any, error: type[Exception], text: str) -> None:
+    app = App("local://", AppConfig(payload_bytes_max=1000))
+    counter = app.entity(Counter)["a"]
+
+    async def scenario() -> object:
+        await counter.increment(5)
+        with pytest.raises(error, match=text):
+            await call(counter)
+        return await counter.history(), await counter.increment(0)
+
+    assert ([Change(5)], 5) == simulate(app, scenario)
+
+
+def test_a_key_applies_a_call_once_for_a_day() -> None:
+    app = App("local://")
+    counters = app.entity(Counter)
+    keyed = counters.options(key="request-9")
+
+    async def scenario() -> list[int]:
+        values = [await keyed["a"].increment(5), await counters["a"].increment()]
+        await wait(86_000)
+        await crash(app)
+        values += [await keyed["a"].increment(5), await keyed["b"].increment(2)]
+        with pytest.raises(KeyConflictError, match="request-9"):
+            await keyed["a"].increment(6)
+        await wait(500)
+        return [*values, await keyed["a"].increment(5)]
+
+    assert [5, 6, 5, 2, 11] == simulate(app, scenario)
+
+
+def test_a_turn_stores_its_runs_together_with_its_state() -> None:
+    app, mails = App("local://"), list[int]()
+
+    @app.task
+    async def mail(number: int) -> None:
+        mails.append(number)
+
+    class Account(Entity):
+        count: int = 0
+
+        async def pay(self, *, fails: bool) -> None:
+            self.count += 1
+            await mail.submit(-1 if fails else self.count)
+            assert not fails
+
+    account = app.entity(Account)["a:b"]
+
+    async def scenario() -> object:
+        mails.clear()
+        await account.pay(fails=False)
+        with pytest.raises(AssertionError):
+            await account.pay(fails=True)
+        await account.pay(fails=False)
+        await wait(1)
+        runs = [await app.run(one.id).status() for one in (await app.report()).runs()]
+        return sorted(set(mails)), [one.state for one in runs]
+
+    passes = simulate_crashes(app, scenario)
+
+    assert [([1, 2], ["done", "done"])] * len(passes) == passes
+
+
+def test_marked_methods_call_each_other_without_a_deadlock() -> None:
+    app = App("local://", AppConfig(bodies_max=1))
+
+    class Player(Entity):
+        hits: int = 0
+
+        async def hit(self) -> int:
+            self.hits += 1
+            return self.hits
+
+        @task
+        async def play(self, other: str, left: int) -> list[int]:
+            hits = [await self.hit()]
+            return hits + await players[other].play(self.id, left - 1) if left else hits
+
+        async def cheat(self) -> int:
+            return await players["b"].hit()
+
+    players = app.entity(Player)
+
+    async def scenario() -> list[int]:
+        with pytest.raises(
+            UsageError, match=r"cannot await Player/b\.hit.*mark the method with @task"
+        ):
+            await players["a"].cheat()
+        return await players["a"].play("b", 3)
+
+    passes = simulate_crashes(app, scenario)
+
+    assert [[1, 1, 2, 2]] * len(passes) == passes
+
+
+@pytest.mark.parametrize("name", ["_audit", "value", "missing"])
+def test_a_reference_has_only_public_methods(name: str) -> None:
+    with pytest.raises(AttributeError, match="is not a public async method"):
+        getattr(App("local://").entity(Counter)["a"], name)
+
+
+def test_an_entity_has_no_constructor() -> None:
+    class Built(Entity):
+        def __init__(self) -> None: ...
+
+    with pytest.raises(ConfigError, match="give its attributes defaults"):
+        App("local://").entity(Built)

@@ -1,0 +1,218 @@
+"""Several workers on one journal: balance, deaths, pauses, moves and a full disk."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections.abc import Callable, Coroutine
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from cache.durable import App, AppConfig, Entity, call_id, token
+from cache.durable.host.files import LogFile
+from cache.durable.store import SHARD_COUNT, shard_of
+from cache.errors import IndeterminateError, UnavailableError
+from tests.simulations.work import run_seed
+from tests.unit.durable.worlds import Host, Worker, simulate_host, wait
+
+Starts = list[tuple[str, int, float]]
+"""The call id, token and wall time of each start of a step."""
+
+
+class Counter(Entity):
+    value: int = 0
+
+    async def add(self, by: int) -> int:
+        self.value += by
+        return self.value
+
+
+class Code:
+    def __init__(self, starts: Starts) -> None:
+        app = self.app = App("local://", AppConfig(session_ttl=2))
+
+        @app.task
+        async def step(seconds: float) -> int:
+            starts.append((call_id(), token(), app._caller.running().clock.wall()))
+            await wait(seconds)
+            return token()
+
+        @app.task
+        async def flow(seconds: float) -> list[int]:
+            return [await step(0), await step(seconds), await step(0)]
+
+        self.flow, self.counter = flow, app.entity(Counter)["a"]
+
+
+Scenario = Callable[[Host[Code], Starts], Coroutine[Any, Any, None]]
+
+
+def on_host(scenario: Scenario) -> Callable[[Path], None]:
+    def test(tmp_path: Path) -> None:
+        starts: Starts = []
+        simulate_host(tmp_path, partial(Code, starts), lambda host: scenario(host, starts))
+
+    test.__doc__ = scenario.__doc__
+    return test
+
+
+async def with_two_workers(host: Host[Code]) -> Worker[Code]:
+    """Start two workers, and return a third member that only calls."""
+    await host.start()
+    await host.start()
+    return await host.start(worker=False)
+
+
+@on_host
+async def test_workers_share_the_shards_and_a_caller_gets_none(
+    host: Host[Code], starts: Starts
+) -> None:
+    caller = await host.start(worker=False)
+    run = await caller.run(caller.code.flow.submit(0))
+    await wait(1)
+    assert "queue" == (await caller.run(run.status())).why
+
+    workers = [await host.start() for _ in range(3)]
+    await caller.run(run.result())
+    await wait(1)
+    before = [set(one.store.owned()) for one in workers]
+    await workers[0].close()
+    await wait(1)
+
+    assert list(range(SHARD_COUNT)) == sorted(shard for own in before for shard in own)
+    assert all(
+        own < set(one.store.owned()) for own, one in zip(before[1:], workers[1:], strict=True)
+    )
+    assert {} == caller.store.owned()
+
+
+@on_host
+async def test_a_killed_owner_is_replaced_within_half_a_second(
+    host: Host[Code], starts: Starts
+) -> None:
+    caller = await with_two_workers(host)
+    run = await caller.run(caller.code.flow.options(key="k").submit(2))
+    await wait(1)
+
+    host.owner(shard_of("k")).kill()
+    killed_at = caller.process.clock.wall()
+    first, second, third = await caller.run(run.result())
+
+    assert ["k/1", "k/2", "k/2", "k/3"] == [one[0] for one in starts]
+    assert first == starts[1][1] < second == third
+    assert starts[2][2] - killed_at < 0.5
+
+
+@on_host
+async def test_a_paused_owner_records_nothing_after_its_successor(
+    host: Host[Code], starts: Starts
+) -> None:
+    caller = await with_two_workers(host)
+    run = await caller.run(caller.code.flow.options(key="k").submit(2))
+    await wait(1)
+
+    paused = host.owner(shard_of("k"))
+    paused.process.pause()
+    await wait(
+        3
+    )  # The successor is in the middle of the step, whose time is over for the paused one.
+    paused.process.resume()
+    first, second, third = await caller.run(run.result())
+
+    assert ["k/1", "k/2", "k/2", "k/3"] == [one[0] for one in starts]
+    assert first < second == third
+
+
+@on_host
+async def test_a_call_outlasts_a_paused_owner_which_then_answers_nothing_old(
+    host: Host[Code], starts: Starts
+) -> None:
+    caller = await with_two_workers(host)
+    await wait(1)
+    assert 1 == await caller.run(caller.code.counter.add(1))
+    paused = host.owner(shard_of("Counter/a"))
+
+    paused.process.pause()
+    assert 2 == await caller.run(caller.code.counter.add(1))
+    assert 3 == await caller.run(caller.code.counter.add(1))
+    paused.process.resume()
+
+    assert 3 == await paused.run(paused.code.counter.add(0))
+
+
+@on_host
+async def test_a_pause_of_the_whole_host_moves_nothing(host: Host[Code], starts: Starts) -> None:
+    workers = [await host.start(), await host.start()]
+    await wait(1)
+    before = [one.store.owned() for one in workers]
+
+    for one in workers:
+        one.process.pause()
+    await wait(60)
+    for one in workers:
+        one.process.resume()
+        await wait(0.5)
+
+    assert before == [one.store.owned() for one in workers]
+
+
+@on_host
+async def test_a_join_interrupts_no_body(host: Host[Code], starts: Starts) -> None:
+    first = await host.start()
+    runs = [await first.run(first.code.flow.submit(2)) for _ in range(8)]
+
+    second = await host.start()
+    await wait(1)
+    held_back = first.store.unwanted()
+    for run in runs:
+        await first.run(run.result())
+    await wait(1)
+
+    assert held_back, "no run was in a shard that had to move"
+    assert set(held_back) < set(second.store.owned())
+    assert 24 == len(starts)
+
+
+@on_host
+async def test_a_full_disk_holds_bodies_and_calls_until_there_is_room(
+    host: Host[Code], starts: Starts
+) -> None:
+    one = await host.start()
+    run = await one.run(one.code.flow.options(key="k").submit(1))
+    await wait(0.1)
+
+    with mock.patch.object(LogFile, "append", side_effect=OSError(errno.ENOSPC, "No space left")):
+        with pytest.raises(IndeterminateError, match="the disk is slow or full"):
+            await one.run(one.code.counter.add(1))
+        with pytest.raises(UnavailableError, match=r"the journal in .*: No space left"):
+            await one.run(one.code.counter.add(10))
+        assert ["k/1", "k/2"] == [start[0] for start in starts]
+
+    await one.run(run.result())
+    assert 1 == await one.run(one.code.counter.add(0))
+    assert ["k/1", "k/2", "k/3"] == [start[0] for start in starts]
+
+
+@on_host
+async def test_the_calls_of_one_turn_of_the_loop_share_one_flush(
+    host: Host[Code], starts: Starts
+) -> None:
+    one = await host.start()
+
+    async def submit_all() -> None:
+        await asyncio.gather(*(one.code.flow.options(delay=60).submit(0) for _ in range(50)))
+
+    with mock.patch.object(LogFile, "flush") as flush:
+        await one.run(submit_all())
+
+    assert 1 == flush.call_count
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+def test_the_ledger_is_clean_after_random_faults(seed: int) -> None:
+    run_seed(seed)

@@ -1,0 +1,120 @@
+"""Cron and singletons. The simulated clock starts on 14 November 2023 at 22:13:20 UTC."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+
+from cache.durable import App, Tick, sleep, token
+from cache.errors import ConfigError
+from tests.unit.durable.worlds import crash, elapsed, simulate, simulate_crashes, wait
+
+HOUR = 3600
+
+
+def hourly(seconds: float = 0) -> tuple[App, list[tuple[int, int]]]:
+    app, ticks = App("local://"), list[tuple[int, int]]()
+
+    @app.cron("0 * * * *")
+    async def report(tick: Tick) -> None:
+        ticks.append((tick.at.hour, tick.missed))
+        await sleep(seconds)
+
+    return app, ticks
+
+
+def test_each_tick_has_one_run_whichever_write_is_lost() -> None:
+    app, ticks = hourly()
+
+    async def scenario() -> object:
+        ticks.clear()
+        await wait(2 * HOUR)
+        return [(one.id, one.state) for one in (await app.report()).runs()], list(
+            dict.fromkeys(ticks)
+        )
+
+    passes = simulate_crashes(app, scenario)
+
+    runs = [(f"report:2023-11-{at}:00:00+00:00", "done") for at in ("14T23", "15T00")]
+    assert [(runs, [(23, 0), (0, 0)])] * len(passes) == passes
+
+
+def test_ticks_that_no_worker_saw_become_one() -> None:
+    app, ticks = hourly()
+
+    async def scenario() -> object:
+        await app.close()
+        await wait(4 * HOUR)
+        await app.start()
+        await wait(1)
+        (schedule,) = (await app.report()).schedules()
+        await wait(HOUR)
+        return schedule.missed, schedule.next
+
+    assert (3, datetime(2023, 11, 15, 3, tzinfo=UTC).timestamp()) == simulate(app, scenario)
+    assert [(2, 3), (3, 0)] == ticks
+
+
+def test_one_tick_runs_at_a_time() -> None:
+    app, ticks = hourly(2.5 * HOUR)
+
+    simulate(app, lambda: wait(6 * HOUR))
+
+    assert [(23, 0), (1, 1), (4, 2)] == ticks
+
+
+@pytest.mark.parametrize(
+    "day", [datetime(2024, 3, 30, tzinfo=UTC), datetime(2024, 10, 26, tzinfo=UTC)]
+)
+def test_a_skipped_or_repeated_local_time_ticks_once(day: datetime) -> None:
+    app, ticks = App("local://"), list[tuple[int, int]]()
+    app.cron("30 2 * * *", tz="Europe/Berlin", name="nightly")(
+        lambda tick: ticks.append((tick.at.toordinal() - day.toordinal(), tick.missed))
+    )
+
+    async def scenario() -> None:
+        clock: Any = app._caller.running().clock
+        clock.skew = day.timestamp() - clock.wall()
+        await wait(120)
+        ticks.clear()
+        await wait(3 * 24 * HOUR - 120)
+
+    simulate(app, scenario)
+
+    assert [(0, 0), (1, 0), (2, 0)] == ticks
+
+
+@pytest.mark.parametrize(
+    ("when", "tz", "text"),
+    [
+        ("nightly", "UTC", r"when='nightly'.*as in '0 3 \* \* \*'"),
+        ("0 0 30 2 *", "UTC", "when='0 0 30 2"),
+        ("0 3 * * *", "Berlin", "tz='Berlin': unknown time zone"),
+        ("0 3 * * *", "UTC", "must take one parameter, a Tick"),
+    ],
+)
+def test_a_bad_schedule_is_refused(when: str, tz: str, text: str) -> None:
+    with pytest.raises(ConfigError, match=text):
+        App("local://").cron(when, tz=tz)(lambda: None)
+
+
+def test_a_singleton_restarts_with_a_growing_pause_and_a_rising_token() -> None:
+    app, starts = App("local://"), list[tuple[float, int]]()
+
+    @app.singleton
+    async def consume() -> None:
+        starts.append((elapsed(), token()))
+        if len(starts) < 3:
+            raise OSError("down")
+        await wait(HOUR)
+
+    async def scenario() -> object:
+        await wait(10)
+        (status,) = (await app.report()).singletons()
+        await crash(app)
+        return status.name, status.error
+
+    assert ("consume", "OSError: down") == simulate(app, scenario)
+    assert [(0, 1), (1, 1), (3, 1), (10, 2)] == [(int(at), number) for at, number in starts]

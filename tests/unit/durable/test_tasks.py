@@ -1,0 +1,449 @@
+"""Runs of single tasks: ids, retries, limits, cancellation and retention."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import sys
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+
+from cache.durable import (
+    App,
+    AppConfig,
+    Fatal,
+    KeyConflictError,
+    RunCancelledError,
+    TaskFailedError,
+    TooLargeError,
+    UnknownRunError,
+    UsageError,
+    call_id,
+    sleep,
+)
+from cache.errors import ClosedError, CodecError, ConfigError, OverloadedError
+from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, wait
+
+
+class Size(enum.Enum):
+    SMALL = 1
+
+
+@dataclass(frozen=True)
+class Parcel:
+    size: Size
+    sent: datetime
+
+
+def test_equal_calls_are_two_runs_and_one_key_is_one() -> None:
+    app, calls = App("local://"), list[str]()
+
+    @app.task
+    async def greet(name: str) -> str:
+        calls.append(name)
+        return name.upper()
+
+    async def scenario() -> list[str]:
+        keyed = greet.options(key="k")
+        runs = [await greet.submit("a"), await greet.submit("a"), await keyed.submit("b")]
+        await runs[2].result()
+        runs.append(await keyed.submit(name="b"))
+        with pytest.raises(KeyConflictError, match="key 'k' belongs to another call of greet"):
+            await keyed.submit("c")
+        return [await run.result() for run in runs]
+
+    assert ["A", "A", "B", "B"] == simulate(app, scenario)
+    assert ["a", "a", "b"] == calls
+
+
+async def test_a_task_stays_a_function() -> None:
+    app = App("local://")
+
+    @app.task
+    async def double(number: int) -> int:
+        """Documented."""
+        return 2 * number
+
+    @app.task
+    def triple(number: int) -> int:
+        return 3 * number
+
+    assert (4, 6, 9) == (await double(2), triple(2), await triple.step(3))
+    assert "Documented." == double.__doc__
+    with pytest.raises(ClosedError, match="async with app"):
+        await double.submit(2)
+    with pytest.raises(UsageError, match="applies only to submit"):
+        await double.options(delay=5)(2)
+
+
+def test_annotated_classes_come_back_as_themselves() -> None:
+    app, parcel = App("local://"), Parcel(Size.SMALL, datetime(2026, 1, 1, tzinfo=UTC))
+
+    @app.task
+    def collect(first: Parcel, *more: Parcel, **named: Size) -> list[Parcel]:
+        assert {"size": Size.SMALL} == named
+        return [first, *more]
+
+    async def scenario() -> object:
+        run = await collect.submit(parcel, parcel, size=Size.SMALL)
+        return await run.result(), await collect.run(run.id).result()
+
+    assert ([parcel, parcel], [parcel, parcel]) == simulate(app, scenario)
+
+
+@pytest.mark.parametrize(
+    ("args", "error", "text"),
+    [
+        ((object(),), CodecError, "argument data of store cannot be stored"),
+        ((bytes(2 * 1024 * 1024),), TooLargeError, "argument data of store has 2,097,153 bytes"),
+        ((), TypeError, "missing a required argument: 'data'"),
+    ],
+    ids=["unstorable", "large", "missing"],
+)
+def test_bad_arguments_are_refused_by_submit(
+    args: tuple[object, ...], error: type[Exception], text: str
+) -> None:
+    app = App("local://")
+
+    @app.task
+    async def store(data: object) -> None: ...
+
+    async def scenario() -> object:
+        with pytest.raises(error, match=text):
+            await store.submit(*args)
+        return (await app.report()).runs()
+
+    assert [] == simulate(app, scenario)
+
+
+def test_three_retries_pause_for_one_two_and_four_seconds_with_jitter() -> None:
+    app, starts = App("local://"), list[float]()
+
+    @app.task
+    async def broken() -> None:
+        starts.append(elapsed())
+        raise KeyError("gone")
+
+    async def scenario() -> Any:
+        run = await broken.submit()
+        with pytest.raises(TaskFailedError, match="of broken failed: KeyError: 'gone'") as raised:
+            await run.result()
+        status = await run.status()
+        return repr(raised.value.__cause__), status.state, status.failures
+
+    assert ("KeyError('gone')", "failed", 4) == simulate(app, scenario)
+    shares = [(starts[n + 1] - starts[n]) / 2**n for n in range(3)]
+    assert all(1 < share <= 1.25 for share in shares), shares
+
+
+def test_a_pause_is_at_most_five_minutes() -> None:
+    app, starts = App("local://"), list[float]()
+
+    @app.task(retries=12)
+    async def broken() -> None:
+        starts.append(elapsed())
+        raise ValueError
+
+    async def scenario() -> None:
+        await broken.submit()
+        await wait(3000)
+
+    simulate(app, scenario)
+
+    assert (13, 300) == (len(starts), round(starts[-1] - starts[-2]))
+
+
+@pytest.mark.parametrize("outcome", ["fatal", "large", "unstorable"])
+def test_a_final_error_is_not_retried(outcome: str) -> None:
+    app, calls = App("local://", AppConfig(payload_bytes_max=100)), list[int]()
+
+    @app.task
+    async def broken() -> object:
+        calls.append(1)
+        if outcome == "fatal":
+            raise Fatal("no")
+        return bytes(100) if outcome == "large" else object()
+
+    async def scenario() -> None:
+        with pytest.raises(TaskFailedError, match=r"Fatal: no|the result of broken"):
+            await (await broken.submit()).result()
+
+    simulate(app, scenario)
+
+    assert [1] == calls
+
+
+@pytest.mark.parametrize("how", ["timeout", "exit", "cancelled"])
+def test_a_body_that_hangs_exits_or_is_cancelled_by_accident_fails(how: str) -> None:
+    app = App("local://")
+
+    @app.task(retries=0, timeout="3s")
+    async def broken() -> None:
+        future = asyncio.get_running_loop().create_future()
+        if how == "exit":
+            sys.exit(2)
+        if how == "cancelled":
+            future.cancel()
+        await future
+
+    async def scenario() -> object:
+        run = await broken.submit()
+        await wait(3.001)
+        return (await run.status()).error
+
+    assert {
+        "timeout": "TimeoutError: broken took over timeout=3 s",
+        "exit": "RuntimeError: broken called sys.exit(2)",
+        "cancelled": "RuntimeError: broken awaited something that was cancelled",
+    }[how] == simulate(app, scenario)
+
+
+def test_a_failed_run_can_be_retried() -> None:
+    app, errors = App("local://"), [ValueError()]
+
+    @app.task(retries=0)
+    async def flaky() -> str:
+        if errors:
+            raise errors.pop()
+        return call_id()
+
+    async def scenario() -> object:
+        run = await flaky.options(key="k").submit()
+        await wait(6 * 86_400)
+        return await run.retry(), await run.result(), await run.retry()
+
+    assert (True, "k", False) == simulate(app, scenario)
+
+
+def test_delayed_runs_start_at_their_times_also_after_a_crash() -> None:
+    app, starts = App("local://"), list[tuple[str, float]]()
+
+    @app.task
+    async def ring(name: str) -> None:
+        starts.append((name, elapsed()))
+
+    async def scenario() -> object:
+        runs = [await ring.options(delay=delay).submit(delay) for delay in ("3m", "1m", "2m")]
+        await wait(30)
+        await crash(app)
+        why = (await runs[0].status()).why
+        is_cancelled = [await runs[2].cancel(), await runs[2].cancel()]
+        await runs[0].result()
+        with pytest.raises(UnknownRunError):
+            await runs[2].status()
+        return why, is_cancelled, await runs[0].cancel()
+
+    assert ("delay", [True, False], False) == simulate(app, scenario)
+    assert [("1m", 60), ("3m", 180)] == starts
+
+
+def test_runs_are_forgotten_with_all_their_records() -> None:
+    app = App("local://")
+
+    @app.task(retries=0)
+    async def job(fails: bool) -> None:
+        await sleep(0)
+        assert not fails
+
+    async def scenario() -> list[int]:
+        await job.submit(fails=False)
+        await job.options(key="k").submit(fails=False)
+        await (await job.submit(fails=True)).send("unread")
+        counts = []
+        for instant in (89, 91, 86_399, 86_401, 7 * 86_400 - 1, 7 * 86_400 + 1):
+            await wait(instant - elapsed())
+            counts.append(len((await app.report()).runs()))
+        assert not any((await app._caller.running().store.read_all()).values())
+        return counts
+
+    assert [3, 2, 2, 1, 1, 0] == simulate(app, scenario)
+
+
+def test_bodies_are_limited_and_sleeping_runs_do_not_count() -> None:
+    app, starts = App("local://", AppConfig(bodies_max=2)), list[float]()
+
+    @app.task
+    async def job() -> None:
+        await sleep(10)
+        starts.append(elapsed())
+        await wait(1)
+
+    async def scenario() -> None:
+        for run in [await job.submit() for _ in range(5)]:
+            await run.result()
+
+    simulate(app, scenario)
+
+    assert [10, 10, 11, 11, 12] == starts
+
+
+def test_a_queue_keeps_its_order_and_limit_through_a_crash() -> None:
+    app, starts = App("local://"), list[tuple[int, float]]()
+
+    @app.task(queue="mail", concurrency=1)
+    async def send(number: int) -> None:
+        starts.append((number, round(elapsed(), 1)))
+        await wait(1)
+
+    async def scenario() -> str:
+        runs = [await send.options(key=f"k{9 - number}").submit(number) for number in range(4)]
+        await wait(1.5)
+        await crash(app)
+        await runs[-1].result()
+        return runs[0].id
+
+    assert "mail:k9" == simulate(app, scenario)
+    assert [(0, 0), (1, 1), (1, 1.5), (2, 2.5), (3, 3.5)] == starts
+
+
+def test_a_full_queue_makes_submit_wait_and_then_raise() -> None:
+    app = App("local://", AppConfig(waiting_max=1))
+
+    @app.task(queue="q")
+    async def job(seconds: int) -> None:
+        await wait(seconds)
+
+    async def scenario() -> object:
+        await job.submit(3)
+        await job.submit(15)
+        accepted = round(elapsed())
+        with pytest.raises(OverloadedError, match="q has waiting_max=1 unfinished runs"):
+            await job.submit(0)
+        return accepted, round(elapsed())
+
+    assert (3, 13) == simulate(app, scenario)
+
+
+def test_three_crashes_fail_a_run_and_spare_its_neighbour() -> None:
+    """Before a third crash, suspects run one at a time."""
+    app, running = App("local://"), list[str]()
+
+    @app.task
+    async def job(name: str) -> str:
+        running.append(name)
+        try:
+            await wait(10)
+        finally:
+            running.remove(name)
+        return name
+
+    async def scenario() -> object:
+        runs = {name: await job.submit(name) for name in "ab"}
+        for _ in range(3):
+            await wait(1)
+            last = list(running)
+            await crash(app)
+        (culprit,) = last
+        with pytest.raises(TaskFailedError, match="died or hung 3 times"):
+            await runs.pop(culprit).result()
+        ((name, run),) = runs.items()
+        return name == await run.result()
+
+    assert simulate(app, scenario)
+
+
+def test_a_cancelled_body_may_clean_up_for_ten_seconds() -> None:
+    app, seen = App("local://"), list[tuple[str, float]]()
+
+    @app.task
+    async def note(text: str) -> None:
+        seen.append((text, elapsed()))
+
+    @app.task
+    async def job() -> None:
+        try:
+            await wait(100)
+        finally:
+            await note("in time")
+            try:
+                await wait(100)
+            finally:
+                seen.append(("stopped", elapsed()))
+                await note("too late")
+
+    async def scenario() -> None:
+        run = await job.submit()
+        await wait(1)
+        assert await run.cancel()
+        with pytest.raises(RunCancelledError):
+            await run.result()
+        await wait(50)
+
+    simulate(app, scenario)
+
+    assert [("in time", 1), ("stopped", 11)] == seen
+
+
+def test_a_closing_app_lets_bodies_finish_and_leaves_the_rest() -> None:
+    app, ends = App("local://", AppConfig(crashes_max=1)), list[tuple[int, float]]()
+
+    @app.task
+    async def job(seconds: int) -> None:
+        await wait(seconds)
+        ends.append((seconds, elapsed()))
+
+    async def scenario() -> None:
+        await job.submit(5)
+        await app.close()
+        await app.start()
+        run = await job.submit(25)
+        await app.close()
+        await app.start()
+        await run.result()
+
+    simulate(app, scenario)
+
+    assert [(5, 5), (25, 50)] == ends
+
+
+def test_a_run_of_an_unknown_task_waits_for_a_worker_that_knows_it() -> None:
+    app, bare = App("local://"), App("local://")
+
+    @app.task
+    async def job() -> int:
+        return 7
+
+    async def scenario() -> object:
+        run = await job.options(delay=1).submit()
+        await deploy(app, bare)
+        await wait(60)
+        why = (await bare.run(run.id).status()).why
+        await deploy(bare, app)
+        return why, await run.result()
+
+    assert ("code", 7) == simulate(app, scenario)
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"retries": -1}, "retries=-1: must be a whole number of at least 0"),
+        ({"backoff": "soon"}, "backoff='soon': must be seconds"),
+        ({"queue": "a:b"}, "must not contain a colon"),
+        ({"max_retries": 3}, "max_retries: no such option of a task; there are name, retries"),
+        ({"name": "taken"}, "taken is declared twice"),
+        ({"queue": "taken", "concurrency": 2}, "queue taken has 1 already"),
+    ],
+)
+def test_bad_options_are_refused(options: dict[str, Any], text: str) -> None:
+    app = App("local://")
+    app.task(lambda: None, name="taken", concurrency=1)
+
+    with pytest.raises(ConfigError, match=text):
+        app.task(**options)(lambda: None)
+
+
+@pytest.mark.parametrize(
+    "url", ["redis://localhost", "cluster://127.0.0.1:7400/a", "cluster://siblings/a?peers=a:1"]
+)
+def test_a_url_without_a_durable_store_is_refused(url: str) -> None:
+    with pytest.raises(ConfigError, match="durable work is stored on one host"):
+        App(url)
+
+
+def test_results_must_outlast_retries() -> None:
+    with pytest.raises(ConfigError, match="keep_finished=60: must be at least 70 s"):
+        AppConfig(keep_finished=60)

@@ -1,0 +1,576 @@
+"""Steps: replay, branches, sleeps, signals, changed code and their limits."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from cache.durable import (
+    App,
+    AppConfig,
+    Entity,
+    Fatal,
+    TaskFailedError,
+    UsageError,
+    call_id,
+    gather,
+    now,
+    restart,
+    signal,
+    sleep,
+    version,
+)
+from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, simulate_crashes, wait
+
+
+class DeclinedError(Exception):
+    def __init__(self, code: int, *, bank: str) -> None:
+        super().__init__(f"{bank} declined with {code}")
+        self.code = code
+
+
+@dataclass
+class Approval:
+    by: str
+
+
+class Stock(Entity):
+    left: int = 10
+
+    async def take(self, count: int) -> int:
+        self.left -= count
+        return self.left
+
+
+def test_a_crash_at_any_write_repeats_only_open_steps_with_their_ids() -> None:
+    app, effects = App("local://"), Counter[str]()
+    stock = app.entity(Stock)
+
+    @app.task
+    async def do(what: str) -> str:
+        effects[f"{call_id()} {what}"] += 1
+        return what.upper()
+
+    @app.task
+    async def pack(item: str) -> str:
+        return await do(f"wrap {item}") + await do(f"label {item}")
+
+    @app.task
+    async def order(items: list[str]) -> list[object]:
+        left = await stock["book"].take(len(items))
+        receipt = await do("charge")
+        await sleep("2d")
+        boxes = await gather(*(pack(item) for item in items))
+        mail = await (await do.options(key="mail").submit("mail")).result()
+        return [left, receipt, boxes, mail, await signal("approved", bool)]
+
+    async def scenario() -> tuple[object, list[str], int]:
+        effects.clear()
+        run = await order.options(key="o").submit(["a", "b"])
+        await run.send("approved", True)
+        result = await run.result()
+        assert 8 == await stock["book"].take(0)
+        return (result, round(elapsed() / 86_400, 3)), sorted(effects), max(effects.values())
+
+    passes = simulate_crashes(app, scenario)
+
+    result = [8, "CHARGE", ["WRAP ALABEL A", "WRAP BLABEL B"], "MAIL", True]
+    ids = ["mail mail", "o/2 charge"]
+    ids += [
+        f"o/4/{n}/1/{k} {verb} {x}"
+        for n, x in enumerate("ab")
+        for k, verb in ((1, "wrap"), (2, "label"))
+    ]
+    assert [((result, 2), ids)] * len(passes) == [one[:2] for one in passes]
+    assert {1, 2} == {one[2] for one in passes}
+
+
+def test_a_step_is_retried_by_its_own_policy_and_its_error_is_replayed() -> None:
+    app, seen = App("local://"), list[object]()
+
+    @app.task(retries=2)
+    async def charge() -> None:
+        seen.append(call_id())
+        raise DeclinedError(51, bank="ACME")
+
+    @app.task
+    async def order() -> None:
+        try:
+            await charge()
+        except DeclinedError as error:
+            seen.append((error.code, str(error)))
+        await signal("go")
+
+    async def scenario() -> object:
+        run = await order.options(key="o").submit()
+        await wait(2)
+        await crash(app)
+        await wait(10)
+        await crash(app)
+        await run.send("go")
+        await run.result()
+        return [len(step.attempts) for step in (await app.report()).steps("o")]
+
+    assert [3, 1] == simulate(app, scenario)
+    assert ["o/1"] * 3 + [(51, "ACME declined with 51")] * 2 == seen
+
+
+def test_a_new_attempt_keeps_successes_and_repeats_failures() -> None:
+    app, calls, broken = App("local://"), list[str](), ["b", "d"]
+
+    @app.task(retries=0)
+    async def do(name: str) -> None:
+        calls.append(name)
+        if name in broken:
+            broken.remove(name)
+            raise ValueError(name)
+
+    @app.task
+    async def flow() -> None:
+        await do("a")
+        await gather(do("b"), do("c"), do("d"))
+        await do("e")
+
+    async def scenario() -> None:
+        await (await flow.submit()).result()
+
+    simulate(app, scenario)
+
+    assert list("abcdbde") == calls
+
+
+def test_a_new_attempt_does_not_repeat_a_failure_that_was_compensated() -> None:
+    """Otherwise the charge could succeed after its reservation has been released."""
+    app, calls = App("local://"), list[str]()
+
+    @app.task(retries=0)
+    async def do(name: str) -> None:
+        calls.append(name)
+        assert calls != ["reserve", "charge"]
+
+    @app.task
+    async def order() -> None:
+        await do("reserve")
+        try:
+            await do("charge")
+        except AssertionError:
+            await do("release")
+            raise
+
+    async def scenario() -> None:
+        with pytest.raises(TaskFailedError):
+            await (await order.submit()).result()
+
+    simulate(app, scenario)
+
+    assert ["reserve", "charge", "release"] == calls
+
+
+def test_a_fatal_step_ends_its_run_even_if_its_class_is_local() -> None:
+    app, calls = App("local://"), list[int]()
+
+    class LocalError(Fatal): ...
+
+    @app.task
+    async def step() -> None:
+        calls.append(1)
+        raise LocalError("no")
+
+    @app.task
+    async def flow() -> None:
+        await step()
+
+    async def scenario() -> None:
+        with pytest.raises(TaskFailedError, match="LocalError: no"):
+            await (await flow.submit()).result()
+
+    simulate(app, scenario)
+
+    assert [1] == calls
+
+
+@pytest.mark.parametrize("stop", ["crash", "close"])
+def test_a_lost_worker_makes_no_step_in_its_finally_block(stop: str) -> None:
+    app, calls = App("local://"), list[float]()
+
+    @app.task
+    async def release() -> None:
+        calls.append(elapsed())
+
+    @app.task
+    async def flow() -> None:
+        try:
+            await sleep(100)
+        finally:
+            await release()
+
+    async def scenario() -> None:
+        run = await flow.submit()
+        await wait(40)
+        await (crash(app) if stop == "crash" else deploy(app, app))
+        await run.result()
+
+    simulate(app, scenario)
+
+    assert [100] == calls
+
+
+def test_a_loop_that_shuts_down_makes_no_step_in_a_finally_block() -> None:
+    app, calls = App("local://"), list[str]()
+
+    @app.task
+    async def release() -> None:
+        calls.append("release")
+
+    @app.task
+    async def flow() -> None:
+        try:
+            await signal("never")
+        finally:
+            calls.append("finally")
+            await release()
+
+    async def main() -> None:
+        await app.start()
+        run = await flow.submit()
+        while (await run.status()).why != "signal":
+            pass
+
+    asyncio.run(main())
+
+    assert ["finally"] == calls
+
+
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_a_cancelled_workflow_cleans_up_even_if_it_has_left_memory(has_crashed: bool) -> None:
+    app, calls = App("local://"), list[str]()
+
+    @app.task
+    async def do(name: str) -> None:
+        calls.append(name)
+
+    async def branch(name: str) -> None:
+        await do(name)
+        try:
+            await sleep("1d")
+        except asyncio.CancelledError:
+            await do(f"undo {name}")
+            raise
+
+    @app.task
+    async def flow() -> None:
+        await gather(branch("a"), branch("b"))
+
+    async def scenario() -> None:
+        run = await flow.submit()
+        await wait(1)
+        if has_crashed:
+            await crash(app)
+        await run.cancel()
+        await wait(1)
+        await crash(app)
+        await wait(1)
+
+    simulate(app, scenario)
+
+    assert ["a", "b", "undo a", "undo b"] == calls
+
+
+def test_progress_resets_the_count_of_crashes() -> None:
+    app = App("local://")
+
+    @app.task
+    async def work(number: int) -> int:
+        await wait(1)
+        return number
+
+    @app.task
+    async def flow() -> list[int]:
+        return [await work(number) for number in range(6)]
+
+    async def scenario() -> list[int]:
+        run = await flow.submit()
+        for _ in range(5):
+            await wait(1.5)
+            await crash(app)
+        return await run.result()
+
+    assert list(range(6)) == simulate(app, scenario)
+
+
+def test_a_jump_of_the_clock_moves_no_sleep_and_now_is_recorded() -> None:
+    app, times = App("local://"), list[object]()
+
+    @app.task
+    async def flow() -> None:
+        started = await now()
+        await sleep(100)
+        times.append((started.isoformat(), round(elapsed())))
+        await signal("go")
+
+    async def scenario() -> None:
+        run = await flow.submit()
+        await wait(1)
+        app._caller.running().clock.skew = 5000  # type: ignore[attr-defined]  # A `SimClock`
+        await wait(200)
+        await crash(app)
+        await run.send("go")
+        await run.result()
+
+    simulate(app, scenario)
+
+    assert [("2023-11-14T22:13:20+00:00", seconds) for seconds in (100, 201)] == times
+
+
+def test_signals_arrive_once_and_in_order_or_time_out() -> None:
+    app = App("local://")
+
+    @app.task
+    async def flow() -> list[object]:
+        got: list[object] = [(await signal("ok", Approval)).by for _ in range(3)]
+        got.append(await signal("ok", timeout="1h", default="nobody"))
+        with pytest.raises(TimeoutError, match="no signal ok arrived within 60 s"):
+            await signal("ok", timeout=60)
+        return got
+
+    async def scenario() -> object:
+        run = await flow.options(delay=1).submit()
+        await run.send("ok", Approval("a"))
+        await run.send("ok", Approval("b"))
+        await wait(40)
+        await run.send("ok", {"by": "c"})
+        return await run.result(), round(elapsed()), await run.send("ok")
+
+    passes = simulate_crashes(app, scenario)
+
+    assert [(["a", "b", "c", "nobody"], 3700, False)] * len(passes) == passes
+
+
+def test_a_signal_of_the_wrong_type_fails_the_run_until_a_retry() -> None:
+    app = App("local://")
+
+    @app.task
+    async def flow() -> bool:
+        return await signal("ok", bool)
+
+    async def scenario() -> bool:
+        run = await flow.submit()
+        await run.send("ok", "yes")
+        with pytest.raises(
+            TaskFailedError, match="signal ok: the value does not fit the type bool"
+        ):
+            await run.result()
+        await run.send("ok", False)
+        await run.retry()
+        return await run.result()
+
+    assert simulate(app, scenario) is False
+
+
+def shop(calls: list[str], change: str = "") -> tuple[App, Any]:
+    app = App("local://")
+
+    @app.task
+    async def charge(cents: int) -> None:
+        calls.append("charge")
+
+    @app.task
+    async def check() -> None:
+        calls.append("check")
+
+    @app.task(version=2 if change == "versioned" else 1)
+    async def order() -> None:
+        try:
+            if change == "step" or version() >= 2:
+                await check()
+            await charge(6 if change == "arguments" else 5)
+            await signal("go")
+        except Exception:  # noqa: BLE001
+            calls.append("caught")
+
+    return app, order
+
+
+@pytest.mark.parametrize(
+    ("change", "text", "line"),
+    [
+        ("step", "step 1 was charge, not check", 4),
+        ("arguments", "step 1 was charge with other arguments", 5),
+    ],
+)
+def test_changed_code_runs_nothing_until_matching_code_returns(
+    change: str, text: str, line: int
+) -> None:
+    calls: list[str] = []
+    (old, order), (new, _) = shop(calls), shop(calls, change)
+    expected = f"{text} ({__file__}:{order.__wrapped__.__code__.co_firstlineno + line})"
+
+    async def scenario() -> None:
+        run = await order.options(key="o").submit()
+        await wait(1)
+        new._place = old._place
+        assert [] == await old.check()
+        assert [("o", expected)] == [(one.run, one.text) for one in await new.check()]
+        await deploy(old, new)
+        await new.run("o").send("go")
+        await wait(86_400)
+        status = await new.run("o").status()
+        assert ("changed", expected) == (status.state, status.error)
+        await deploy(new, old)
+        await run.result()
+
+    simulate(old, scenario)
+
+    assert ["charge"] == calls
+
+
+def test_a_version_keeps_old_runs_on_the_old_path() -> None:
+    calls: list[str] = []
+    (old, order), (new, new_order) = shop(calls), shop(calls, "versioned")
+
+    async def scenario() -> None:
+        run = await order.submit()
+        await wait(1)
+        await deploy(old, new)
+        for one in (new.run(run.id), await new_order.submit()):
+            await one.send("go")
+            await one.result()
+        await deploy(new, old)
+
+    simulate(old, scenario)
+
+    assert ["charge", "check", "charge"] == calls
+
+
+def test_check_runs_no_body_that_has_no_steps_and_names_unknown_tasks() -> None:
+    old, new, calls = App("local://"), App("local://"), list[int]()
+    tasks = [old.task(lambda a: None, name=name) for name in ("same", "renamed", "removed")]
+    new.task(lambda a, b=1: calls.append(a), name="same")
+    new.task(lambda b: None, name="renamed")
+
+    async def scenario() -> list[str]:
+        for one in tasks:
+            await one.options(delay=5).submit(1)
+        new._place = old._place
+        return [one.text for one in await new.check()]
+
+    assert [
+        "no task has this name",
+        "the stored arguments do not fit renamed: it has no parameter a",
+    ] == sorted(simulate(old, scenario))
+    assert [] == calls
+
+
+def test_restart_begins_with_an_empty_journal_and_new_call_ids() -> None:
+    app, ids = App("local://", AppConfig(steps_max=2)), list[str]()
+
+    @app.task
+    async def note() -> None:
+        ids.append(call_id())
+
+    @app.task
+    async def count(left: int) -> str:
+        await note()
+        await sleep(1)
+        return await restart(left - 1) if left else "over"
+
+    async def scenario() -> object:
+        ids.clear()
+        return await (await count.options(key="c").submit(2)).result(), sorted(set(ids))
+
+    passes = simulate_crashes(app, scenario)
+
+    assert [("over", ["c/1", "c~1/1", "c~2/1"])] * len(passes) == passes
+
+
+async def _too_many(step: Any) -> None:
+    for _ in range(6):
+        await step(0)
+
+
+async def _timed_out(step: Any) -> None:
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(1):
+            await sleep(5)
+    await step(0)
+
+
+@pytest.mark.parametrize(
+    ("body", "text"),
+    [
+        (_too_many, "has steps_max=5 steps"),
+        (lambda step: gather(step(600), step(600)), "exceed run_bytes_max=1,000"),
+        (lambda step: asyncio.gather(step(0)), "use cache.durable.gather instead"),
+        (lambda step: gather(restart()), "restart ends a whole run"),
+        (_timed_out, "follows a step that asyncio.timeout interrupted"),
+    ],
+    ids=["steps", "bytes", "asyncio.gather", "restart", "asyncio.timeout"],
+)
+def test_a_misuse_fails_the_run_at_once_with_the_remedy(
+    body: Callable[[Any], Awaitable[object]], text: str
+) -> None:
+    app = App("local://", AppConfig(steps_max=5, run_bytes_max=1000))
+
+    @app.task
+    async def step(size: int) -> bytes:
+        return bytes(size)
+
+    @app.task
+    async def flow() -> None:
+        await body(step)
+
+    async def scenario() -> int:
+        run = await flow.submit()
+        with pytest.raises(TaskFailedError, match=text):
+            await run.result()
+        return (await run.status()).failures
+
+    assert 1 == simulate(app, scenario)
+
+
+async def test_a_step_outside_a_run_names_the_remedy() -> None:
+    with pytest.raises(
+        UsageError, match=r"submit the task instead of calling it, or use asyncio\.sleep"
+    ):
+        await sleep(1)
+    with pytest.raises(UsageError, match=r"or use asyncio\.gather"):
+        await gather(sleep(1))
+    with pytest.raises(UsageError, match="only inside a run"):
+        call_id()
+
+
+def test_a_blocking_task_is_a_step_only_through_its_method() -> None:
+    app = App("local://")
+
+    @app.task
+    def blocking() -> str:
+        return call_id()
+
+    @app.task
+    async def flow() -> str:
+        with pytest.raises(UsageError, match=r"await blocking\.step"):
+            blocking()
+        return await blocking.step()
+
+    async def scenario() -> str:
+        return await (await flow.options(key="f").submit()).result()
+
+    assert "f/1" == simulate(app, scenario)
+
+
+def test_parents_that_wait_for_children_hold_no_slot() -> None:
+    app = App("local://", AppConfig(bodies_max=1))
+
+    @app.task
+    async def depth(left: int) -> int:
+        return 1 + await (await depth.submit(left - 1)).result() if left else 0
+
+    async def scenario() -> tuple[int, int]:
+        return await (await depth.submit(2)).result(), len((await app.report()).runs())
+
+    assert {(2, 3)} == set(simulate_crashes(app, scenario))
