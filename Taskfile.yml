@@ -68,6 +68,7 @@ tasks:
       - task: test-cluster
       - task: test-structures
       - task: test-consensus
+      - task: test-durable
       - task: test-faults
       - task: test-servers
       - task: test-others
@@ -93,6 +94,12 @@ tasks:
   test-consensus:
     desc: Raft groups on whole nodes - creation, elections, splits, restarts; arguments after -- go to pytest
     cmds: ["{{.PYTHON}} -m pytest tests/integration/consensus -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+
+  test-durable:
+    desc: Tasks, workflows and entities over real processes, and under random faults in virtual time; arguments after -- go to pytest
+    cmds:
+      - "{{.PYTHON}} -m pytest tests/integration/durable -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"
+      - "{{.PYTHON}} -m tests.simulations.work --seeds {{div (int .SEEDS) 30}}"
 
   test-faults:
     desc: Short fault campaigns, a crash at every step, membership at scale; arguments after -- go to pytest

@@ -1,0 +1,269 @@
+"""`cache runs` and `cache check`: inspect and steer the durable work of this host."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import sys
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from cache.cli.options import json_option
+from cache.cli.outcome import NOT_FOUND, USAGE, fail, run
+from cache.errors import ConfigError
+
+if TYPE_CHECKING:
+    from cache.durable import App, Run, RunStatus
+
+STATES: Final = ("waiting", "running", "changed", "done", "failed", "cancelled")
+ERROR_LENGTH_MAX: Final = 80
+
+
+def _load_app(_: object, __: object, name: str) -> App:
+    """Return the app that `module:attribute` names, or one without tasks for a URL."""
+    from cache.durable import App
+
+    if "://" in name:
+        try:
+            return App(name)
+        except ConfigError as error:
+            fail(str(error), USAGE)
+    module, _, attribute = name.partition(":")
+    sys.path.insert(0, "")
+    try:
+        app = getattr(importlib.import_module(module), attribute or "app", None)
+    except (ImportError, ValueError) as error:
+        fail(f"cannot import {module}: {error}; run this in the application's folder", USAGE)
+    if not isinstance(app, App):
+        fail(f"{name} is not an App of cache.durable; write MODULE:NAME, or the app's URL", USAGE)
+    return app
+
+
+app_option = click.option(
+    "--app",
+    envvar="CACHE_APP",
+    show_envvar=True,
+    required=True,
+    metavar="URL|MODULE:NAME",
+    callback=_load_app,
+    help="The application, such as cluster://siblings/shop or shop.jobs:app.",
+)
+
+
+@click.group()
+def runs() -> None:
+    """Inspect and steer the runs of tasks on this host. The workers need not be running."""
+
+
+@runs.command("list")
+@click.option("--state", type=click.Choice(STATES), help="Show only runs in this state.")
+@click.option("--task", help="Show only runs of this task.")
+@click.option("--limit", default=50, show_default=True, type=click.IntRange(min=1))
+@json_option
+@app_option
+def list_(*, state: str | None, task: str | None, limit: int, as_json: bool, app: App) -> None:
+    """Show the latest runs, and the number of runs in each state."""
+    report = run(app.report())
+    found = report.runs(state=state, task=task)
+    if as_json:
+        _echo_json({"counts": report.counts(), "runs": found[-limit:]})
+        return
+    rows = [
+        (one.id, one.task, one.state, _time(one.submitted), _detail(one)) for one in found[-limit:]
+    ]
+    _echo_table(("id", "task", "state", "submitted", ""), rows)
+    counts = (f"{sum(one.state == name for one in found):,} {name}" for name in STATES)
+    click.echo(", ".join(one for one in counts if not one.startswith("0 ")) or "no runs")
+
+
+@runs.command()
+@click.argument("run_id")
+@json_option
+@app_option
+def show(run_id: str, *, as_json: bool, app: App) -> None:
+    """Show one run, with its steps as a timeline."""
+    report = run(app.report())
+    if (status := report.run(run_id)) is None:
+        fail(f"no run has the id {run_id}; finished runs are forgotten after a while", NOT_FOUND)
+    steps, trace = report.steps(run_id), report.traceback(run_id)
+    if as_json:
+        _echo_json({"run": status, "steps": steps, "traceback": trace})
+        return
+    click.echo(f"{status.id}  {status.task}  {status.state}  {_detail(status, None)}".rstrip())
+    click.echo(f"submitted {_time(status.submitted)}, last worker {status.member or 'none'}")
+    rows = []
+    for step in steps:
+        name = "  " * step.place.count("/") + step.name
+        for attempt in step.attempts:
+            took, outcome = f"{attempt.ended - attempt.started:.3f} s", attempt.error or "done"
+            rows.append((step.place, name, _time(attempt.started), took, outcome))
+        if step.state == "waiting" or not step.attempts:
+            until = "" if step.until is None else f" until {_time(step.until)}"
+            rows.append(
+                (step.place, name, "", "", "" if step.kind == "gather" else f"waits{until}")
+            )
+    _echo_table(("step", "name", "started", "took", ""), rows)
+    if trace and status.state != "done":
+        click.echo(trace)
+
+
+@runs.command()
+@json_option
+@app_option
+def schedules(*, as_json: bool, app: App) -> None:
+    """Show the cron schedules and the singletons."""
+    report = run(app.report())
+    crons, singletons = report.schedules(), report.singletons()
+    if as_json:
+        _echo_json({"schedules": crons, "singletons": singletons})
+        return
+    _echo_table(
+        ("schedule", "when", "next", "last", "missed"),
+        [
+            (
+                one.name,
+                f"{one.when} {one.zone}",
+                _time(one.next),
+                "" if one.last is None else f"{one.last.state} {_time(one.last.submitted)}",
+                str(one.missed),
+            )
+            for one in crons
+        ],
+    )
+    rows = [(one.name, one.member, _time(one.since), one.error or "") for one in singletons]
+    _echo_table(("singleton", "worker", "since", "last error"), rows)
+    if not crons and not singletons:
+        click.echo("no schedules or singletons")
+
+
+@runs.command()
+@click.argument("run_ids", nargs=-1)
+@click.option("--failed", "task", metavar="TASK", help="Retry all failed runs of this task.")
+@app_option
+def retry(run_ids: tuple[str, ...], *, task: str | None, app: App) -> None:
+    """Continue failed runs. They keep their successful steps."""
+    if bool(run_ids) == (task is not None):
+        fail("name either runs, or a task with --failed", USAGE)
+    if task is not None:
+        run_ids = tuple(one.id for one in run(app.report()).runs(state="failed", task=task))
+    _change(app, run_ids, lambda one: one.retry(), "retried", "has not failed")
+
+
+@runs.command()
+@click.argument("run_ids", nargs=-1, required=True)
+@app_option
+def cancel(run_ids: tuple[str, ...], *, app: App) -> None:
+    """Cancel runs."""
+    _change(app, run_ids, lambda one: one.cancel(), "cancelled", "has already ended")
+
+
+@runs.command()
+@click.argument("run_id")
+@click.argument("name")
+@click.argument("value", default="null")
+@app_option
+def send(run_id: str, name: str, value: str, *, app: App) -> None:
+    """Send a signal to a run. VALUE is JSON."""
+    try:
+        decoded = json.loads(value)
+    except ValueError:
+        fail(f"{value} is not JSON; write text as '\"{value}\"'", USAGE)
+    _change(app, [run_id], lambda one: one.send(name, decoded), "signalled", "has already ended")
+
+
+@runs.command()
+@app_option
+def salvage(*, app: App) -> None:
+    """Continue without the damaged parts of the journal. Stop all workers first.
+
+    Runs may be lost or repeated, and entities may go back to an earlier state. The old files are kept.
+    """
+    skipped = run(app.salvage())
+    click.echo("\n".join(f"skipped {one}" for one in skipped) or "nothing was damaged")
+
+
+@click.command()
+@click.argument("app", metavar="MODULE:NAME", callback=_load_app)
+@json_option
+def check(app: App, *, as_json: bool) -> None:
+    """Replay this host's unfinished runs against new code, before a deploy.
+
+    No step is executed. Exits with 1 if a run would have to wait for other code.
+    """
+    differences = run(app.check())
+    if as_json:
+        _echo_json(differences)
+    else:
+        lines = (f"{one.run}  {one.task}: {one.text}" for one in differences)
+        click.echo("\n".join(lines) or "the code can continue all unfinished runs")
+    if differences:
+        raise SystemExit(NOT_FOUND)
+
+
+def _change(
+    app: App,
+    run_ids: Sequence[str],
+    change: Callable[[Run[Any]], Awaitable[bool]],  # Any: the result is not read
+    done: str,
+    otherwise: str,
+) -> None:
+    """Apply `change` to each run. Exit with 1 if one is unknown, or was not changed."""
+    from cache.durable import UnknownRunError
+
+    async def change_all() -> int:
+        count = 0
+        await app._place.open(app.config, may_create=False)
+        await app.start(worker=False)
+        try:
+            for run_id in run_ids:
+                try:
+                    if await change(app.run(run_id)):
+                        count += 1
+                    else:
+                        click.echo(f"cache: run {run_id} {otherwise}", err=True)
+                except UnknownRunError as error:
+                    click.echo(f"cache: {error}", err=True)
+        finally:
+            await app.close()
+        return count
+
+    count = run(change_all())
+    click.echo(f"{count:,} {'run' if count == 1 else 'runs'} {done}")
+    if count < len(run_ids):
+        raise SystemExit(NOT_FOUND)
+
+
+def _detail(status: RunStatus, length_max: int | None = ERROR_LENGTH_MAX) -> str:
+    error = " ".join((status.error or "").split())[:length_max]
+    if status.why is None:
+        return error
+    reasons = {"queue": "a free slot", "code": "a worker that knows the task", "run": "another run"}
+    reason = reasons.get(status.why, " ".join((status.why, *status.signals)))
+    until = "" if status.until is None else f" until {_time(status.until)}"
+    return f"for {reason}{until}  {error}".rstrip()
+
+
+def _time(instant: float | None) -> str:
+    if instant is None:
+        return ""
+    return datetime.fromtimestamp(min(instant, 2.5e11)).astimezone().strftime("%Y-%m-%d %H:%M:%S")
+
+
+def _echo_json(value: object) -> None:
+    import msgspec
+
+    click.echo(json.dumps(msgspec.to_builtins(value), indent=2))
+
+
+def _echo_table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+    """Print aligned columns; nothing if there are no rows. Control characters are escaped."""
+    lines = [
+        [repr(str(cell))[1:-1] if not cell.isprintable() else cell for cell in row]
+        for row in (headings, *rows)
+    ]
+    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+    for line in lines if len(lines) > 1 else ():
+        click.echo("  ".join(map(str.ljust, line, widths)).rstrip())

@@ -1,0 +1,63 @@
+"""A worker process with an order workflow: `python -m tests.integration.durable.shop`.
+
+`SHOP_FOLDER` holds the app's files and a ledger, to which each effect is appended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal as signals
+from pathlib import Path
+
+from cache.durable import App, AppConfig, Entity, call_id, gather, signal, sleep, token
+
+FOLDER = Path(os.environ.get("SHOP_FOLDER", "/nowhere"))
+
+
+class Stock(Entity):
+    taken: int = 0
+
+    async def take(self, count: int) -> int:
+        self.taken += count
+        return self.taken
+
+
+class Shop:
+    def __init__(self, folder: Path) -> None:
+        url = f"cluster://siblings/shop?data_dir={folder}"
+        app = self.app = App(url, AppConfig(crashes_max=100))
+        stock = self.stock = app.entity(Stock)["book"]
+
+        @app.task
+        def effect(what: str) -> str:
+            nonce = os.urandom(6).hex()
+            with (folder / "ledger").open("a") as ledger:
+                ledger.write(f"{call_id()} {what} {token()} {os.getpid()} {nonce}\n")
+            return nonce
+
+        @app.task
+        async def order(items: list[str]) -> list[str]:
+            await stock.take(len(items))
+            nonces = [await effect.step("charge")]
+            await sleep(0.2)
+            nonces += await gather(*(effect.step(item) for item in items))
+            await signal("approved", bool)
+            return nonces
+
+        self.order = order
+
+
+app = Shop(FOLDER).app
+
+
+async def main() -> None:
+    stop = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signals.SIGTERM, stop.set)
+    async with app:
+        os.write(1, b"ready\n")
+        await stop.wait()
+
+
+if __name__ == "__main__":
+    asyncio.run(main())

@@ -1,0 +1,197 @@
+"""Durable work over real processes, files and sockets, and its commands."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+from click.testing import CliRunner, Result
+
+from cache.cli.commands import cli
+from cache.durable import App, SyncApp, TaskFailedError, http, shell
+from cache.durable import signal as wait_for_signal
+from cache.errors import ConfigError, CorruptStorageError
+from tests.simulations.kills import ROOT, run_kills, running
+
+pytestmark = pytest.mark.processes
+
+
+async def test_orders_survive_kills_of_one_and_of_all_workers(tmp_path: Path) -> None:
+    orders, _ = await run_kills(tmp_path, kills=5, interval=0.5)
+
+    assert orders >= 4
+
+
+async def test_a_stopped_worker_blocks_nobody(tmp_path: Path) -> None:
+    async with running(tmp_path, 2) as (shop, _):
+        run = await shop.order.submit([])
+        while (status := await run.status()).why != "signal":
+            pass
+        assert status.member is not None
+
+        os.kill(int(status.member.partition("-")[0]), signal.SIGSTOP)
+        await run.send("approved", True)
+
+        assert 1 == len(await run.result())
+        assert status.member != (await run.status()).member
+
+
+BLOCKING = """
+import os, sys, signal, threading
+from cache.durable import App, SyncApp
+
+app = App(sys.argv[1])
+jobs, started = SyncApp(app), threading.Event()
+
+@app.task
+def pid() -> int:
+    return os.getpid()
+
+@app.task
+def slow() -> None:
+    started.set()
+    threading.Event().wait(0.3)
+
+jobs.start()
+if sys.argv[2] == "fork":
+    if (child := os.fork()) == 0:
+        print(jobs.submit(pid).result(timeout=60) in (os.getpid(), os.getppid()), flush=True)
+        os._exit(0)
+    os.waitpid(child, 0)
+jobs.submit(slow.options(key="slow"))
+started.wait()
+if sys.argv[2] == "term":
+    signal.raise_signal(signal.SIGTERM)
+    signal.pause()
+"""
+
+
+@pytest.mark.parametrize(
+    ("how", "code", "printed"), [("exit", 0, ""), ("term", -15, ""), ("fork", 0, "True\n")]
+)
+def test_a_blocking_process_finishes_its_tasks_at_exit(
+    tmp_path: Path, how: str, code: int, printed: str
+) -> None:
+    url = f"cluster://siblings/shop?data_dir={tmp_path}"
+    command = [sys.executable, "-W", "ignore:This process", "-c", BLOCKING, url, how]
+
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+
+    assert (code, printed, "") == (done.returncode, done.stdout, done.stderr)
+    assert ["done"] == [one.state for one in asyncio.run(App(url).report()).runs(task="slow")]
+
+
+def test_the_commands_inspect_and_steer_runs_without_a_worker(tmp_path: Path) -> None:
+    url = f"cluster://siblings/shop?data_dir={tmp_path}"
+    app, errors = App(url), [KeyError("gone")]
+
+    @app.task(retries=0)
+    async def charge() -> None:
+        if errors:
+            raise errors.pop()
+
+    @app.task(retries=0)
+    async def order() -> str:
+        await charge()
+        return await wait_for_signal("by", str)
+
+    def command(*words: str) -> Result:
+        return CliRunner().invoke(cli, ["runs", *words], env={"CACHE_APP": url})
+
+    assert "does not exist" in command("cancel", "a").stderr
+    with SyncApp(app) as jobs:
+        with pytest.raises(TaskFailedError):
+            jobs.submit(order.options(key="a")).result()
+        jobs.submit(order.options(key="b", delay="1h"))
+
+    assert {"order": {"failed": 1, "waiting": 1}} == json.loads(command("list", "--json").stdout)[
+        "counts"
+    ]
+    assert "1 waiting, 1 failed" == command("list").stdout.splitlines()[-1]
+    assert "a  order  failed  KeyError: 'gone'" == command("show", "a").stdout.splitlines()[0]
+    assert "1 run retried\n" == command("retry", "--failed", "order").stdout
+    assert "1 run signalled\n" == command("send", "a", "by", '"ada"').stdout
+    assert [0, 1, 1] == [command("cancel", key).exit_code for key in "bbc"]
+    with SyncApp(app) as jobs:
+        assert ("ada", "cancelled") == (jobs.run("a").result(), jobs.run("b").status().state)
+    checked = CliRunner().invoke(cli, ["check", "tests.integration.durable.shop:Stock"])
+    assert (2, True) == (checked.exit_code, "is not an App" in checked.stderr)
+
+
+async def test_damage_stops_the_start_until_it_is_salvaged(tmp_path: Path) -> None:
+    app, log = App(f"cluster://siblings/a?data_dir={tmp_path}"), tmp_path / "a" / "work" / "1.log"
+    job = app.task(lambda text: None, name="job")
+    async with app:
+        for key in ("lost", "kept"):
+            await job.options(key=key, delay=60).submit(key)
+        with pytest.raises(ConfigError, match="stop them first"):
+            await app.salvage()
+    log.write_bytes(log.read_bytes().replace(b"lost", b"LOST"))
+
+    with pytest.raises(CorruptStorageError, match="cache runs salvage"):
+        await app.start()
+    await app.salvage()
+
+    async with app:
+        assert ["kept"] == [one.id for one in (await app.report()).runs()]
+
+
+async def test_a_command_reports_its_outcome_and_leaves_no_process(tmp_path: Path) -> None:
+    app, pipe = App("local://"), tmp_path / "pipe"
+    command = app.task(shell, retries=0)
+    os.mkfifo(pipe)
+    async with app:
+        line = "echo $CACHE_CALL_ID $A; echo b >&2; exit 3"
+        done = await command.options(key="k").submit(line, env={"A": "a"}, check=False)
+        failed = await command.submit(["sh", "-c", "echo no >&2; exit 4"])
+        hanging = await command.submit(f"sleep 600 >{pipe} & wait")
+
+        result = await done.result()
+        assert (3, "k a\n", "b\n") == (result.exit_code, result.stdout, result.stderr)
+        with pytest.raises(TaskFailedError, match="CommandError: exit code 4: no"):
+            await failed.result()
+        with await asyncio.to_thread(pipe.open, "rb") as held_by_grandchild:
+            await hanging.cancel()
+            assert b"" == await asyncio.to_thread(held_by_grandchild.read)
+    with pytest.raises(TimeoutError, match="the command took over"):
+        await shell("sleep 600", timeout=0.01)
+
+
+def test_a_killed_worker_takes_its_command_along(tmp_path: Path) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")
+    program = (
+        f"import asyncio, cache.durable as d; asyncio.run(d.shell('sleep 600 >{pipe} & wait'))"
+    )
+
+    with (
+        subprocess.Popen([sys.executable, "-c", program], cwd=ROOT) as worker,
+        pipe.open("rb") as held,
+    ):
+        worker.kill()
+
+        assert b"" == held.read()
+
+
+async def test_a_request_is_retried_with_one_idempotency_key() -> None:
+    app, keys, statuses = App("local://"), list[str](), [404, 200, 429, 503]
+    request = app.task(http, backoff=0)
+
+    async def answer(received: web.BaseRequest) -> web.Response:
+        keys.append(received.headers["Idempotency-Key"])
+        return web.Response(status=statuses.pop(), body=await received.read())
+
+    server = await asyncio.get_running_loop().create_server(web.Server(answer), "127.0.0.1", 0)
+    url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
+    async with server, app:
+        response = await (await request.options(key="a").submit("POST", url, json=[1])).result()
+        with pytest.raises(TaskFailedError, match="HttpClientError: status 404"):
+            await (await request.options(key="b").submit("GET", url)).result()
+
+    assert (200, b"[1]", list("aaab")) == (response.status, response.body, keys)
