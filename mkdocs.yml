@@ -73,6 +73,11 @@ nav:
       - consistent.md
       - topics.md
       - events.md
+  - Durable work:
+      - Background jobs: jobs.md
+      - workflows.md
+      - job_guarantees.md
+      - From other job runners: from_job_runners.md
   - Run in production:
       - Deploys: deploys.md
       - security.md
@@ -85,7 +90,7 @@ nav:
   - Look up:
       - modes.md
       - guarantees.md
-      - API reference: [api/cache.md, api/cluster.md, api/testing.md]
+      - API reference: [api/cache.md, api/cluster.md, api/durable.md, api/testing.md]
       - CHANGELOG.md
   - Internals:
       - Overview and decisions: internals/index.md

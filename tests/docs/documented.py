@@ -122,6 +122,13 @@ async def _ask(app: Any, method: str, path: str) -> bytes:  # Any: an ASGI appli
     return bytes(response.raise_for_status().content)
 
 
+async def _sign_up(names: Names) -> None:
+    api = names["api"]
+    async with api.router.lifespan_context(api):
+        assert (await _client(api).post("/users/ada")).json() == {"run": "welcome-ada"}
+        assert await names["jobs"].run("welcome-ada").result() is None
+
+
 async def _fastapi(names: Names) -> None:
     app = names["app"]
     async with app.router.lifespan_context(app):
@@ -197,6 +204,7 @@ BEFORE: Final[Mapping[str, Callable[[Names], None]]] = {
 
 AFTERWARDS: Final[Mapping[str, Callable[[Names], Any]]] = {  # Any: None, or an awaitable of None
     "docs/recipes.md, FastAPI": _fastapi,
+    "docs/jobs.md, FastAPI": _sign_up,
     "docs/recipes.md, Flask": _flask,
     "docs/recipes.md, Django": _django,
     "docs/recipes.md, Celery": _celery,

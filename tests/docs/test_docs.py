@@ -61,6 +61,7 @@ def environment() -> Iterator[dict[str, str]]:
         paths = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
         own = {
             "XDG_RUNTIME_DIR": made,
+            "XDG_STATE_HOME": made,
             "PYTHONPATH": paths,
             "CACHE_SECRET": "only for examples",
             "POD_IP": "10.1.2.3",
@@ -163,6 +164,12 @@ def check_command(words: list[str]) -> None:
     match words:
         case ["CACHEGRID_ACCELERATE=1" | "CACHEGRID_PURE=1", *others]:
             check_command(others)
+        case ["cache", "check", app]:
+            assert ":" in app  # Parsing it would import the reader's module.
+        case ["cache", "runs", command, *arguments]:
+            from cache.cli.runs import runs
+
+            runs.commands[command].make_context(command, arguments)
         case ["cache", command, *arguments]:
             parse_command(command, arguments)
         case ["./task", *names]:
