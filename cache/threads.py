@@ -31,8 +31,7 @@ def in_thread(
     During interpreter shutdown it runs in this thread, because no thread can start then. Blocking caches are
     closed that late.
     """
-    loop, pools = asyncio.get_running_loop(), _pools(os.getpid())
-    executor = pools.setdefault(pool, ThreadPoolExecutor(THREADS_MAX, f"cache.{pool}"))
+    loop, executor = asyncio.get_running_loop(), thread_pool(pool)
     unclaimed = [function]
     outcome: Future[R] = Future()
 
@@ -47,7 +46,7 @@ def in_thread(
         return outcome.result()
 
     try:
-        # Only its calls refer to the executor, so its threads end after the last call.
+        # The call refers to the executor, whose threads end when nothing does.
         return loop.run_in_executor(executor, lambda _: run(), executor)
     except RuntimeError:
         future: asyncio.Future[R] = loop.create_future()
@@ -56,6 +55,14 @@ def in_thread(
     except Exception as error:  # noqa: BLE001  # The future raises it.
         future.set_exception(error)
     return future
+
+
+def thread_pool(name: Literal["disk", "names"]) -> ThreadPoolExecutor:
+    """Return a pool of `in_thread`. Holding it keeps its threads alive between calls."""
+    pools = _pools(os.getpid())
+    return pools.get(name) or pools.setdefault(
+        name, ThreadPoolExecutor(THREADS_MAX, f"cache.{name}")
+    )
 
 
 @functools.lru_cache(maxsize=1)

@@ -32,7 +32,7 @@ from cache.durable.store import SHARD_COUNT, Contents, ShardWrite
 from cache.errors import ConfigError, StorageError, StorageFailedError, StorageFullError
 from cache.folders import sync_folder
 from cache.forks import watch
-from cache.threads import in_thread
+from cache.threads import in_thread, thread_pool
 
 logger = logging.getLogger(__name__)
 
@@ -71,6 +71,8 @@ class HostStore:
         self._ranks: dict[str, Rank] = {}
         self._plan: list[str] = []
         self._is_compacting = False
+        self._threads: object = None
+        """Held while this member runs, so that a write need not start a thread."""
         self._changed = asyncio.Event()
         self._hurried = asyncio.Event()
         self._looking = asyncio.Lock()
@@ -118,6 +120,7 @@ class HostStore:
     async def join(self, address: Address, *, is_worker: bool) -> None:
         """See `Keeper.join`."""
         self._heartbeat = Heartbeat(address, Rank.WORKER if is_worker else Rank.CALLER, 0)
+        self._threads = thread_pool("disk")
         await self._look()
         self._scope.spawn(self._poll(), name="poll")
 
@@ -161,6 +164,7 @@ class HostStore:
             with suppress(StorageError):
                 await self._run(self._journal.maintain)
         finally:
+            self._threads = None
             self._files.close()
             await in_thread(self._journal.close)
 
