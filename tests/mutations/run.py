@@ -30,6 +30,7 @@ from tests.mutations.clients import CLIENT_MUTATIONS
 from tests.mutations.consistent import CONSISTENT_MUTATIONS
 from tests.mutations.copying import COPYING_MUTATIONS
 from tests.mutations.dumps import DUMP_MUTATIONS
+from tests.mutations.durable import DURABLE_MUTATIONS
 from tests.mutations.features import FEATURE_MUTATIONS
 from tests.mutations.groups import GROUP_MUTATIONS
 from tests.mutations.host import HOST_MUTATIONS
@@ -58,6 +59,7 @@ ALL: Final = (
     *CONSISTENT_MUTATIONS,
     *HOST_MUTATIONS,
     *GROUP_MUTATIONS,
+    *DURABLE_MUTATIONS,
     *RESILIENCE_MUTATIONS,
 )
 

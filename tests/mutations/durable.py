@@ -1,0 +1,74 @@
+"""Planted mutations of durable work."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tests.mutations.catalogue import Mutation
+from tests.mutations.faults import after, assign, instead, never, returns, skip
+
+UNIT: Final = "tests/unit/durable"
+
+DURABLE_MUTATIONS: Final[tuple[Mutation, ...]] = (
+    Mutation("durable: no token check", "grants:judge", returns("[]"), f"{UNIT}/test_journal.py"),
+    Mutation(
+        "durable: a write is acknowledged without a flush",
+        "Journal.commit",
+        skip("flush"),
+        f"{UNIT}/test_journal.py",
+    ),
+    Mutation(
+        "durable: a request is answered before its commit",
+        "Owner.serve",
+        skip("commit"),
+        f"{UNIT}/test_entities.py",
+    ),
+    Mutation(
+        "durable: a body goes on before its step is stored",
+        "Branch.step",
+        skip("commit"),
+        f"{UNIT}/test_host.py",
+    ),
+    Mutation(
+        "durable: a step is recorded before its body",
+        "Branch.step",
+        after("Step", "self._end(step, b'\\x01\\xc0')\nawait execution.commit()"),
+        f"{UNIT}/test_workflows.py",
+    ),
+    Mutation(
+        "durable: a turn stores its state without its reply",
+        "Replies.add",
+        skip("put"),
+        f"{UNIT}/test_entities.py",
+    ),
+    Mutation(
+        "durable: a key is forgotten at the end of its run",
+        "Runs._forget_later",
+        assign("keep_keyed", "0"),
+        f"{UNIT}/test_tasks.py",
+    ),
+    Mutation(
+        "durable: a replay sleeps the whole length again",
+        "Step.deadline",
+        skip("save"),
+        f"{UNIT}/test_workflows.py",
+    ),
+    Mutation(
+        "durable: a shard moves while a body runs",
+        "Member._reconcile",
+        instead("busy is_idle", "busy = set()"),
+        f"{UNIT}/test_host.py",
+    ),
+    Mutation(
+        "durable: a tick has no record",
+        "Schedules._tick",
+        skip("put"),
+        f"{UNIT}/test_schedules.py",
+    ),
+    Mutation(
+        "durable: a halted body makes further steps",
+        "Execution.check",
+        never("is_halted"),
+        f"{UNIT}/test_workflows.py",
+    ),
+)
