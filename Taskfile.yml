@@ -191,6 +191,14 @@ tasks:
     desc: Check that a key is loaded once when many processes request it
     cmds: ["{{.PYTHON}} benchmarks/bench_flight.py {{.CLI_ARGS}}"]
 
+  bench-tasks:
+    desc: Processor time per task, beside arq, taskiq, Celery, procrastinate and DBOS; arguments after --
+    # These libraries pin other versions than the tests need, so they get their own environment.
+    cmds:
+      - '"{{.PYTHON}}" -m venv .venv-tasks'
+      - '"{{.PYTHON}}" -m pip --python .venv-tasks install -qq --editable . --group bench-tasks'
+      - ".venv-tasks/bin/python benchmarks/bench_tasks.py {{.CLI_ARGS}}"
+
   bench-raft:
     desc: Consensus against etcd
     deps: [bench-setup]

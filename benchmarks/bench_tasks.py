@@ -1,0 +1,197 @@
+"""Processor time per task, beside other job runners: `./task bench-tasks` (Linux).
+
+All processes count: the submitter, the workers and the server. Twenty callers submit tasks that do nothing.
+The contenders take turns, and each round starts its own server. Redis runs without persistence, whereas
+PostgreSQL and cachegrid flush to the disk. A contender that is not installed is left out.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import importlib
+import importlib.util
+import json
+import os
+import shutil
+import signal
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+ROOT: Final = Path(__file__).resolve().parent.parent
+sys.path.insert(0, str(ROOT))
+
+from benchmarks.support import free_port, print_table, redis_server  # noqa: E402
+
+CALLERS: Final = 20
+TIMEOUT: Final = 300.0
+POSTGRES: Final = max(Path("/usr/lib/postgresql").glob("*/bin/postgres"), default=None)
+
+
+class Case(NamedTuple):
+    """One contender in one set-up."""
+
+    library: str
+    server: str
+    tasks: int
+    workers: int = 1
+    steps: int = 0
+
+
+CASES: Final = {
+    "cachegrid, one worker": Case("cachegrid", "folder", 10_000),
+    "cachegrid, three workers": Case("cachegrid", "folder", 10_000, workers=3),
+    "cachegrid, one process": Case("cachegrid", "folder", 10_000, workers=0),
+    "cachegrid, one process, 10 steps": Case("cachegrid", "folder", 2000, workers=0, steps=10),
+    "taskiq": Case("taskiq", "redis", 2000),
+    "arq": Case("arq", "redis", 1000),
+    "Celery": Case("celery", "redis", 1000),
+    "procrastinate": Case("procrastinate", "postgres", 500),
+    "DBOS": Case("dbos", "postgres", 300),
+    "DBOS, 10 steps": Case("dbos", "postgres", 60, steps=10),
+}
+
+
+def processor_seconds(process: int) -> float:
+    """Return the processor time of a process and all its descendants."""
+    with suppress(OSError):
+        fields = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
+        lists = Path(f"/proc/{process}/task").glob("*/children")
+        children = [int(child) for one in lists for child in _text(one).split()]
+        own = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
+        return own + sum(map(processor_seconds, children))
+    return 0.0
+
+
+def _text(path: Path) -> str:
+    with suppress(OSError):  # The thread has ended.
+        return path.read_text()
+    return ""
+
+
+@asynccontextmanager
+async def running(
+    command: list[str], *, user: str | None = None, stop: int = signal.SIGKILL
+) -> AsyncIterator[None]:
+    process = await asyncio.create_subprocess_exec(
+        *command,
+        cwd="/",
+        user=user,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,
+    )
+    try:
+        yield
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, stop)
+        await process.wait()
+
+
+async def start_server(kind: str, folder: Path, stack: AsyncExitStack) -> str:
+    """Start a server that the stack stops; return its URL."""
+    if kind == "folder":
+        return f"cluster://siblings/bench?data_dir={folder}"
+    if kind == "redis":
+        return f"redis://127.0.0.1:{await stack.enter_async_context(redis_server('free'))}"
+    assert POSTGRES is not None
+    user, port, data = "nobody" if os.geteuid() == 0 else None, str(free_port()), str(folder / "pg")
+    if user is not None:
+        shutil.chown(folder, user)
+    init = [str(POSTGRES.with_name("initdb")), "-D", data, "-U", "bench", "-E", "UTF8", "--no-sync"]
+    await asyncio.to_thread(
+        subprocess.run, init, cwd="/", user=user, check=True, capture_output=True
+    )
+    server = [str(POSTGRES), "-D", data, "-p", port, "-h", "127.0.0.1", "-k", ""]
+    await stack.enter_async_context(running(server, user=user, stop=signal.SIGQUIT))
+    ready = [str(POSTGRES.with_name("pg_isready")), "-q", "-h", "127.0.0.1", "-p", port]
+    await until(lambda: subprocess.call(ready) == 0)
+    return f"postgresql://bench@127.0.0.1:{port}/postgres"
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    async with asyncio.timeout(TIMEOUT):
+        while not condition():  # noqa: ASYNC110  # Another process makes it true.
+            await asyncio.sleep(0.02)
+
+
+async def run_tasks(submit: Callable[[int], Awaitable[object]], count: int, done: Path) -> None:
+    numbers, wanted = iter(range(count)), done.stat().st_size + count  # noqa: ASYNC240
+
+    async def call() -> None:
+        for number in numbers:
+            await submit(number)
+
+    await asyncio.gather(*(call() for _ in range(CALLERS)))
+    await until(lambda: done.stat().st_size >= wanted)
+
+
+async def measure(case: Case, folder: Path) -> tuple[float, float]:
+    """Return the processor milliseconds per task, and the tasks per second."""
+    (done := folder / "done").touch()
+    async with AsyncExitStack() as stack:
+        os.environ.update(
+            PYTHONPATH=str(ROOT),
+            BENCH_URL=await start_server(case.server, folder, stack),
+            BENCH_DONE=str(done),
+            BENCH_WORKERS=str(case.workers),
+            BENCH_STEPS=str(case.steps),
+        )
+        module = importlib.import_module(f"benchmarks.tasks.with_{case.library}")
+        submit = await stack.enter_async_context(module.submitting())
+        for arguments in module.WORKERS:
+            await stack.enter_async_context(running([sys.executable, *arguments]))
+        if case.server == "folder":
+            members = folder / "bench" / "work" / "members"
+            await until(lambda: len(list(members.glob("*.member"))) > case.workers)
+        await run_tasks(submit, case.tasks // 5, done)
+        used, started = processor_seconds(os.getpid()), time.perf_counter()
+        await run_tasks(submit, case.tasks, done)
+        used, took = processor_seconds(os.getpid()) - used, time.perf_counter() - started
+    return 1000 * used / case.tasks, case.tasks / took
+
+
+def is_installed(case: Case) -> bool:
+    servers = {"folder": True, "redis": shutil.which("redis-server"), "postgres": POSTGRES}
+    return bool(servers[case.server]) and (
+        case.library == "cachegrid" or importlib.util.find_spec(case.library) is not None
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--only", default="", help="run the contenders whose names contain this")
+    parser.add_argument("--case", help=argparse.SUPPRESS)
+    arguments = parser.parse_args()
+    if arguments.case:
+        with tempfile.TemporaryDirectory() as folder:
+            print(json.dumps(asyncio.run(measure(CASES[arguments.case], Path(folder)))))
+        return
+    names = [name for name, case in CASES.items() if arguments.only in name and is_installed(case)]
+    figures: dict[str, list[list[float]]] = {name: [] for name in names}
+    for name in names * arguments.rounds:
+        printed = subprocess.check_output([sys.executable, __file__, "--case", name], text=True)
+        figures[name].append(json.loads(printed.splitlines()[-1]))
+    medians = {name: [*map(statistics.median, zip(*figures[name], strict=True))] for name in names}
+    ours = medians[names[0]][0]
+    print_table(
+        f"Medians of {arguments.rounds} rounds",
+        ("", "processor ms per task", "ratio to the first row", "tasks per second"),
+        [
+            (name, f"{ms:.3f}", f"{ms / ours:.1f}×", f"{rate:,.0f}")
+            for name, (ms, rate) in medians.items()
+        ],
+    )
+
+
+if __name__ == "__main__":
+    main()
