@@ -100,6 +100,8 @@ class Member:
         """The reason why shards cannot be read; empty if there is none."""
         self._idle = asyncio.Event()
         """Set whenever no shard is left to serve."""
+        self._moving = asyncio.Lock()
+        """Held while shards retire. Until their last write, nobody may give them, read them, or stop."""
 
     @property
     def has_stopped(self) -> bool:
@@ -167,7 +169,7 @@ class Member:
         for owner in self._owners.values():
             owner.runs.suspend()
         with suppress(TimeoutError):
-            async with asyncio.timeout(FAREWELL_TIMEOUT):
+            async with asyncio.timeout(FAREWELL_TIMEOUT), self._moving:
                 await self._retire(list(self._owners))
 
     async def abort(self) -> None:
@@ -202,7 +204,8 @@ class Member:
             await attention.wait()
             attention.clear()
             try:
-                await self._reconcile()
+                async with self._moving:
+                    await self._reconcile()
                 self._problem = ""
             except StorageError as error:
                 if self._problem != str(error):

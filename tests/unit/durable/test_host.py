@@ -45,7 +45,7 @@ class Code:
         async def flow(seconds: float) -> list[int]:
             return [await step(0), await step(seconds), await step(0)]
 
-        self.flow, self.counter = flow, app.entity(Counter)["a"]
+        self.step, self.flow, self.counter = step, flow, app.entity(Counter)["a"]
 
 
 Scenario = Callable[[Host[Code], Starts], Coroutine[Any, Any, None]]
@@ -175,6 +175,36 @@ async def test_a_join_interrupts_no_body(host: Host[Code], starts: Starts) -> No
     assert held_back, "no run was in a shard that had to move"
     assert set(held_back) < set(second.store.owned())
     assert 24 == len(starts)
+
+
+@on_host
+async def test_a_task_that_ends_during_a_shutdown_is_not_repeated(
+    host: Host[Code], starts: Starts
+) -> None:
+    old = await host.start()
+    await old.run(old.code.step.options(key="k").submit(2))
+    new = await host.start()
+
+    await old.close()
+    await new.run(new.code.app.run("k").result())
+
+    assert ["k"] == [one[0] for one in starts]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_successor", [False, True])
+def test_a_shutdown_does_not_count_as_a_crash(tmp_path: Path, has_successor: bool) -> None:
+    async def scenario(host: Host[Code]) -> None:
+        old = await host.start()
+        await old.run(old.code.step.options(key="k").submit(100))
+        for _ in range(6):
+            new = await host.start() if has_successor else None
+            await old.close()
+            old = new or await host.start()
+            await wait(1)
+        assert 0 == (await old.run(old.code.app.report())).stored["k"].record.crashes
+
+    simulate_host(tmp_path, partial(Code, []), scenario)
 
 
 @on_host
