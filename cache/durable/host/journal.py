@@ -56,6 +56,8 @@ class Journal:
         self._grants: dict[int, Grant] = {}
         self._log: LogFile | None = None
         self._log_number = 0
+        self._is_followed = False
+        """Whether a later log existed before this one was opened. This one must then have an end."""
         self._entry_number = 0
         self._receipt = (0, 0)
         """Count and checksum of the entries in this log, up to this writer's last flushed one."""
@@ -163,6 +165,8 @@ class Journal:
             assert self._log is not None
             self._read(self._log)
             if not self._log.has_ended:
+                if self._is_followed:  # An append could hide the damage behind a new end.
+                    refuse(self._log.path, "its end is missing")
                 return self._log
 
     def _open_next(self) -> None:
@@ -188,7 +192,9 @@ class Journal:
 
     def _open_log(self, number: int) -> LogFile:
         path = self.folder / f"{number}.log"
-        if max(_numbers(self.folder, ".log"), default=0) < number:
+        newest = max(_numbers(self.folder, ".log"), default=0)
+        self._is_followed = newest > number
+        if newest < number:
             create_log(path)
         else:
             sync_folder(self.folder)  # Its creator may not have done that yet.

@@ -200,6 +200,20 @@ def test_a_missing_file_is_reported(opened: Open, tmp_path: Path, name: str) -> 
             read()
 
 
+def test_a_truncated_log_is_not_continued_if_another_follows(opened: Open, tmp_path: Path) -> None:
+    a, log = opened("a"), tmp_path / "1.log"
+    claim(a, 0, 1)
+    size = log.stat().st_size
+    rotate(a)
+    put(a, 1, b"k")
+
+    os.truncate(log, size)
+
+    with pytest.raises(CorruptStorageError, match="its end is missing"):
+        opened("b").maintain()
+    assert size == log.stat().st_size
+
+
 def test_a_write_to_a_removed_log_is_not_acknowledged(opened: Open, tmp_path: Path) -> None:
     a = opened("a")
     claim(a, 0, 1)
