@@ -88,5 +88,8 @@ async def _difference(run: StoredRun, spec: TaskSpec | None) -> str:
             difference = outcome.difference
 
     async with asyncio.TaskGroup() as group:  # A halt cancels the task that executes.
-        group.create_task(replay())
+        replaying = group.create_task(replay())
+        # A branch that waits for another one, such as at a semaphore, never reaches a step.
+        await asyncio.wait([replaying], timeout=execution.place.config.operation_timeout)
+        execution.halt()
     return difference

@@ -308,6 +308,9 @@ class Runs:
         seat.take()
         # A run that was cancelled in storage first replays its steps, to reach the place where it waited.
         on_replayed = partial(self._interrupt, run) if run.record.needs_cleanup else None
+        if on_replayed is not None:  # A branch that waits for another one never reaches that place.
+            ends_at = self._place.clock.wall() + self._place.config.cleanup_timeout
+            self._shard.at((run, "cleanup"), ends_at, on_replayed)
         execution = run.execution = Execution(run, spec, seat, on_replayed=on_replayed)
         task = self._shard.spawn(self._execute(run, execution, seat), f"run.{spec.name}")
         task.add_done_callback(lambda _: seat.free())

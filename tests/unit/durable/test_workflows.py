@@ -447,6 +447,40 @@ def test_a_version_keeps_old_runs_on_the_old_path() -> None:
     assert ["charge", "check", "charge"] == calls
 
 
+def test_a_replay_ends_although_a_branch_waits_for_another() -> None:
+    app, calls = App("local://"), list[str]()
+
+    @app.task
+    async def undo() -> None:
+        calls.append("undo")
+
+    async def branch(limit: asyncio.Semaphore) -> None:
+        async with limit:
+            await signal("go")
+
+    @app.task
+    async def flow() -> None:
+        limit = asyncio.Semaphore(1)
+        try:
+            await gather(branch(limit), branch(limit))
+        except asyncio.CancelledError:
+            await undo()
+            raise
+
+    async def scenario() -> None:
+        run = await flow.submit()
+        await wait(1)
+        async with asyncio.timeout(60):
+            assert [] == await app.check()
+        await run.cancel()
+        await crash(app)
+        await wait(60)
+
+    simulate(app, scenario)
+
+    assert ["undo"] == calls
+
+
 def test_check_runs_no_body_that_has_no_steps_and_names_unknown_tasks() -> None:
     old, new, calls = App("local://"), App("local://"), list[int]()
     tasks = [old.task(lambda a: None, name=name) for name in ("same", "renamed", "removed")]
