@@ -13,7 +13,8 @@ from cache.durable.errors import RunCancelledError, TaskFailedError, UsageError
 from cache.durable.frames import CURRENT, Turn
 from cache.durable.member import Member
 from cache.durable.messages import Answer, Request, Watch
-from cache.durable.owner.execution import Branch, Step, Wait
+from cache.durable.owner.branch import Branch, Step
+from cache.durable.owner.execution import Wait
 from cache.durable.records import RunRecord, RunState, StepKind, Why
 from cache.durable.values import Failure
 from cache.errors import ClosedError, IndeterminateError, RejectedError, WrongLoopError

@@ -11,6 +11,7 @@ from cache.clock import SystemClock
 from cache.cluster.scope import Scope
 from cache.durable.catalog import Catalog, TaskSpec
 from cache.durable.config import AppConfig
+from cache.durable.owner.branch import execute
 from cache.durable.owner.committer import Committer
 from cache.durable.owner.execution import Changed, Execution, Wait
 from cache.durable.owner.gates import Gate
@@ -84,7 +85,7 @@ async def _difference(run: StoredRun, spec: TaskSpec | None) -> str:
 
     async def replay() -> None:
         nonlocal difference
-        if isinstance(outcome := await execution.execute(), Changed):
+        if isinstance(outcome := await execute(execution), Changed):
             difference = outcome.difference
 
     async with asyncio.TaskGroup() as group:  # A halt cancels the task that executes.

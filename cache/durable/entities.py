@@ -10,7 +10,7 @@ from cache.durable.caller import Caller
 from cache.durable.catalog import EntitySpec
 from cache.durable.frames import CURRENT
 from cache.durable.messages import CallEntity
-from cache.durable.owner.execution import Branch
+from cache.durable.owner.branch import Branch
 from cache.durable.records import StepKind
 from cache.durable.tasks import Task, check_name
 from cache.durable.values import digest_of

@@ -13,7 +13,8 @@ from cache.durable.caller import turn_error
 from cache.durable.config import Duration, seconds
 from cache.durable.errors import UsageError
 from cache.durable.frames import CURRENT, Frame, Turn
-from cache.durable.owner.execution import Branch, Restarted, Step
+from cache.durable.owner.branch import Branch, Step
+from cache.durable.owner.execution import Restarted
 from cache.durable.records import StepKind, Why
 from cache.durable.tasks import check_name
 from cache.durable.values import Failure

@@ -17,7 +17,7 @@ from cache.durable.config import Duration, seconds
 from cache.durable.errors import UsageError
 from cache.durable.frames import CURRENT, Turn
 from cache.durable.messages import Cancel, Retry, Send, Submit
-from cache.durable.owner.execution import Branch
+from cache.durable.owner.branch import Branch
 from cache.durable.records import StepKind
 from cache.durable.reports import RunStatus, status_of
 from cache.durable.values import PLAIN, Codec, digest_of

@@ -1,7 +1,7 @@
 """`Execution`: one pass through the body of a run. It replays the recorded steps and records the new ones.
 
-A `Branch` numbers the steps of one asyncio task. When every branch waits for a timer, a signal or another
-run, the execution *parks*: it gives up its slot, and its shard may move. The next owner replays the body.
+When every branch (`branch.py`) waits for a timer, a signal or another run, the execution *parks*: it gives up
+its slot, and its shard may move. The next owner replays the body.
 
 A *halted* execution gets `CancelledError` at every await of a step, and records nothing. To the body, this
 looks like the death of its process: an `except` or `finally` block can make no step.
@@ -10,39 +10,21 @@ looks like the death of its process: an `except` or `finally` block can make no 
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import math
-import sys
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
-from pathlib import Path
-from types import FrameType
-from typing import Any, Final, NoReturn, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
-from xxhash import xxh3_128_hexdigest
-
-from cache.durable.catalog import TaskSpec, backoff
-from cache.durable.errors import TooLargeError, UsageError
-from cache.durable.frames import CURRENT, Frame
+from cache.durable.catalog import TaskSpec
 from cache.durable.owner.stored_run import StoredRun
-from cache.durable.owner.threads import Threads
-from cache.durable.records import Attempt, StepKind, StepRecord, Why
-from cache.durable.values import Failure, digest_of
-from cache.errors import CacheError, CodecError
+from cache.durable.records import Why
+from cache.durable.values import Failure
+from cache.errors import CacheError
 
 # Any: the results of the application's functions, in this whole module.
 
 T = TypeVar("T")
-
-DEPTH_MAX: Final = 64
-"""Steps inside steps. Each level takes several frames of Python's stack."""
-
-ATTEMPTS_KEPT: Final = 10
-"""Number of a step's latest attempts that its record shows."""
-
-_PACKAGE: Final = str(Path(__file__).parents[1])
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,16 +99,12 @@ class Execution:
         """Lets one of several woken branches ask for the slot."""
         self._signalled: asyncio.Event | None = None
 
-    async def execute(self) -> Outcome:
-        """Run the body in the current task."""
+    async def conclude(self, body: Callable[[], Awaitable[bytes]]) -> Outcome:
+        """Run the body in the current task, and return how it ended."""
         self._task = asyncio.current_task()
         try:
-            args, kwargs = self.spec.signature.decode(self.run.arguments)
-        except CodecError as error:
-            return Changed(str(error))
-        try:
             self.check()
-            outcome: Outcome = await Branch(self, "", 0).invoke(self.spec, args, kwargs)
+            outcome: Outcome = await body()
         except asyncio.CancelledError:
             outcome = None
         except Exception as error:  # noqa: BLE001  # The root of the application's code.
@@ -221,314 +199,3 @@ class Execution:
                     self._signalled = self._signalled or asyncio.Event()
                     await self._signalled.wait()
         return self.run.has_signal(name)
-
-
-class Step:
-    """A step that has no outcome yet."""
-
-    __slots__ = ("_execution", "place", "record", "started")
-
-    def __init__(self, execution: Execution, place: str, record: StepRecord) -> None:
-        self._execution = execution
-        self.place = place
-        self.record = record
-        self.started = execution.place.clock.wall()
-
-    def save(self) -> None:
-        """Store the record as it is."""
-        self._execution.check()
-        self._execution.run.save_step(self.place, self.record)
-
-    def deadline(self, duration: float) -> float:
-        """Return the wall time `duration` seconds after the step was first reached, and record it."""
-        if self.record.until is None:
-            self.record.until = self.started + duration
-            self.save()
-        return self.record.until
-
-    def end_attempt(self, failure: Failure | None) -> None:
-        """Add the current attempt to the timeline."""
-        place = self._execution.place
-        error = None if failure is None else str(failure)[:200]
-        attempt = Attempt(self.started, place.clock.wall(), place.member, error)
-        self.record.attempts = (*self.record.attempts[1 - ATTEMPTS_KEPT :], attempt)
-
-
-Work = Callable[[Step], Awaitable[bytes | Failure]]
-
-
-class Branch(Frame):
-    """Numbers the steps that one asyncio task makes in one body. `place` is that of the enclosing step."""
-
-    __slots__ = (
-        "_count",
-        "_depth",
-        "_is_interrupted",
-        "_limit",
-        "_origin",
-        "_prefix",
-        "_task",
-        "execution",
-    )
-
-    def __init__(self, execution: Execution, place: str, depth: int, origin: str = "") -> None:
-        self.execution = execution
-        record = execution.run.record
-        super().__init__(self.id_of(place), execution.run.shard.token, record.version)
-        self._prefix = place and f"{place}/"
-        self._depth = depth
-        self._origin = origin
-        """The file and line of the `gather` that started this branch's task."""
-        self._task = asyncio.current_task()
-        self._count = 0
-        self._is_interrupted = False
-        """Whether a cancellation has left a step without an outcome."""
-        self._limit: asyncio.Timeout | None = None
-
-    @property
-    def is_root(self) -> bool:
-        """Whether this is the run's own body."""
-        return not self._depth
-
-    def id_of(self, place: str) -> str:
-        """Return the `call_id` of the step at `place`, or of the run if that is empty."""
-        record = self.execution.run.record
-        run = f"{record.id}~{record.generation}" if record.generation else record.id
-        return f"{run}/{place}" if place else run
-
-    def operation(self) -> str:
-        """Return the id of the latest step's request. It differs for a later run that gets the same key."""
-        name = (
-            f"{self.id_of(f'{self._prefix}{self._count}')} {self.execution.run.record.submitted!r}"
-        )
-        return xxh3_128_hexdigest(name.encode())[:24]
-
-    async def invoke(
-        self, spec: TaskSpec, args: tuple[object, ...], kwargs: Mapping[str, object]
-    ) -> bytes:
-        """Run one attempt of a task as the body of this branch; return its encoded result."""
-        place = self.execution.place
-        previous = CURRENT.set(self)
-        try:
-            if spec.timeout is None:
-                result = await call_function(spec, args, kwargs, place.threads)
-            else:
-                async with asyncio.timeout(spec.timeout) as self._limit:
-                    result = await call_function(spec, args, kwargs, place.threads)
-        except TimeoutError as error:
-            if self._limit is None or not self._limit.expired():
-                raise
-            raise TimeoutError(f"{spec.name} took over timeout={spec.timeout:g} s") from error
-        finally:
-            with suppress(
-                ValueError
-            ):  # The garbage collector closes a coroutine in another context.
-                CURRENT.reset(previous)
-        limit = place.config.payload_bytes_max
-        return spec.signature.result.encode(result, f"the result of {spec.name}", limit)
-
-    async def step(self, kind: StepKind, name: str, digest: int, work: Work) -> bytes:
-        """Return the recorded result of the next step, or raise its error. Run it first if it has neither."""
-        execution = self.execution
-        place, record = self._next(kind, name, digest)
-        if not record.has_ended:
-            try:
-                await self._hold_if_replaying(place)
-                await execution.resume()
-                step = Step(execution, place, record)
-                self._end(step, await work(step))
-                await execution.commit()
-            except asyncio.CancelledError:
-                self._is_interrupted = True
-                raise
-        if record.failure is not None:  # The first pass raises the same exception as a replay.
-            raise record.failure.rebuild()
-        assert record.result is not None
-        return record.result
-
-    def _end(self, step: Step, outcome: bytes | Failure) -> None:
-        run = self.execution.run
-        self.execution.check()
-        if isinstance(outcome, bytes):
-            try:
-                run.check_room(len(outcome))
-                step.record.result = outcome
-            except TooLargeError as error:
-                outcome = Failure.of(error)
-        step.record.failure = outcome if isinstance(outcome, Failure) else None
-        step.end_attempt(step.record.failure)
-        step.save()
-        if run.record.crashes:
-            run.record.crashes = 0
-            run.save()
-
-    def _next(self, kind: StepKind, name: str, digest: int) -> tuple[str, StepRecord]:
-        """Return the place and the record of the next step, after checking that it may be made."""
-        execution, run = self.execution, self.execution.run
-        execution.check()
-        if asyncio.current_task() is not self._task:
-            raise UsageError(
-                f"{name} is a step of run {run.record.id}, but runs in another asyncio task, where a replay"
-                " cannot find it; use cache.durable.gather instead of asyncio's gather, tasks or wait_for"
-            )
-        if not execution.is_cancelled:
-            self._check_not_interrupted(name)
-        self._count += 1
-        place = f"{self._prefix}{self._count}"
-        if (record := run.steps.get(place)) is None:
-            self._check_room()
-            return place, StepRecord(kind, name, digest)
-        if (record.kind, record.name, record.digest) != (kind, name, digest):
-            was = (
-                f"{record.name}, not {name}"
-                if record.name != name
-                else f"{name} with other arguments"
-            )
-            self.stop(Changed(f"step {place} was {was} ({_location() or self._origin})"))
-        return place, record
-
-    def _check_not_interrupted(self, name: str) -> None:
-        """Refuse steps that depend on a timeout, because a replay would not take the same path."""
-        if self._limit is not None and self._limit.expired():
-            raise asyncio.CancelledError
-        if self._is_interrupted:
-            assert self._task is not None
-            if self._task.cancelling():
-                raise asyncio.CancelledError
-            raise UsageError(
-                f"{name} follows a step that asyncio.timeout interrupted, which a replay cannot repeat;"
-                " give that task a timeout= instead"
-            )
-
-    def _check_room(self) -> None:
-        run, limit = self.execution.run, self.execution.place.config.steps_max
-        if len(run.steps) >= limit:
-            raise TooLargeError(
-                f"run {run.record.id} has steps_max={limit:,} steps; split the work, or begin again with"
-                " `return await restart(…)`"
-            )
-        if self._depth >= DEPTH_MAX:
-            raise TooLargeError(
-                f"steps of run {run.record.id} nest over {DEPTH_MAX} deep; use a loop"
-            )
-
-    async def _hold_if_replaying(self, place: str) -> None:
-        """Wait for a cancellation at a new step. A step that has recorded steps of its own is replayed."""
-        execution = self.execution
-        if execution.on_replayed is not None:
-            if not any(one.startswith(f"{place}/") for one in execution.run.steps):
-                await execution.wait(Wait(Why.QUEUE, 0.0), asyncio.Event().wait())
-
-    def stop(self, outcome: Changed | Restarted) -> NoReturn:
-        """End the execution with this outcome."""
-        self.execution.halt(outcome)
-        raise asyncio.CancelledError
-
-    async def call(
-        self, spec: TaskSpec, args: tuple[object, ...], kwargs: Mapping[str, object]
-    ) -> Any:
-        """Call a task as a step."""
-        arguments = spec.signature.encode(
-            args, kwargs, self.execution.place.config.payload_bytes_max
-        )
-        work = partial(self._attempts, spec, arguments)
-        result = await self.step(StepKind.CALL, spec.name, digest_of(arguments), work)
-        try:
-            return spec.signature.result.decode(result)
-        except CodecError as error:
-            self.stop(Changed(f"the recorded result of {spec.name}: {error}"))
-
-    async def _attempts(self, spec: TaskSpec, arguments: bytes, step: Step) -> bytes | Failure:
-        execution, record = self.execution, step.record
-        while True:
-            if record.until is not None and execution.on_replayed is None:
-                await execution.pause(Why.RETRY, record.until)
-                step.started = execution.place.clock.wall()
-            try:
-                # Each attempt gets a copy. A change to the caller's objects would be missing in a replay.
-                args, kwargs = spec.signature.decode(arguments)
-                body = Branch(execution, step.place, self._depth + 1, self._origin)
-                return await body.invoke(spec, args, kwargs)
-            except Exception as error:  # noqa: BLE001  # The root of the application's code.
-                failure = Failure.of(error)
-            record.failures += 1
-            if failure.is_final or record.failures > spec.retries or execution.on_replayed:
-                return failure
-            step.end_attempt(failure)
-            pause = backoff(spec.backoff, record.failures, execution.place.rng)
-            record.until = execution.place.clock.wall() + pause
-            step.save()
-            execution.run.reopen(f"{step.place}/")
-            await execution.commit()
-
-    async def gather(self, coroutines: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
-        """Run coroutines concurrently, each in its own branch. Raise the first error after all have ended."""
-        execution, origin = self.execution, _location() or self._origin
-        place, record = self._next(StepKind.GATHER, "gather", len(coroutines))
-        if not record.has_ended:
-            record.result = b""
-            execution.run.save_step(place, record)
-        errors: dict[int, Exception] = {}
-        left = len(coroutines)
-
-        async def run(number: int) -> Any:
-            CURRENT.set(Branch(execution, f"{place}/{number}", self._depth + 1, origin))
-            try:
-                return await coroutines[number]
-            except Exception as error:  # noqa: BLE001  # The parent raises it.
-                errors[number] = error
-
-        def count_end(_: object) -> None:
-            nonlocal left
-            left -= 1
-            if left:  # The parent takes the place of the last branch.
-                execution.add_active(-1)
-
-        execution.add_active(max(0, left - 1))
-        try:
-            async with asyncio.TaskGroup() as group:
-                tasks = [group.create_task(run(number)) for number in range(left)]
-                for task in tasks:
-                    task.add_done_callback(count_end)
-        except asyncio.CancelledError:
-            self._is_interrupted = True
-            raise
-        execution.check()
-        if errors:
-            raise errors[min(errors)]
-        return [task.result() for task in tasks]
-
-
-async def call_function(
-    spec: TaskSpec, args: tuple[object, ...], kwargs: Mapping[str, object], threads: Threads
-) -> Any:
-    """Call the function of a task in the current frame. An exit or a foreign cancellation is an error."""
-    try:
-        if spec.is_async:
-            return await spec.function(*args, **kwargs)
-        frame, context = CURRENT.get(), contextvars.copy_context()
-        assert frame is not None
-        context.run(CURRENT.set, Frame(frame.call_id, frame.token, frame.version))
-        result = await threads.call(partial(spec.function, *args, **kwargs), context)
-    except SystemExit as error:  # It would stop the event loop.
-        raise RuntimeError(f"{spec.name} called sys.exit({error.code!r})") from error
-    except asyncio.CancelledError as error:
-        if (task := asyncio.current_task()) is not None and task.cancelling():
-            raise
-        raise RuntimeError(f"{spec.name} awaited something that was cancelled") from error
-    if isinstance(result, Coroutine):
-        result.close()
-        raise UsageError(
-            f"{spec.name} returned a coroutine; define it, and its decorators, with async def"
-        )
-    return result
-
-
-def _location() -> str:
-    """Return the file and line at which the application's code has called this package, if it has."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None and frame.f_code.co_filename.startswith(_PACKAGE):
-        if frame.f_code.co_qualname.startswith(("Execution.execute", "Branch.gather.<locals>")):
-            return ""
-        frame = frame.f_back
-    return "" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"

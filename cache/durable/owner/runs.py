@@ -19,6 +19,7 @@ from functools import partial
 from cache.durable.catalog import TaskSpec, backoff
 from cache.durable.errors import Fatal, KeyConflictError, UnknownRunError
 from cache.durable.messages import Send, Submit, Watch
+from cache.durable.owner.branch import execute
 from cache.durable.owner.execution import Changed, Execution, Outcome, Restarted, Wait
 from cache.durable.owner.gates import Gate, Slot
 from cache.durable.owner.shard import Shard
@@ -318,7 +319,7 @@ class Runs:
     async def _execute(self, run: _Run, execution: Execution, seat: _Seat) -> None:
         with suppress(CacheError):  # The shard is lost, which the execution notices.
             await self._shard.commit()
-        outcome = await execution.execute()
+        outcome = await execute(execution)
         if run.execution is execution and not self._shard.is_lost:
             self._detach(run)
             self._conclude(run, execution.spec, outcome)

@@ -11,7 +11,7 @@ from typing import Any, Final
 from cache.durable.catalog import BACKOFF_MAX, Schedule, TaskSpec, Tick, backoff
 from cache.durable.frames import CURRENT, Frame
 from cache.durable.messages import Submit
-from cache.durable.owner.execution import call_function
+from cache.durable.owner.branch import call_function
 from cache.durable.owner.runs import Runs
 from cache.durable.owner.shard import Shard
 from cache.durable.records import SCHEDULE, SINGLETON, ScheduleRecord, SingletonRecord, key_of
