@@ -165,6 +165,8 @@ class BaseTask(Generic[P, R]):
                 f"a plain method of {turn.entity} cannot submit {self.name}, because its queue is stored"
                 " elsewhere; mark the method with @task"
             )
+        if ":" in submit.target:  # Entity "a" with key "b:c" would meet entity "a:b" with key "c".
+            raise UsageError(f"key={submit.target!r}: a key in a turn must not contain a colon")
         run_id = f"{turn.entity}:{submit.target}"
         turn.submits.append(msgspec.structs.replace(submit, target=run_id))
         return run_id

@@ -157,6 +157,7 @@ class Branch(Frame):
         if not record.has_ended:
             try:
                 await self._hold_if_replaying(place)
+                await execution.settle()
                 await execution.resume()
                 step = Step(execution, place, record)
                 self._end(step, await work(step))
@@ -188,12 +189,12 @@ class Branch(Frame):
     def _next(self, kind: StepKind, name: str, digest: int) -> tuple[str, StepRecord]:
         """Return the place and the record of the next step, after checking that it may be made."""
         execution, run = self.execution, self.execution.run
-        execution.check()
         if asyncio.current_task() is not self._task:
             raise UsageError(
                 f"{name} is a step of run {run.record.id}, but runs in another asyncio task, where a replay"
                 " cannot find it; use cache.durable.gather instead of asyncio's gather, tasks or wait_for"
             )
+        execution.check()
         if not execution.is_cancelled:
             self._check_not_interrupted(name)
         self._count += 1
@@ -208,6 +209,7 @@ class Branch(Frame):
                 else f"{name} with other arguments"
             )
             self.stop(Changed(f"step {place} was {was} ({_location() or self._origin})"))
+        execution.note_replay()
         return place, record
 
     def _check_not_interrupted(self, name: str) -> None:
@@ -339,6 +341,10 @@ async def call_function(
         if (task := asyncio.current_task()) is not None and task.cancelling():
             raise
         raise RuntimeError(f"{spec.name} awaited something that was cancelled") from error
+    except (Exception, KeyboardInterrupt, GeneratorExit):
+        raise
+    except BaseException as error:
+        raise RuntimeError(f"{spec.name} raised {error!r}") from error
     if isinstance(result, Coroutine):
         result.close()
         raise UsageError(

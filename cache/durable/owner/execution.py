@@ -14,7 +14,7 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from cache.durable.catalog import TaskSpec
 from cache.durable.owner.stored_run import StoredRun
@@ -25,6 +25,11 @@ from cache.errors import CacheError
 # Any: the results of the application's functions, in this whole module.
 
 T = TypeVar("T")
+
+SETTLING_TURNS: Final = 4
+"""Turns of the event loop without a replayed step, after which a replay counts as complete. Entering or
+leaving a `gather` takes fewer.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,8 +101,10 @@ class Execution:
         self._waits: dict[Wait, None] = {}
         self._is_parked = False
         self._resuming = asyncio.Lock()
-        """Lets one of several woken branches ask for the slot."""
+        """Lets one branch ask for the slot or await the replay, and keeps the others in order."""
         self._signalled: asyncio.Event | None = None
+        self._replayed_count = self._settled_count = 0
+        """Number of steps that matched their records: so far, and when the replay last came to rest."""
 
     async def conclude(self, body: Callable[[], Awaitable[bytes]]) -> Outcome:
         """Run the body in the current task, and return how it ended."""
@@ -139,6 +146,19 @@ class Execution:
         with suppress(CacheError):  # The shard is lost.
             await self.run.shard.commit()
         self.check()
+
+    def note_replay(self) -> None:
+        """Count a step that matches its record."""
+        self._replayed_count += 1
+
+    async def settle(self) -> None:
+        """Let the other branches compare their recorded steps, before this one makes a new step."""
+        if self._active_count > 1 and self._replayed_count:
+            async with self._resuming:
+                while self._settled_count != self._replayed_count:
+                    self._settled_count = self._replayed_count
+                    for _ in range(SETTLING_TURNS):
+                        await asyncio.sleep(0)
 
     def add_active(self, count: int) -> None:
         """Count branches that begin or stop to execute. Park if none is left."""

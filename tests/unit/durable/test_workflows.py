@@ -608,3 +608,58 @@ def test_parents_that_wait_for_children_hold_no_slot() -> None:
         return await (await depth.submit(2)).result(), len((await app.report()).runs())
 
     assert {(2, 3)} == set(simulate_crashes(app, scenario))
+
+
+def test_no_branch_makes_a_new_step_before_another_finds_the_change() -> None:
+    calls: list[str] = []
+
+    def build(second: str) -> tuple[App, Any]:
+        app = App("local://")
+
+        @app.task
+        async def do(name: str) -> None:
+            calls.append(name)
+            await wait(100 if name == "open" else 0)
+
+        async def nested() -> None:
+            await gather(do("first"))
+            await gather(do(second))
+
+        @app.task
+        async def flow() -> None:
+            await gather(do("open"), nested())
+
+        return app, flow
+
+    (old, flow), (new, _) = build("old"), build("new")
+
+    async def scenario() -> str:
+        run = await flow.submit()
+        await wait(1)
+        await deploy(old, new)
+        await wait(1)
+        state = (await new.run(run.id).status()).state
+        await new.close()
+        return state
+
+    assert "changed" == simulate(old, scenario)
+    assert ["open", "first", "old"] == calls
+
+
+def test_a_task_that_outlives_its_run_gets_an_error_with_the_remedy() -> None:
+    app, strays = App("local://"), list[asyncio.Task[None]]()
+
+    async def stray() -> None:
+        await wait(5)
+        await flow.submit()
+
+    @app.task
+    async def flow() -> None:
+        strays.append(asyncio.create_task(stray()))
+
+    async def scenario() -> None:
+        await (await flow.submit()).result()
+        with pytest.raises(UsageError, match="runs in another asyncio task"):
+            await strays[0]
+
+    simulate(app, scenario)
