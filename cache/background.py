@@ -1,7 +1,8 @@
 """The background event loop for blocking code: one per process, in a thread, started on first use.
 
 `SyncCache` runs operations there that need a loop. The thread is a daemon. When the interpreter exits, it
-closes the adopted caches and stops. A forked child starts its own loop.
+closes the adopted workers, then the adopted caches, and stops.
+A forked child starts its own loop.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakSet
 
 from cache.errors import ClosedError, ConfigError, WrongLoopError
-from cache.exits import call_at_child_exit
+from cache.exits import call_at_child_exit, call_before_pools_stop, is_child_exiting
 from cache.forks import watch
 
 logger = logging.getLogger(__name__)
@@ -46,6 +47,7 @@ class LoopThread:
     """An event loop in a thread of its own."""
 
     def __init__(self) -> None:
+        self._has_pool_hook = False  # A forked child inherits the hook.
         self._renew()
         watch(self, LoopThread._forked)
         atexit.register(self.exit)
@@ -58,6 +60,9 @@ class LoopThread:
         self._stopping: asyncio.Event | None = None
         self._stopped: concurrent.futures.Future[None] = concurrent.futures.Future()
         self._adopted: WeakSet[Closable] = WeakSet()
+        self._workers: WeakSet[Closable] = WeakSet()
+        self.is_ending = False
+        """Whether the exit has begun to close the workers."""
 
     def _forked(self) -> None:
         # Keep a reference to the parent's loop, because its finalizer would warn that it was not closed.
@@ -97,22 +102,35 @@ class LoopThread:
         self._stopping = asyncio.Event()
         ready.set()
         await self._stopping.wait()
-        try:
-            async with asyncio.timeout(EXIT_TIMEOUT), asyncio.TaskGroup() as group:
-                for cache in list(self._adopted):
-                    group.create_task(_close(cache))
-        except TimeoutError:
-            logger.warning(
-                "cache.not_closed: entries may be lost, closing took over %.0f s", EXIT_TIMEOUT
-            )
+        await _close_all(list(self._adopted))
         self._adopted.clear()
+        self._workers.clear()
 
     def adopt(self, cache: Closable) -> None:
         """Register a cache on this loop to be closed at exit. The reference is weak."""
         self._adopted.add(cache)
 
+    def adopt_worker(self, worker: Closable) -> None:
+        """Like `adopt`, for an app whose tasks need the caches and thread pools until it has closed."""
+        self.adopt(worker)
+        self._workers.add(worker)
+        if not self._has_pool_hook:
+            self._has_pool_hook = True
+            call_before_pools_stop(self._finish_work)
+
+    def _finish_work(self) -> None:
+        if self._loop is not None and (workers := list(self._workers)):
+            self.is_ending = True
+            with contextlib.suppress(ClosedError):
+                delay_exit(submit(self._loop, _close_all, workers), EXIT_TIMEOUT + STOP_MARGIN)
+
+    def is_too_late(self) -> bool:
+        """Return whether nothing would close a cache that starts now."""
+        return self.has_exited or (is_child_exiting() and not self.is_ending)
+
     def exit(self) -> None:
         """Stop because the process ends. Nothing would close a cache that starts after this."""
+        self._finish_work()
         self.has_exited = True
         self.stop()
 
@@ -136,6 +154,17 @@ def _require_real_threads() -> None:
         raise ConfigError(
             f"{library} has patched `threading`, but this cache needs a real thread; use threads or"
             " processes as workers (gunicorn: --worker-class gthread, Celery: --pool threads)"
+        )
+
+
+async def _close_all(caches: list[Closable]) -> None:
+    try:
+        async with asyncio.timeout(EXIT_TIMEOUT), asyncio.TaskGroup() as group:
+            for cache in caches:
+                group.create_task(_close(cache))
+    except TimeoutError:
+        logger.warning(
+            "cache.not_closed: entries may be lost, closing took over %.0f s", EXIT_TIMEOUT
         )
 
 

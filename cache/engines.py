@@ -20,7 +20,7 @@ from cache.background import check_may_wait, delay_exit, loop_thread, submit, wa
 from cache.coroutines import run_at_once
 from cache.durations import Default
 from cache.errors import CacheError, ClosedError, WrongLoopError
-from cache.exits import call_at_sigterm, is_child_exiting
+from cache.exits import call_at_sigterm
 from cache.flights import Flight, Loaded, check_factory
 from cache.forks import watch
 from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache, NamespacedCache
@@ -358,7 +358,7 @@ class LoopEngine:
             if loop is not None and not loop.is_closed():
                 return loop
         thread = loop_thread()
-        if self._is_member and (thread.has_exited or is_child_exiting()):
+        if self._is_member and thread.is_too_late():
             # The member would load the dump, remove it, and never write a new one.
             raise ClosedError(
                 "this process is exiting; register exit handlers that use the cache after opening it, and"

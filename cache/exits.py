@@ -13,6 +13,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from types import ModuleType
 from typing import Final
 
@@ -26,6 +27,24 @@ def call_at_child_exit(leave: Callable[[], None]) -> None:
     """Call `leave` at the end of this process, if `multiprocessing` started it."""
     if util := _child_utilities():
         util.Finalize(None, leave, exitpriority=0)
+
+
+def call_before_pools_stop(finish: Callable[[], None]) -> None:
+    """Call `finish` when the main thread ends, unless other threads keep the process alive.
+
+    `atexit` is too late for the application's code, because Python has stopped `concurrent.futures` by then,
+    and with it `asyncio.to_thread` and the resolution of host names. Python has no public hook for this.
+    """
+    # The hooks run in reverse order, and these two modules register theirs at import.
+    from concurrent.futures import process, thread  # noqa: PLC0415  # They are slow to import.
+
+    def finish_if_last() -> None:
+        ending = {threading.current_thread(), *thread._threads_queues, *process._threads_wakeups}
+        if all(one.daemon or one in ending for one in threading.enumerate()):
+            finish()
+
+    with suppress(RuntimeError):  # The main thread has ended already.
+        threading._register_atexit(finish_if_last)  # type: ignore[attr-defined]  # It is private.
 
 
 def is_child_exiting() -> bool:

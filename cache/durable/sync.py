@@ -67,8 +67,9 @@ class SyncApp:
                     raise ClosedError("this process is exiting")
                 call_at_sigterm(thread.exit)
                 loop = thread.loop()
-                wait_for(Context().run(submit, loop, self.app.start, worker=self._is_worker))
-                thread.adopt(self.app)
+                is_worker = self._is_worker and not thread.is_ending
+                wait_for(Context().run(submit, loop, self.app.start, worker=is_worker))
+                (thread.adopt_worker if is_worker else thread.adopt)(self.app)
             return loop
 
     def call(

@@ -88,6 +88,102 @@ def test_a_blocking_process_finishes_its_tasks_at_exit(
     assert ["done"] == [one.state for one in asyncio.run(App(url).report()).runs(task="slow")]
 
 
+EXITING = """
+import asyncio, multiprocessing, signal, sys, threading
+from cache import SyncCache
+from cache.durable import App, SyncApp
+
+folder, how = sys.argv[1:]
+app = App(f"cluster://siblings/shop?data_dir={folder}")
+jobs = SyncApp(app)
+started, ready, leaving = (threading.Event() for _ in range(3))
+used, unused = (SyncCache.open(f"cluster://siblings/{name}?directory={folder}") for name in "ab")
+
+@app.singleton
+async def notice_the_exit() -> None:
+    try:
+        await asyncio.to_thread(started.wait)
+        ready.set()
+        await asyncio.Event().wait()
+    finally:
+        leaving.set()
+
+@app.task(retries=0)
+def slow() -> None:
+    from concurrent.futures import ThreadPoolExecutor
+    started.set()
+    leaving.wait()
+    with ThreadPoolExecutor() as pool:
+        print(pool.submit(used.incr, "n").result(), unused.incr("n"), flush=True)
+
+def main():
+    used.incr("n")
+    jobs.submit(slow)
+    ready.wait()
+    if how == "term":
+        signal.raise_signal(signal.SIGTERM)
+        signal.pause()
+
+if how == "child":
+    multiprocessing.get_context("fork").Process(target=main).start()
+else:
+    main()
+"""
+
+
+@pytest.mark.parametrize("how", ["exit", "term", "child"])
+def test_a_task_can_use_caches_and_thread_pools_while_its_process_exits(
+    tmp_path: Path, how: str
+) -> None:
+    command = [sys.executable, "-c", EXITING, str(tmp_path), how]
+
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+
+    assert ("2 1\n", "") == (done.stdout, done.stderr)
+
+
+LATE = """
+import atexit
+from cache.durable import App, SyncApp
+
+app = App("local://")
+jobs, job = SyncApp(app), app.task(lambda: None, name="job")
+jobs.start()
+atexit.register(lambda: print(jobs.submit(job).status().state.value))
+"""
+
+OUTLIVING = """
+import threading
+from cache.durable import App, SyncApp
+
+app = App("local://")
+jobs = SyncApp(app)
+run = jobs.submit(app.task(lambda: None, name="job").options(delay="1h"))
+
+def serve():
+    threading.main_thread().join()
+    print(app._running_loop() is not None)
+
+threading.Thread(target=serve).start()
+"""
+
+
+def test_an_exit_handler_can_submit_but_executes_nothing() -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", LATE], cwd=ROOT, capture_output=True, text=True, check=False
+    )
+
+    assert ("waiting\n", "") == (done.stdout, done.stderr)
+
+
+def test_the_app_runs_on_while_a_thread_outlives_the_main_thread() -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", OUTLIVING], cwd=ROOT, capture_output=True, text=True, check=False
+    )
+
+    assert ("True\n", "") == (done.stdout, done.stderr)
+
+
 def test_the_commands_inspect_and_steer_runs_without_a_worker(tmp_path: Path) -> None:
     url = f"cluster://siblings/shop?data_dir={tmp_path}"
     app, errors = App(url), [KeyError("gone")]
