@@ -24,7 +24,8 @@ ERROR_LENGTH_MAX: Final = 80
 
 def _load_app(_: object, __: object, name: str) -> App:
     """Return the app that `module:attribute` names, or one without tasks for a URL."""
-    from cache.durable import App
+    from cache.durable import App, SyncApp
+    from cache.durable.sync import IS_INSPECTED
 
     if "://" in name:
         try:
@@ -33,12 +34,18 @@ def _load_app(_: object, __: object, name: str) -> App:
             fail(str(error), USAGE)
     module, _, attribute = name.partition(":")
     sys.path.insert(0, "")
+    previous = IS_INSPECTED.set(True)
     try:
         app = getattr(importlib.import_module(module), attribute or "app", None)
     except (ImportError, ValueError) as error:
         fail(f"cannot import {module}: {error}; run this in the application's folder", USAGE)
+    finally:
+        IS_INSPECTED.reset(previous)
+    if isinstance(app, SyncApp):
+        app = app.app
     if not isinstance(app, App):
         fail(f"{name} is not an App of cache.durable; write MODULE:NAME, or the app's URL", USAGE)
+    SyncApp(app).close()  # A `submit` during the import has started it.
     return app
 
 

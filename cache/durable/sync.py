@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine
-from contextvars import Context
-from typing import Any, Generic, ParamSpec, Self, TypeVar
+from contextvars import Context, ContextVar
+from typing import Any, Final, Generic, ParamSpec, Self, TypeVar
 
 from cache.background import check_may_wait, loop_thread, submit, wait_for
 from cache.durable.app import App
@@ -19,6 +19,9 @@ from cache.forks import watch
 
 P = ParamSpec("P")
 R = TypeVar("R")
+
+IS_INSPECTED: Final = ContextVar("is_inspected", default=False)
+"""True while a command such as `cache check` imports the application, which must not become a worker."""
 
 
 class SyncApp:
@@ -51,7 +54,8 @@ class SyncApp:
 
     def start(self) -> None:
         """Start the app in this process, unless it is running. See `App.start` for the errors."""
-        self._loop()
+        if not IS_INSPECTED.get():
+            self._loop()
 
     def close(self) -> None:
         """Close the app, see `App.close`. A later call starts it again."""
@@ -67,7 +71,7 @@ class SyncApp:
                     raise ClosedError("this process is exiting")
                 call_at_sigterm(thread.exit)
                 loop = thread.loop()
-                is_worker = self._is_worker and not thread.is_ending
+                is_worker = self._is_worker and not (thread.is_ending or IS_INSPECTED.get())
                 wait_for(Context().run(submit, loop, self.app.start, worker=is_worker))
                 (thread.adopt_worker if is_worker else thread.adopt)(self.app)
             return loop

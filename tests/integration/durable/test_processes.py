@@ -221,6 +221,43 @@ def test_the_commands_inspect_and_steer_runs_without_a_worker(tmp_path: Path) ->
     assert (2, True) == (checked.exit_code, "is not an App" in checked.stderr)
 
 
+WSGI = """
+from cache.durable import App, SyncApp
+
+app = App({url!r})
+jobs = SyncApp(app)
+job = app.task(lambda: print("executed"), name="job")
+jobs.start()
+"""
+
+
+@pytest.mark.parametrize(
+    ("words", "more", "printed"),
+    [
+        ("check wsgi:app", "", "the code can continue all unfinished runs"),
+        ("check wsgi:jobs", "jobs.submit(job)", "the code can continue all unfinished runs"),
+        ("runs cancel a --app wsgi:app", "jobs.submit(job)", "1 run cancelled"),
+    ],
+)
+def test_a_command_executes_nothing_although_its_module_starts_the_app(
+    tmp_path: Path, words: str, more: str, printed: str
+) -> None:
+    url = f"cluster://siblings/shop?data_dir={tmp_path}"
+    app = App(url)
+    job = app.task(lambda: None, name="job")
+    with SyncApp(app, worker=False) as jobs:
+        jobs.submit(job.options(key="a"))
+    (tmp_path / "wsgi.py").write_text(WSGI.format(url=url) + more)
+    command = [sys.executable, "-m", "cache", *words.split()]
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+
+    done = subprocess.run(
+        command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False
+    )
+
+    assert ([printed], "") == (done.stdout.splitlines(), done.stderr)
+
+
 async def test_damage_stops_the_start_until_it_is_salvaged(tmp_path: Path) -> None:
     app, log = App(f"cluster://siblings/a?data_dir={tmp_path}"), tmp_path / "a" / "work" / "1.log"
     job = app.task(lambda text: None, name="job")
