@@ -185,7 +185,7 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
             _message(error),
             _valid(trace),
             is_final(error),
-            _encode_if_small(error.args),
+            _encode_if_small(_arguments(error)),
             {name: value for name, value in attributes.items() if value is not None},
         )
 
@@ -208,6 +208,8 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
         if not (isinstance(kind, type) and issubclass(kind, Exception)):
             return None
         args: Any = (self.message,) if self.arguments is None else decode_value(self.arguments)
+        if _is_validation_error(kind):
+            return _validation_error(kind, *args)
         # Many constructors take other arguments than they keep, so the built-in base class goes first.
         base: Any = next(one for one in kind.__mro__ if one.__module__ == "builtins")
         for initialize in (base.__init__, kind.__init__):
@@ -224,6 +226,27 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class _FinalError(TaskFailedError, CodecError):
     """Stands in for an exception that must not be retried."""
+
+
+def _is_validation_error(kind: type) -> bool:
+    """Return whether this is Pydantic's error, which has neither `args` nor an ordinary constructor."""
+    return kind is getattr(sys.modules.get("pydantic_core"), "ValidationError", None)
+
+
+def _arguments(error: Any) -> Any:
+    if not _is_validation_error(type(error)):
+        return error.args
+    # The input is left out, because a model may hide it from errors.
+    return (error.title, *((one["type"], one["msg"], one["loc"]) for one in error.errors()))
+
+
+def _validation_error(kind: Any, title: str, *lines: Any) -> Exception:
+    custom = sys.modules["pydantic_core"].PydanticCustomError
+    details = [
+        {"type": custom(name, text), "loc": place, "input": None} for name, text, place in lines
+    ]
+    error: Exception = kind.from_exception_data(title, details, hide_input=True)
+    return error
 
 
 def _message(error: Exception) -> str:

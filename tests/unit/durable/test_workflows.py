@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
 
+import pydantic
 import pytest
 
 from cache.durable import (
@@ -169,6 +170,28 @@ def test_a_new_attempt_does_not_repeat_a_failure_that_was_compensated() -> None:
     simulate(app, scenario)
 
     assert ["reserve", "charge", "release"] == calls
+
+
+def test_a_validation_error_of_a_step_keeps_its_class_and_its_details() -> None:
+    app = App("local://")
+
+    @app.task(retries=0)
+    async def parse() -> None:
+        pydantic.TypeAdapter(dict[str, int]).validate_python({"a": "x", "b": object()})
+
+    @app.task(retries=0)
+    async def flow() -> list[object]:
+        try:
+            await parse()
+        except pydantic.ValidationError as error:
+            return [(one["type"], one["loc"]) for one in error.errors()]
+        return []
+
+    async def scenario() -> None:
+        expected = [("int_parsing", ("a",)), ("int_type", ("b",))]
+        assert expected == await (await flow.submit()).result()
+
+    simulate(app, scenario)
 
 
 def test_a_fatal_step_ends_its_run_even_if_its_class_is_local() -> None:
