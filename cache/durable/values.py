@@ -55,7 +55,7 @@ class Codec:
         try:
             encoded = encode_value(value) if self._type is None else self._type.encode(value)
         except CodecError as error:
-            problem = str(error).partition(";")[0]
+            problem = str(error).partition(";")[0].partition(". Declare")[0]
             raise CodecError(
                 f"{what} cannot be stored: {problem}. Use plain data, or annotate it with its"
                 " dataclass, model or enum"

@@ -97,7 +97,7 @@ def test_annotated_classes_come_back_as_themselves() -> None:
 @pytest.mark.parametrize(
     ("args", "error", "text"),
     [
-        ((object(),), CodecError, "argument data of store cannot be stored"),
+        ((object(),), CodecError, "argument data of store cannot be stored: [^.]*. Use plain data"),
         ((bytes(2 * 1024 * 1024),), TooLargeError, "argument data of store has 2,097,153 bytes"),
         ((), TypeError, "missing a required argument: 'data'"),
     ],
