@@ -148,7 +148,7 @@ class Report:
         return None if run is None else status_of(run.record, self._now)
 
     def steps(self, run_id: str) -> list[StepStatus]:
-        """Return the recorded steps of a run in order. A call appears when its first attempt has ended."""
+        """Return the recorded steps of a run in order. A call appears at its first inner step or outcome."""
         steps = self.stored[run_id].steps if run_id in self.stored else {}
         places = sorted(steps, key=lambda place: [int(number) for number in place.split("/")])
         return [_step_status(place, steps[place]) for place in places]

@@ -86,6 +86,7 @@ class Branch(Frame):
     __slots__ = (
         "_count",
         "_depth",
+        "_enclosing",
         "_is_interrupted",
         "_limit",
         "_origin",
@@ -94,12 +95,21 @@ class Branch(Frame):
         "execution",
     )
 
-    def __init__(self, execution: Execution, place: str, depth: int, origin: str = "") -> None:
+    def __init__(
+        self,
+        execution: Execution,
+        place: str,
+        depth: int,
+        origin: str = "",
+        *,
+        enclosing: Step | None = None,
+    ) -> None:
         self.execution = execution
         record = execution.run.record
         super().__init__(self.id_of(place), execution.run.shard.token, record.version)
         self._prefix = place and f"{place}/"
         self._depth = depth
+        self._enclosing = enclosing
         self._origin = origin
         """The file and line of the `gather` that started this branch's task."""
         self._task = asyncio.current_task()
@@ -201,6 +211,8 @@ class Branch(Frame):
         place = f"{self._prefix}{self._count}"
         if (record := run.steps.get(place)) is None:
             self._check_room()
+            if self._enclosing is not None and self._enclosing.place not in run.steps:
+                self._enclosing.save()  # Otherwise other code could take over its inner steps.
             return place, StepRecord(kind, name, digest)
         if (record.kind, record.name, record.digest) != (kind, name, digest):
             was = (
@@ -272,7 +284,7 @@ class Branch(Frame):
             try:
                 # Each attempt gets a copy. A change to the caller's objects would be missing in a replay.
                 args, kwargs = spec.signature.decode(arguments)
-                body = Branch(execution, step.place, self._depth + 1, self._origin)
+                body = Branch(execution, step.place, self._depth + 1, self._origin, enclosing=step)
                 return await body.invoke(spec, args, kwargs)
             except Exception as error:  # noqa: BLE001  # The root of the application's code.
                 failure = Failure.of(error)

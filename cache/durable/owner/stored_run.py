@@ -61,8 +61,17 @@ class StoredRun:
         self._put(STEP, place, step)
 
     def reopen(self, prefix: str) -> None:
-        """Prepare a new attempt of the body whose steps begin with `prefix`."""
-        self.remove_steps(steps_to_repeat(self.steps, prefix))
+        """Prepare a new attempt of the body whose steps begin with `prefix`.
+
+        A repeated step keeps its name and digest if inner steps stay, because they belong to that call.
+        """
+        repeated = {place: self.steps[place] for place in steps_to_repeat(self.steps, prefix)}
+        self.remove_steps(list(repeated))
+        enclosing = {place.rpartition("/")[0] for place in self.steps} if repeated else set()
+        for place, step in reversed(repeated.items()):  # Inner steps come first.
+            if place in enclosing:
+                self.save_step(place, StepRecord(step.kind, step.name, step.digest))
+                enclosing.add(place.rpartition("/")[0])
 
     def remove_steps(self, places: list[str]) -> None:
         """Delete steps."""

@@ -686,3 +686,45 @@ def test_a_task_that_outlives_its_run_gets_an_error_with_the_remedy() -> None:
             await strays[0]
 
     simulate(app, scenario)
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_a_change_is_noticed_at_an_open_step_that_has_recorded_steps(has_failed: bool) -> None:
+    calls: list[str] = []
+
+    def build(is_changed: bool) -> tuple[App, Any]:
+        app = App("local://")
+
+        @app.task
+        async def do(name: str) -> None:
+            calls.append(name)
+
+        @app.task(retries=0)
+        async def pay() -> None:
+            await do("charge")
+            await signal("go", timeout=0 if has_failed else None)
+
+        @app.task(retries=0)
+        async def order() -> None:
+            if is_changed:
+                await do("mail")
+            await pay()
+
+        return app, order
+
+    (old, order), (new, _) = build(is_changed=False), build(is_changed=True)
+
+    async def scenario() -> tuple[list[str], str]:
+        run = await order.submit()
+        await wait(1)
+        new._place = old._place
+        differences = [one.text.partition(" (")[0] for one in await new.check()]
+        await deploy(old, new)
+        await (new.run(run.id).retry() if has_failed else new.run(run.id).send("go"))
+        await wait(1)
+        state = (await new.run(run.id).status()).state
+        await new.close()
+        return differences, state
+
+    assert (["step 1 was pay, not do"], "changed") == simulate(old, scenario)
+    assert ["charge"] == calls
