@@ -408,6 +408,7 @@ class Runs:
 
     def _end(self, run: _Run, state: RunState) -> None:
         run.record.state, run.record.ended = state, self._place.clock.wall()
+        run.record.signals = ()  # A timeout can end a parked run, which no signal may start again.
         run.save()
         self._uncount(run)
         self._forget_later(run, 0.0)

@@ -728,3 +728,22 @@ def test_a_change_is_noticed_at_an_open_step_that_has_recorded_steps(has_failed:
 
     assert (["step 1 was pay, not do"], "changed") == simulate(old, scenario)
     assert ["charge"] == calls
+
+
+def test_a_signal_does_not_start_a_run_that_failed_while_it_waited() -> None:
+    app = App("local://")
+
+    @app.task(timeout=5, retries=0)
+    async def flow() -> object:
+        return await signal("go")
+
+    async def scenario() -> tuple[str, object]:
+        run = await flow.submit()
+        await wait(10)
+        await run.send("go", 1)
+        await wait(1)
+        state = (await run.status()).state
+        await run.retry()
+        return state, await run.result()
+
+    assert ("failed", 1) == simulate(app, scenario)
