@@ -106,6 +106,11 @@ class Execution:
         self._replayed_count = self._settled_count = 0
         """Number of steps that matched their records: so far, and when the replay last came to rest."""
 
+    @property
+    def has_started(self) -> bool:
+        """Whether the body has begun, and has not ended."""
+        return self._task is not None
+
     async def conclude(self, body: Callable[[], Awaitable[bytes]]) -> Outcome:
         """Run the body in the current task, and return how it ended."""
         self._task = asyncio.current_task()

@@ -12,7 +12,7 @@ import asyncio
 import copy
 import logging
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -45,13 +45,22 @@ class _Seat:
         self._run = run
         self._queue = queue
         self._is_taken = False
+        self._on_late: Callable[[], None] | None = None
 
-    def request(self, on_granted: partial[None]) -> None:
+    def limit_cleanup(self, on_late: Callable[[], None] | None) -> None:
+        """Call `on_late` after `cleanup_timeout`; None cancels that. A wait for a slot restarts the time."""
+        shard, self._on_late = self._run.shard, on_late
+        shard.cancel_timer(self)
+        if on_late is not None:
+            shard.at(self, shard.place.clock.wall() + shard.place.config.cleanup_timeout, on_late)
+
+    def request(self, on_granted: Callable[[], None]) -> None:
         """Wait for a slot."""
         record, place = self._run.record, self._run.shard.place
         is_suspect = record.crashes >= max(1, place.config.crashes_max - 1)
         gates = (self._queue, place.suspects if is_suspect else None, place.bodies)
         self.free()
+        self._run.shard.cancel_timer(self)
         self.slot = Slot([gate for gate in gates if gate is not None], on_granted)
         self.slot.request()
 
@@ -59,6 +68,7 @@ class _Seat:
         """Record that the run executes here. A crash after that counts against it."""
         self._is_taken = True
         self._run.shard.add_busy(1)
+        self.limit_cleanup(self._on_late)
         if not self.is_detached:
             record = self._run.record
             record.state, record.member = RunState.RUNNING, self._run.shard.place.member
@@ -139,8 +149,8 @@ class Runs:
             self._sequence = max(self._sequence, record.sequence)
             if record.state.has_ended:
                 # After a long outage, a step that submitted this run may be about to repeat that.
-                self._forget_later(run, grace if record.is_keyed else 0.0)
-                if record.needs_cleanup:
+                self._forget_later(run, grace if record.is_keyed or record.needs_cleanup else 0.0)
+                if record.needs_cleanup and record.crashes < self._place.config.crashes_max:
                     self._enqueue(run)
                 continue
             self._place.unfinished[run.lane] += 1
@@ -238,7 +248,8 @@ class Runs:
         run = self._find(run_id)
         if run.record.state.has_ended:
             return False
-        has_started = run.execution is not None
+        has_started = run.execution is not None and run.execution.has_started
+        run.record.crashes = 0
         run.record.needs_cleanup = has_started or (bool(run.steps) and not run.record.difference)
         self._end(run, RunState.CANCELLED)
         if has_started:
@@ -310,8 +321,11 @@ class Runs:
         # A run that was cancelled in storage first replays its steps, to reach the place where it waited.
         on_replayed = partial(self._interrupt, run) if run.record.needs_cleanup else None
         if on_replayed is not None:  # A branch that waits for another one never reaches that place.
-            ends_at = self._place.clock.wall() + self._place.config.cleanup_timeout
-            self._shard.at((run, "cleanup"), ends_at, on_replayed)
+            seat.limit_cleanup(on_replayed)
+            run.record.crashes += (
+                1  # In advance, because the state of a cancelled run shows no crash.
+            )
+            run.save()
         execution = run.execution = Execution(run, spec, seat, on_replayed=on_replayed)
         task = self._shard.spawn(self._execute(run, execution, seat), f"run.{spec.name}")
         task.add_done_callback(lambda _: seat.free())
@@ -330,11 +344,9 @@ class Runs:
         assert run.seat is not None
         run.seat.is_detached = True
         run.execution.cancel()
-        ends_at = self._place.clock.wall() + self._place.config.cleanup_timeout
-        self._shard.at((run, "cleanup"), ends_at, partial(self._end_cleanup, run))
+        run.seat.limit_cleanup(partial(self._end_cleanup, run))
 
     def _end_cleanup(self, run: _Run) -> None:
-        self._shard.cancel_timer((run, "cleanup"))
         self._detach(run)
         run.record.needs_cleanup = False
         run.save()
@@ -344,6 +356,7 @@ class Runs:
         execution, seat, run.execution, run.seat = run.execution, run.seat, None, None
         if seat is not None:
             seat.is_detached = True
+            seat.limit_cleanup(None)
             if execution is None:
                 seat.free()
             elif seat.slot is not None:
@@ -429,8 +442,9 @@ class Runs:
         self._shard.at(run, max(record.ended + keep, earliest), partial(self._forget, run))
 
     def _forget(self, run: _Run) -> None:
-        self._shard.cancel_timer((run, "cleanup"))
-        self._detach(run)
+        if run.seat is not None:  # Its clean-up has not ended.
+            self._forget_later(run, self._place.clock.wall() + self._place.config.keep_finished)
+            return
         run.remove()
         del self._runs[run.record.id]
 

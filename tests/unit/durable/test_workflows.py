@@ -747,3 +747,68 @@ def test_a_signal_does_not_start_a_run_that_failed_while_it_waited() -> None:
         return state, await run.result()
 
     assert ("failed", 1) == simulate(app, scenario)
+
+
+@pytest.mark.parametrize("obstacle", ["start", "queue", "outage"])
+def test_a_clean_up_that_cannot_begin_at_once_is_not_skipped(obstacle: str) -> None:
+    app, calls = App("local://"), list[str]()
+
+    @app.task(queue="q", concurrency=1)
+    async def do(name: str, seconds: float) -> None:
+        await wait(seconds)
+        calls.append(name)
+
+    @app.task(queue="q")
+    async def flow() -> None:
+        await do("reserve", 0)
+        try:
+            await signal("go")
+        except asyncio.CancelledError:
+            await do("release", 9)
+            raise
+
+    async def scenario() -> list[str]:
+        run = await flow.submit()
+        await wait(1)
+        if obstacle == "start":
+            await crash(app)
+            await asyncio.gather(run.send("go"), run.cancel())
+        elif obstacle == "queue":
+            await do.submit("other", 200)
+            await run.cancel()
+        else:
+            await app.close()
+            await app.start(worker=False)
+            await run.cancel()
+            await app.close()
+            await wait(200)
+            await app.start()
+        await wait(400)
+        return [one.id for one in (await app.report()).runs()]
+
+    assert [] == simulate(app, scenario)
+    assert ["reserve", "release"] == [name for name in calls if name != "other"]
+
+
+def test_a_clean_up_that_kills_its_workers_is_given_up() -> None:
+    app, starts = App("local://"), list[float]()
+
+    @app.task
+    async def flow() -> None:
+        try:
+            await signal("go")
+        except asyncio.CancelledError:
+            await wait(1)
+            starts.append(elapsed())
+            await crash(app)
+            raise
+
+    async def scenario() -> None:
+        run = await flow.submit()
+        await wait(1)
+        await run.cancel()
+        await wait(20)
+
+    simulate(app, scenario)
+
+    assert [2, 3, 4, 5] == starts
