@@ -141,6 +141,8 @@ class Branch(Frame):
     ) -> bytes:
         """Run one attempt of a task as the body of this branch; return its encoded result."""
         place = self.execution.place
+        if not spec.is_async:  # Before the timeout begins, or a task could fail without running.
+            await place.threads.reserve()
         previous = CURRENT.set(self)
         try:
             if spec.timeout is None:
@@ -339,7 +341,10 @@ class Branch(Frame):
 async def call_function(
     spec: TaskSpec, args: tuple[object, ...], kwargs: Mapping[str, object], threads: Threads
 ) -> Any:
-    """Call the function of a task in the current frame. An exit or a foreign cancellation is an error."""
+    """Call the function of a task in the current frame. An exit or a foreign cancellation is an error.
+
+    The caller has reserved the thread of a blocking task.
+    """
     try:
         if spec.is_async:
             return await spec.function(*args, **kwargs)

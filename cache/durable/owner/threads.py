@@ -23,10 +23,13 @@ class Threads:
     def __init__(self, limit: int) -> None:
         self._room = asyncio.Semaphore(limit)
 
-    async def call(self, function: Callable[[], R], context: Context) -> R:
-        """Return the result of `function`. After a cancellation its thread runs on, and keeps its place."""
-        loop = asyncio.get_running_loop()
+    async def reserve(self) -> None:
+        """Wait until a further thread may start. `call` must follow at once."""
         await self._room.acquire()
+
+    async def call(self, function: Callable[[], R], context: Context) -> R:
+        """Return the result of `function`. After a cancellation its thread runs on, and stays reserved."""
+        loop = asyncio.get_running_loop()
 
         def run() -> R:
             try:

@@ -447,3 +447,20 @@ def test_a_url_without_a_durable_store_is_refused(url: str) -> None:
 def test_results_must_outlast_retries() -> None:
     with pytest.raises(ConfigError, match="keep_finished=60: must be at least 70 s"):
         AppConfig(keep_finished=60)
+
+
+def test_the_wait_for_a_thread_does_not_count_toward_the_timeout() -> None:
+    app = App("local://", AppConfig(threads_max=1))
+
+    @app.task(timeout=1, retries=0)
+    def job() -> float:
+        return elapsed()
+
+    async def scenario() -> float:
+        room = app._caller.running()._place.threads._room
+        async with room:  # Simulated threads take no time.
+            run = await job.submit()
+            await wait(5)
+        return await run.result()
+
+    assert 5 == simulate(app, scenario)
