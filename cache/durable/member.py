@@ -35,7 +35,6 @@ from cache.errors import (
     NotOwnerError,
     OperationTimeoutError,
     RejectedError,
-    StorageError,
     UnavailableError,
 )
 from cache.metrics import Metrics
@@ -207,10 +206,10 @@ class Member:
                 async with self._moving:
                     await self._reconcile()
                 self._problem = ""
-            except StorageError as error:
-                if self._problem != str(error):
-                    logger.error("durable.takeover_failed %s", error)
-                self._problem = str(error)
+            except Exception as error:  # Without this task, the member would keep unserved shards.
+                if self._problem != (problem := str(error) or repr(error)):
+                    logger.exception("durable.takeover_failed")
+                self._problem = problem
                 await asyncio.sleep(STORE_RETRY_INTERVAL)
                 attention.set()
 

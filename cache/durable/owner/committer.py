@@ -19,7 +19,6 @@ from cache.errors import (
     IndeterminateError,
     NotOwnerError,
     OverloadedError,
-    StorageError,
     UnavailableError,
 )
 
@@ -123,10 +122,10 @@ class Committer:
                     batches.pop(min(key for key in batches if key[0] == shard)).finish(
                         refusal(f"shard {shard} has a new owner")
                     )
-            except StorageError as error:
+            except Exception as error:  # Without this task, every call and body would hang.
                 if not self._problem:
-                    logger.error("durable.write_failed %s", error)
-                self._problem, refusal = str(error), IndeterminateError
+                    logger.exception("durable.write_failed")
+                self._problem, refusal = str(error) or repr(error), IndeterminateError
                 await asyncio.sleep(RETRY_INTERVAL)
         self._problem = ""
         for batch in batches.values():

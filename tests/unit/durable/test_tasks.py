@@ -8,6 +8,7 @@ import sys
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -24,7 +25,8 @@ from cache.durable import (
     call_id,
     sleep,
 )
-from cache.errors import ClosedError, CodecError, ConfigError, OverloadedError
+from cache.durable.store import MemoryStore
+from cache.errors import CacheError, ClosedError, CodecError, ConfigError, OverloadedError
 from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, wait
 
 
@@ -464,3 +466,22 @@ def test_the_wait_for_a_thread_does_not_count_toward_the_timeout() -> None:
         return await run.result()
 
     assert 5 == simulate(app, scenario)
+
+
+@pytest.mark.parametrize("method", ["read", "write"])
+def test_a_worker_outlasts_an_unexpected_error_of_its_store(method: str) -> None:
+    app = App("local://")
+
+    @app.task
+    async def job() -> str:
+        return "done"
+
+    async def scenario() -> str:
+        with mock.patch.object(MemoryStore, method, side_effect=ConnectionResetError):
+            await crash(app)
+            with pytest.raises(CacheError):
+                await job.submit()
+        await wait(1)
+        return await (await job.submit()).result()
+
+    assert "done" == simulate(app, scenario)
