@@ -75,6 +75,7 @@ class Member:
         self.rng = environment.seed(f"durable/{name}")
         self._environment = environment
         self._is_worker = is_worker
+        self._is_leaving = False
         self._scope = Scope(name)
         self._place = Workplace(
             member=name,
@@ -155,7 +156,7 @@ class Member:
             await self.abort()
 
     async def _leave(self) -> None:
-        self._place.bodies.limit = 0
+        self._is_leaving, self._place.bodies.limit = True, 0
         self.store.leave()
         for owner in self._owners.values():
             owner.schedules.stop()
@@ -223,12 +224,9 @@ class Member:
     async def _reconcile(self) -> None:
         """Stop serving lost shards, give idle ones that others should have, and read the new ones."""
         self._drop_lost()
-        unwanted, is_leaving = (
-            set(self.store.unwanted()),
-            self._is_worker and not self._place.bodies.limit,
-        )
+        unwanted = set(self.store.unwanted())
         for number, owner in self._owners.items():
-            owner.shard.should_move = is_leaving or number in unwanted
+            owner.shard.should_move = self._is_leaving or number in unwanted
         if all(owner.shard.is_idle for owner in self._owners.values()):
             self._idle.set()
         busy = {number for number, owner in self._owners.items() if not owner.shard.is_idle}

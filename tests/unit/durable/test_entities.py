@@ -185,3 +185,23 @@ def test_an_entity_has_no_constructor() -> None:
 
     with pytest.raises(ConfigError, match="give its attributes defaults"):
         App("local://").entity(Built)
+
+
+def test_a_member_that_is_no_worker_closes_as_soon_as_its_turn_has_ended() -> None:
+    class Slow(Entity):
+        async def work(self) -> None:
+            await wait(1)
+
+    app = App("local://")
+    slow = app.entity(Slow)["a"]
+
+    async def scenario() -> float:
+        await app.close()
+        await app.start(worker=False)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(slow.work())
+            await wait(0.5)
+            await app.close()
+        return elapsed()
+
+    assert 1 == simulate(app, scenario)
