@@ -49,7 +49,7 @@ STORE_RETRY_INTERVAL: Final = 1.0
 """Seconds before shards are read or given again, after the store has failed."""
 
 FAREWELL_TIMEOUT: Final = 2.0
-"""Seconds for the last write of a leaving member."""
+"""Seconds for which a leaving member waits for its last write."""
 
 ALONE: Final = Address("local:0")
 """The address of a member that has no network."""
@@ -90,7 +90,7 @@ class Member:
         )
         self._owners: dict[int, Owner] = {}
         self._fenced: dict[int, int] = {}
-        """Tokens that the store has refused, although the keeper may still list them."""
+        """The lost token of each shard. It is never served again, even if the keeper lists it."""
         self._address = ALONE
         self._rpc: RpcEndpoint | None = None
         self._transport: Transport | None = None
@@ -99,7 +99,7 @@ class Member:
         self._problem = ""
         """The reason why shards cannot be read; empty if there is none."""
         self._idle = asyncio.Event()
-        """Set whenever no shard is left to serve."""
+        """Set when no shard executes the application's code."""
         self._moving = asyncio.Lock()
         """Held while shards retire. Until their last write, nobody may give them, read them, or stop."""
 

@@ -54,7 +54,10 @@ class Keeper(Protocol):
         ...
 
     def owned(self) -> Mapping[int, int]:
-        """Return this member's shards, with their tokens."""
+        """Return this member's shards, with their tokens.
+
+        A shard that was absent must come back with a new token, because the member never resumes an old one.
+        """
         ...
 
     def owner(self, shard: int) -> Address | None:
@@ -90,11 +93,17 @@ class Records(Protocol):
     """Stores the records of all shards. Every method may raise `StorageError`."""
 
     async def read(self, tokens: Mapping[int, int]) -> Contents:
-        """Return the records of the shards that still have these tokens. No earlier token writes later."""
+        """Return the records of the shards that still have these tokens.
+
+        No write with an earlier token takes effect after this call.
+        """
         ...
 
     async def write(self, writes: Sequence[ShardWrite]) -> None:
-        """Store all writes durably, or none. Repeating them after a `StorageError` is safe.
+        """Store all writes durably, or none.
+
+        The member repeats a call that failed. A failed call must never take effect after a later call,
+        because both may have the same token.
 
         Raises:
             FencedError: a token is outdated.

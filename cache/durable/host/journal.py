@@ -139,9 +139,8 @@ class Journal:
     def _flush(self, log: LogFile) -> None:
         try:
             log.flush()
-        except (
-            OSError
-        ) as error:  # The system may have dropped the data, and would not report it again.
+        except OSError as error:
+            # The system may have dropped the data, and would not report it again.
             raise StorageFailedError(
                 f"{log.path} cannot be flushed ({error.strerror}); check the disk, and restart this process"
             ) from error
@@ -152,9 +151,8 @@ class Journal:
         for entry in log.read():
             fenced = judge(entry, self._grants)
             is_latest = entry.number == self._entry_number and entry.writer == self._writer
-            if is_latest and (
-                entry.claims or entry.writes
-            ):  # Only these are flushed before a read.
+            # Only entries with claims or writes are flushed before they are read.
+            if is_latest and (entry.claims or entry.writes):
                 verdict, self._receipt = fenced, log.receipt()
         return verdict
 

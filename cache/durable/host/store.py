@@ -91,9 +91,8 @@ class HostStore:
         missing = [one for one in reversed(self._folder.parents) if not one.exists()]
         for folder in (*missing, self._folder, self._folder / MEMBERS):
             make_private_folder(folder)
-            with suppress(
-                PermissionError
-            ):  # The application may lack the right to list the parent.
+            # The application may lack the right to list the parent.
+            with suppress(PermissionError):
                 sync_folder(folder.parent)
         mounts = MOUNTS.read_text("utf-8", "replace") if MOUNTS.exists() else ""
         if (kind := file_system(mounts, self._folder.stat().st_dev)) in NOT_LOCAL:

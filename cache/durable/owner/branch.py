@@ -17,13 +17,13 @@ from xxhash import xxh3_128_hexdigest
 from cache.durable.catalog import TaskSpec, backoff
 from cache.durable.errors import TooLargeError, UsageError
 from cache.durable.frames import CURRENT, Frame
-
-# Any: the results of the application's functions, in this whole module.
 from cache.durable.owner.execution import Changed, Execution, Outcome, Restarted, Wait
 from cache.durable.owner.threads import Threads
 from cache.durable.records import Attempt, StepKind, StepRecord, Why
 from cache.durable.values import Failure, digest_of
 from cache.errors import CodecError
+
+# Any: the results of the application's functions, in this whole module.
 
 T = TypeVar("T")
 
@@ -155,9 +155,8 @@ class Branch(Frame):
                 raise
             raise TimeoutError(f"{spec.name} took over timeout={spec.timeout:g} s") from error
         finally:
-            with suppress(
-                ValueError
-            ):  # The garbage collector closes a coroutine in another context.
+            # The garbage collector closes a coroutine in another context.
+            with suppress(ValueError):
                 CURRENT.reset(previous)
         limit = place.config.payload_bytes_max
         return spec.signature.result.encode(result, f"the result of {spec.name}", limit)

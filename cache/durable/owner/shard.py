@@ -35,13 +35,13 @@ class Workplace:
     committer: Committer
     threads: Threads
     bodies: Gate
-    """Limits the runs that execute. It is closed in a member that is no worker, or that leaves."""
+    """Limits the runs that execute. Its limit is 0 in a member that is no worker, or that leaves."""
     suspects: Gate = field(default_factory=lambda: Gate(1))
     """Admits one of the runs that another crash would fail, so that such a crash has one culprit."""
     unfinished: Counter[str] = field(default_factory=Counter)
     """Number of runs, by queue or else by task."""
     attention: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set when a shard has become idle while it should move, or has lost its token."""
+    """Wakes the member: the owners have changed, or a shard is lost, or one that should move is idle."""
     empty: Context = field(default_factory=Context)
     """The context of timers, which must not keep a request's variables alive."""
 
