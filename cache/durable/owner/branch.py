@@ -148,8 +148,12 @@ class Branch(Frame):
             if spec.timeout is None:
                 result = await call_function(spec, args, kwargs, place.threads)
             else:
-                async with asyncio.timeout(spec.timeout) as self._limit:
-                    result = await call_function(spec, args, kwargs, place.threads)
+                self.execution.deadlines.append(deadline := place.clock.wall() + spec.timeout)
+                try:
+                    async with asyncio.timeout(spec.timeout) as self._limit:
+                        result = await call_function(spec, args, kwargs, place.threads)
+                finally:
+                    self.execution.deadlines.remove(deadline)
         except TimeoutError as error:
             if self._limit is None or not self._limit.expired():
                 raise

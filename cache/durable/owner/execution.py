@@ -13,7 +13,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol, TypeVar
 
 from cache.durable.catalog import TaskSpec
@@ -92,6 +92,8 @@ class Execution:
         self.place = run.shard.place
         self.on_replayed = on_replayed
         self.is_cancelled = False
+        self.deadlines: list[float] = []
+        """The wall times at which the open attempts time out. A new owner replays the run by then."""
         self._seat = seat
         self._task: asyncio.Task[Any] | None = None
         self._is_halted = False
@@ -174,7 +176,8 @@ class Execution:
             self.on_replayed()
         else:
             self._is_parked = True
-            self._seat.park(list(self._waits))
+            latest = min(self.deadlines, default=math.inf)
+            self._seat.park([replace(one, until=min(one.until, latest)) for one in self._waits])
 
     async def wait(self, wait: Wait, event: Awaitable[T]) -> T:
         """Await something that may take long, without holding a slot."""

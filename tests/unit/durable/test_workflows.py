@@ -812,3 +812,20 @@ def test_a_clean_up_that_kills_its_workers_is_given_up() -> None:
     simulate(app, scenario)
 
     assert [2, 3, 4, 5] == starts
+
+
+def test_a_timeout_ends_a_wait_that_another_worker_took_over() -> None:
+    app = App("local://")
+
+    @app.task(timeout=100, retries=0)
+    async def flow() -> None:
+        await signal("never")
+
+    async def scenario() -> str:
+        run = await flow.submit()
+        await wait(1)
+        await crash(app)
+        await wait(200)
+        return (await run.status()).state
+
+    assert "failed" == simulate(app, scenario)
