@@ -71,7 +71,7 @@ class Caller:
         while True:
             with suppress(RejectedError, IndeterminateError):
                 return await self.running().ask(request)
-            await execution.pause(Why.RETRY, execution.place.clock.wall() + STEP_RETRY_INTERVAL)
+            await execution.pause(Why.RETRY, execution.workplace.clock.wall() + STEP_RETRY_INTERVAL)
 
     async def record(self, run_id: str) -> RunRecord:
         """Return the current record of a run."""

@@ -46,7 +46,7 @@ class _NoSeat:
 async def differences(report: Report, catalog: Catalog, config: AppConfig) -> list[Difference]:
     """Return the runs of `report` that the tasks of `catalog` cannot continue. Nothing is stored."""
     store, scope = MemoryStore(), Scope("check")
-    place = Workplace(
+    workplace = Workplace(
         member="check",
         config=config,
         catalog=catalog,
@@ -57,8 +57,8 @@ async def differences(report: Report, catalog: Catalog, config: AppConfig) -> li
         threads=Threads(1),
         bodies=Gate(1),
     )
-    shard, found = Shard(0, 0, place), []
-    scope.spawn(place.committer.run(), name="commit")
+    shard, found = Shard(0, 0, workplace), []
+    scope.spawn(workplace.committer.run(), name="commit")
     try:
         for status in report.runs():
             if status.state not in (RunState.DONE, RunState.CANCELLED):
@@ -91,6 +91,6 @@ async def _difference(run: StoredRun, spec: TaskSpec | None) -> str:
     async with asyncio.TaskGroup() as group:  # A halt cancels the task that executes.
         replaying = group.create_task(replay())
         # A branch that waits for another one, such as at a semaphore, never reaches a step.
-        await asyncio.wait([replaying], timeout=execution.place.config.operation_timeout)
+        await asyncio.wait([replaying], timeout=execution.workplace.config.operation_timeout)
         execution.halt()
     return difference

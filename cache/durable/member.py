@@ -77,7 +77,7 @@ class Member:
         self._is_worker = is_worker
         self._is_leaving = False
         self._scope = Scope(name)
-        self._place = Workplace(
+        self._workplace = Workplace(
             member=name,
             config=config,
             catalog=catalog,
@@ -106,7 +106,7 @@ class Member:
     @property
     def has_stopped(self) -> bool:
         """Whether the member was closed, or its event loop has shut down."""
-        return self._place.committer.has_stopped
+        return self._workplace.committer.has_stopped
 
     # -- start and stop --------------------------------------------------------------------------
 
@@ -117,7 +117,7 @@ class Member:
             StorageError: the store cannot be read or written.
         """
         try:
-            self._spawn(self._place.committer.run(), "commit")
+            self._spawn(self._workplace.committer.run(), "commit")
             if secret is not None:
                 await self._listen(secret)
             await self.store.join(self._address, is_worker=self._is_worker)
@@ -137,7 +137,7 @@ class Member:
         self._rpc = RpcEndpoint(
             transport=self._transport,
             config=config,
-            member=MemberId(self._place.member),
+            member=MemberId(self._workplace.member),
             clock=environment.clock,
             rng=environment.seed("rpc"),
             metrics=Metrics(),
@@ -156,7 +156,7 @@ class Member:
             await self.abort()
 
     async def _leave(self) -> None:
-        self._is_leaving, self._place.bodies.limit = True, 0
+        self._is_leaving, self._workplace.bodies.limit = True, 0
         self.store.leave()
         for owner in self._owners.values():
             owner.schedules.stop()
@@ -164,7 +164,7 @@ class Member:
             async with asyncio.timeout(self.config.leave_timeout):
                 while not all(owner.shard.is_idle for owner in self._owners.values()):
                     self._idle.clear()
-                    self._place.attention.set()
+                    self._workplace.attention.set()
                     await self._idle.wait()
         for owner in self._owners.values():
             owner.runs.suspend()
@@ -174,7 +174,7 @@ class Member:
 
     async def abort(self) -> None:
         """Stop at once, as a crash would. Idempotent."""
-        self._place.bodies.limit = 0
+        self._workplace.bodies.limit = 0
         # The steps run from the last to the first. Each runs even if another fails or is cancelled.
         async with AsyncExitStack() as steps:
             if self._rpc is not None and self._transport is not None:
@@ -191,7 +191,7 @@ class Member:
         while True:
             await self.store.changed()
             self._drop_lost()
-            self._place.attention.set()
+            self._workplace.attention.set()
             # A call to a paused member would otherwise wait until its deadline.
             for address, shard in list(self._called.items()):
                 if self._rpc is not None and self.store.owner(shard) != address:
@@ -199,7 +199,7 @@ class Member:
                     self._rpc.disconnect(address)
 
     async def _follow(self) -> None:
-        attention = self._place.attention
+        attention = self._workplace.attention
         while True:
             await attention.wait()
             attention.clear()
@@ -240,11 +240,13 @@ class Member:
             if number not in self._owners and self._fenced.get(number) != token
         }
         for number, stored in (await self.store.read(gained) if gained else {}).items():
-            self._owners[number] = Owner(number, gained[number], decode_shard(stored), self._place)
+            self._owners[number] = Owner(
+                number, gained[number], decode_shard(stored), self._workplace
+            )
             if stored:
                 await asyncio.sleep(0)
         if gained:
-            self._place.attention.set()
+            self._workplace.attention.set()
 
     async def _retire(self, numbers: list[int]) -> None:
         """Stop serving shards, and wait until their last changes are stored."""
@@ -252,7 +254,7 @@ class Member:
         for number in numbers:
             if (owner := self._owners.pop(number, None)) is not None:
                 owner.close()
-                writes.append(self._place.committer.stored((number, owner.shard.token)))
+                writes.append(self._workplace.committer.stored((number, owner.shard.token)))
         await asyncio.gather(*writes, return_exceptions=True)
 
     # -- calls -----------------------------------------------------------------------------------

@@ -150,7 +150,7 @@ async def restart(*args: object, **kwargs: object) -> NoReturn:
         )
     execution = branch.execution
     execution.check()
-    limit = execution.place.config.payload_bytes_max
+    limit = execution.workplace.config.payload_bytes_max
     branch.stop(Restarted(execution.spec.signature.encode(args, kwargs, limit)))
 
 

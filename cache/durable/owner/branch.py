@@ -55,7 +55,7 @@ class Step:
         self._execution = execution
         self.place = place
         self.record = record
-        self.started = execution.place.clock.wall()
+        self.started = execution.workplace.clock.wall()
 
     def save(self) -> None:
         """Store the record as it is."""
@@ -71,9 +71,9 @@ class Step:
 
     def end_attempt(self, failure: Failure | None) -> None:
         """Add the current attempt to the timeline."""
-        place = self._execution.place
+        workplace = self._execution.workplace
         error = None if failure is None else str(failure)[:200]
-        attempt = Attempt(self.started, place.clock.wall(), place.member, error)
+        attempt = Attempt(self.started, workplace.clock.wall(), workplace.member, error)
         self.record.attempts = (*self.record.attempts[1 - ATTEMPTS_KEPT :], attempt)
 
 
@@ -140,18 +140,18 @@ class Branch(Frame):
         self, spec: TaskSpec, args: tuple[object, ...], kwargs: Mapping[str, object]
     ) -> bytes:
         """Run one attempt of a task as the body of this branch; return its encoded result."""
-        place = self.execution.place
+        workplace = self.execution.workplace
         if not spec.is_async:  # Before the timeout begins, or a task could fail without running.
-            await place.threads.reserve()
+            await workplace.threads.reserve()
         previous = CURRENT.set(self)
         try:
             if spec.timeout is None:
-                result = await call_function(spec, args, kwargs, place.threads)
+                result = await call_function(spec, args, kwargs, workplace.threads)
             else:
-                self.execution.deadlines.append(deadline := place.clock.wall() + spec.timeout)
+                self.execution.deadlines.append(deadline := workplace.clock.wall() + spec.timeout)
                 try:
                     async with asyncio.timeout(spec.timeout) as self._limit:
-                        result = await call_function(spec, args, kwargs, place.threads)
+                        result = await call_function(spec, args, kwargs, workplace.threads)
                 finally:
                     self.execution.deadlines.remove(deadline)
         except TimeoutError as error:
@@ -162,7 +162,7 @@ class Branch(Frame):
             # The garbage collector closes a coroutine in another context.
             with suppress(ValueError):
                 CURRENT.reset(previous)
-        limit = place.config.payload_bytes_max
+        limit = workplace.config.payload_bytes_max
         return spec.signature.result.encode(result, f"the result of {spec.name}", limit)
 
     async def step(self, kind: StepKind, name: str, digest: int, work: Work) -> bytes:
@@ -243,7 +243,7 @@ class Branch(Frame):
             )
 
     def _check_room(self) -> None:
-        run, limit = self.execution.run, self.execution.place.config.steps_max
+        run, limit = self.execution.run, self.execution.workplace.config.steps_max
         if len(run.steps) >= limit:
             raise TooLargeError(
                 f"run {run.record.id} has steps_max={limit:,} steps; split the work, or begin again with"
@@ -271,7 +271,7 @@ class Branch(Frame):
     ) -> Any:
         """Call a task as a step."""
         arguments = spec.signature.encode(
-            args, kwargs, self.execution.place.config.payload_bytes_max
+            args, kwargs, self.execution.workplace.config.payload_bytes_max
         )
         work = partial(self._attempts, spec, arguments)
         result = await self.step(StepKind.CALL, spec.name, digest_of(arguments), work)
@@ -285,7 +285,7 @@ class Branch(Frame):
         while True:
             if record.until is not None and execution.on_replayed is None:
                 await execution.pause(Why.RETRY, record.until)
-                step.started = execution.place.clock.wall()
+                step.started = execution.workplace.clock.wall()
             try:
                 # Each attempt gets a copy. A change to the caller's objects would be missing in a replay.
                 args, kwargs = spec.signature.decode(arguments)
@@ -297,8 +297,8 @@ class Branch(Frame):
             if failure.is_final or record.failures > spec.retries or execution.on_replayed:
                 return failure
             step.end_attempt(failure)
-            pause = backoff(spec.backoff, record.failures, execution.place.rng)
-            record.until = execution.place.clock.wall() + pause
+            pause = backoff(spec.backoff, record.failures, execution.workplace.rng)
+            record.until = execution.workplace.clock.wall() + pause
             step.save()
             execution.run.reopen(f"{step.place}/")
             await execution.commit()

@@ -89,7 +89,7 @@ class Execution:
     ) -> None:
         self.run = run
         self.spec = spec
-        self.place = run.shard.place
+        self.workplace = run.shard.workplace
         self.on_replayed = on_replayed
         self.is_cancelled = False
         self.deadlines: list[float] = []
@@ -203,7 +203,7 @@ class Execution:
 
     async def pause(self, why: Why, until: float) -> None:
         """Wait until a wall time. Later jumps of the clock do not move the end."""
-        if (left := until - self.place.clock.wall()) > 0:
+        if (left := until - self.workplace.clock.wall()) > 0:
             await self.wait(Wait(why, until), asyncio.sleep(left))
 
     def notice_signal(self) -> None:
@@ -214,7 +214,7 @@ class Execution:
 
     async def receive(self, name: str, until: float) -> bytes | None:
         """Take the next signal of this name; return None if none has arrived at the wall time `until`."""
-        ends_at = asyncio.get_running_loop().time() + until - self.place.clock.wall()
+        ends_at = asyncio.get_running_loop().time() + until - self.workplace.clock.wall()
         while not self.run.has_signal(name):
             if not await self.wait(Wait(Why.SIGNAL, until, name), self._arrival(name, ends_at)):
                 return None

@@ -20,20 +20,22 @@ from cache.durable.values import Failure
 class Owner:
     """Continues from the records of a shard: due runs start at once."""
 
-    def __init__(self, number: int, token: int, records: ShardRecords, place: Workplace) -> None:
-        self.shard = Shard(number, token, place)
+    def __init__(
+        self, number: int, token: int, records: ShardRecords, workplace: Workplace
+    ) -> None:
+        self.shard = Shard(number, token, workplace)
         self.runs = Runs(self.shard)
         self.schedules = Schedules(self.shard, self.runs)
         self._replies = Replies(self.shard, records.replies)
         self._turns = Turns(self.shard, records.entities, self.runs, self._replies)
         self.runs.restore(records.runs.values())
-        if not place.bodies.limit:
+        if not workplace.bodies.limit:
             return
-        for name, schedule in place.catalog.schedules.items():
+        for name, schedule in workplace.catalog.schedules.items():
             if shard_of(name) == number:
-                spec = place.catalog.tasks[name]
+                spec = workplace.catalog.tasks[name]
                 self.schedules.start_schedule(spec, schedule, records.schedules.get(name))
-        for name, spec in place.catalog.singletons.items():
+        for name, spec in workplace.catalog.singletons.items():
             if shard_of(name) == number:
                 self.schedules.start_singleton(spec)
 
@@ -45,7 +47,7 @@ class Owner:
             IndeterminateError: it may have been applied.
         """
         self.shard.check()
-        self.shard.place.committer.check_room()
+        self.shard.workplace.committer.check_room()
         try:
             answer = await self._apply(request)
         except (KeyConflictError, TooLargeError, UnknownRunError) as error:

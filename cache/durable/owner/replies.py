@@ -20,7 +20,7 @@ class Replies:
         self._shard = shard
         self._replies: dict[bytes, ReplyRecord] = {}
         # After a long outage, the step that made a keyed call may be about to repeat it.
-        grace = shard.place.clock.wall() + shard.place.config.keep_finished
+        grace = shard.workplace.clock.wall() + shard.workplace.config.keep_finished
         for key, reply in stored.items():
             self._keep(key, reply, max(reply.expires, grace) if reply.is_keyed else reply.expires)
 
@@ -40,9 +40,9 @@ class Replies:
 
     def add(self, request: Repeatable, value: bytes, digest: int = 0) -> None:
         """Remember the result of a request."""
-        place, key = self._shard.place, key_of(REPLY, request.target, request.operation)
-        keep = place.config.keep_keyed if request.is_keyed else place.config.keep_finished
-        reply = ReplyRecord(digest, value, place.clock.wall() + keep, request.is_keyed)
+        workplace, key = self._shard.workplace, key_of(REPLY, request.target, request.operation)
+        keep = workplace.config.keep_keyed if request.is_keyed else workplace.config.keep_finished
+        reply = ReplyRecord(digest, value, workplace.clock.wall() + keep, request.is_keyed)
         self._shard.put(key, reply)
         self._keep(key, reply, reply.expires)
 

@@ -52,13 +52,15 @@ class _Seat:
         shard, self._on_late = self._run.shard, on_late
         shard.cancel_timer(self)
         if on_late is not None:
-            shard.at(self, shard.place.clock.wall() + shard.place.config.cleanup_timeout, on_late)
+            shard.at(
+                self, shard.workplace.clock.wall() + shard.workplace.config.cleanup_timeout, on_late
+            )
 
     def request(self, on_granted: Callable[[], None]) -> None:
         """Wait for a slot."""
-        record, place = self._run.record, self._run.shard.place
-        is_suspect = record.crashes >= max(1, place.config.crashes_max - 1)
-        gates = (self._queue, place.suspects if is_suspect else None, place.bodies)
+        record, workplace = self._run.record, self._run.shard.workplace
+        is_suspect = record.crashes >= max(1, workplace.config.crashes_max - 1)
+        gates = (self._queue, workplace.suspects if is_suspect else None, workplace.bodies)
         self.free()
         self._run.shard.cancel_timer(self)
         self.slot = Slot([gate for gate in gates if gate is not None], on_granted)
@@ -71,7 +73,7 @@ class _Seat:
         self.limit_cleanup(self._on_late)
         if not self.is_detached:
             record = self._run.record
-            record.state, record.member = RunState.RUNNING, self._run.shard.place.member
+            record.state, record.member = RunState.RUNNING, self._run.shard.workplace.member
             record.why, record.due, record.signals = Why.QUEUE, 0.0, ()
             self._run.save()
 
@@ -135,14 +137,14 @@ class Runs:
 
     def __init__(self, shard: Shard) -> None:
         self._shard = shard
-        self._place = shard.place
+        self._workplace = shard.workplace
         self._runs: dict[str, _Run] = {}
         self._queues: dict[str, Gate] = {}
         self._sequence = 0
 
     def restore(self, stored: Iterable[RunParts]) -> None:
         """Continue the runs of an earlier owner."""
-        grace = self._place.clock.wall() + self._place.config.keep_finished
+        grace = self._workplace.clock.wall() + self._workplace.config.keep_finished
         for parts in sorted(stored, key=lambda one: (one.record.due, one.record.sequence)):
             record = parts.record
             run = self._runs[record.id] = _Run(parts, self._shard)
@@ -150,17 +152,17 @@ class Runs:
             if record.state.has_ended:
                 # After a long outage, a step that submitted this run may be about to repeat that.
                 self._forget_later(run, grace if record.is_keyed or record.needs_cleanup else 0.0)
-                if record.needs_cleanup and record.crashes < self._place.config.crashes_max:
+                if record.needs_cleanup and record.crashes < self._workplace.config.crashes_max:
                     self._enqueue(run)
                 continue
-            self._place.unfinished[run.lane] += 1
+            self._workplace.unfinished[run.lane] += 1
             if record.state is RunState.RUNNING:
                 self._count_crash(run)
             else:
                 self._schedule(run)
 
     def _count_crash(self, run: _Run) -> None:
-        record, limit = run.record, self._place.config.crashes_max
+        record, limit = run.record, self._workplace.config.crashes_max
         record.crashes += 1
         if record.crashes < limit:
             self._wait(run, Why.QUEUE, 0.0)
@@ -188,8 +190,8 @@ class Runs:
                     " arguments, or use another key"
                 )
             return False
-        lane, limit = request.queue or request.task, self._place.config.waiting_max
-        if self._place.unfinished[lane] >= limit:
+        lane, limit = request.queue or request.task, self._workplace.config.waiting_max
+        if self._workplace.unfinished[lane] >= limit:
             raise OverloadedError(
                 f"{lane} has waiting_max={limit:,} unfinished runs; submit later, or raise the limit"
             )
@@ -197,7 +199,7 @@ class Runs:
 
     def add(self, request: Submit) -> None:
         """Record a new run, and start it if it is due and a slot is free."""
-        now = self._place.clock.wall()
+        now = self._workplace.clock.wall()
         self._sequence += 1
         record = RunRecord(
             request.target,
@@ -212,7 +214,7 @@ class Runs:
         )
         run = self._runs[record.id] = _Run(RunParts(record), self._shard)
         run.set_arguments(request.arguments)
-        self._place.unfinished[run.lane] += 1
+        self._workplace.unfinished[run.lane] += 1
         self._wait(run, *((Why.DELAY, now + request.delay) if request.delay else (Why.QUEUE, 0.0)))
 
     async def watch(self, request: Watch) -> RunRecord:
@@ -266,7 +268,7 @@ class Runs:
         record = run.record
         if record.state is RunState.FAILED:
             run.reopen("")
-            self._place.unfinished[run.lane] += 1
+            self._workplace.unfinished[run.lane] += 1
             record.failures, record.crashes, record.ended = 0, 0, None
         elif record.state is not RunState.CHANGED:
             return False
@@ -278,7 +280,7 @@ class Runs:
         if (run := self._runs.get(run_id)) is None:
             raise UnknownRunError(
                 f"no run has the id {run_id!r}; a finished run is remembered for"
-                f" {self._place.config.keep_finished:g} s, or longer if it has a key"
+                f" {self._workplace.config.keep_finished:g} s, or longer if it has a key"
             )
         return run
 
@@ -293,15 +295,15 @@ class Runs:
     def _schedule(self, run: _Run) -> None:
         record = run.record
         self._shard.cancel_timer(run)
-        if record.due <= self._place.clock.wall() or any(map(run.has_signal, record.signals)):
+        if record.due <= self._workplace.clock.wall() or any(map(run.has_signal, record.signals)):
             self._enqueue(run)
         elif record.due < math.inf:
             self._shard.at(run, record.due, partial(self._enqueue, run))
 
     def _enqueue(self, run: _Run) -> None:
-        record, catalog = run.record, self._place.catalog
+        record, catalog = run.record, self._workplace.catalog
         if (spec := catalog.tasks.get(record.task)) is None:
-            if record.why is not Why.CODE and self._place.bodies.limit:
+            if record.why is not Why.CODE and self._workplace.bodies.limit:
                 logger.warning("durable.unknown_task run=%s task=%s", record.id, record.task)
                 record.why = Why.CODE
                 run.save()
@@ -404,8 +406,8 @@ class Runs:
             "durable.attempt_failed run=%s task=%s error=%s", record.id, spec.name, failure.kind
         )
         run.reopen("")
-        pause = backoff(spec.backoff, record.failures, self._place.rng)
-        self._wait(run, Why.RETRY, self._place.clock.wall() + pause)
+        pause = backoff(spec.backoff, record.failures, self._workplace.rng)
+        self._wait(run, Why.RETRY, self._workplace.clock.wall() + pause)
 
     def _fail(self, run: _Run, failure: Failure) -> None:
         record = run.record
@@ -420,7 +422,7 @@ class Runs:
         self._end(run, RunState.FAILED)
 
     def _end(self, run: _Run, state: RunState) -> None:
-        run.record.state, run.record.ended = state, self._place.clock.wall()
+        run.record.state, run.record.ended = state, self._workplace.clock.wall()
         run.record.signals = ()  # A timeout can end a parked run, which no signal may start again.
         run.save()
         self._uncount(run)
@@ -428,13 +430,13 @@ class Runs:
         run.wake_watchers()
 
     def _uncount(self, run: _Run) -> None:
-        unfinished = self._place.unfinished
+        unfinished = self._workplace.unfinished
         unfinished[run.lane] -= 1
         if not unfinished[run.lane]:
             del unfinished[run.lane]
 
     def _forget_later(self, run: _Run, earliest: float) -> None:
-        record, config = run.record, self._place.config
+        record, config = run.record, self._workplace.config
         keep = config.keep_keyed if record.is_keyed else config.keep_finished
         if record.state is RunState.FAILED:
             keep = max(keep, config.keep_failed)
@@ -443,7 +445,9 @@ class Runs:
 
     def _forget(self, run: _Run) -> None:
         if run.seat is not None:  # Its clean-up has not ended.
-            self._forget_later(run, self._place.clock.wall() + self._place.config.keep_finished)
+            self._forget_later(
+                run, self._workplace.clock.wall() + self._workplace.config.keep_finished
+            )
             return
         run.remove()
         del self._runs[run.record.id]

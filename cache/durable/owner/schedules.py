@@ -32,7 +32,7 @@ class Schedules:
 
     def __init__(self, shard: Shard, runs: Runs) -> None:
         self._shard = shard
-        self._place = shard.place
+        self._workplace = shard.workplace
         self._runs = runs
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -41,7 +41,7 @@ class Schedules:
     ) -> None:
         """Continue a schedule. A new or changed one begins now, without missed ticks."""
         if stored is None or (stored.when, stored.zone) != (schedule.when, schedule.zone.key):
-            now, run = self._place.clock.wall(), "" if stored is None else stored.run
+            now, run = self._workplace.clock.wall(), "" if stored is None else stored.run
             stored = ScheduleRecord(schedule.when, schedule.zone.key, now, run)
             self._shard.put(key_of(SCHEDULE, spec.name), stored)
         self._spawn(self._tick(spec, schedule, stored), spec.name)
@@ -64,7 +64,7 @@ class Schedules:
         return self._tasks[-1]
 
     async def _tick(self, spec: TaskSpec, schedule: Schedule, record: ScheduleRecord) -> None:
-        clock, limit = self._place.clock, self._place.config.payload_bytes_max
+        clock, limit = self._workplace.clock, self._workplace.config.payload_bytes_max
         while (due := next(ticks := schedule.after(record.last), None)) is not None:
             while (left := due.timestamp() - clock.wall()) > 0:  # noqa: ASYNC110  # No event marks it.
                 await asyncio.sleep(min(left, CLOCK_INTERVAL))
@@ -86,23 +86,23 @@ class Schedules:
             self._shard.put(key_of(SCHEDULE, spec.name), record)
 
     async def _keep_running(self, spec: TaskSpec) -> None:
-        place, task = self._place, asyncio.current_task()
+        workplace, task = self._workplace, asyncio.current_task()
         CURRENT.set(Frame(spec.name, self._shard.token, spec.version))
         error, failures = None, 0
         while task in self._tasks:  # The function may have swallowed the cancellation.
-            record = SingletonRecord(place.member, place.clock.wall(), error)
+            record = SingletonRecord(workplace.member, workplace.clock.wall(), error)
             self._shard.put(key_of(SINGLETON, spec.name), record)
             with suppress(CacheError):
                 await self._shard.commit()
             if self._shard.is_lost:
                 return
-            started_at, error = place.clock.monotonic(), None
+            started_at, error = workplace.clock.monotonic(), None
             try:
-                await call_function(spec, (), {}, place.threads)
+                await call_function(spec, (), {}, workplace.threads)
             except Exception as raised:
                 logger.exception("durable.singleton_failed name=%s", spec.name)
                 error = str(Failure.of(raised))
-            has_lasted = place.clock.monotonic() - started_at > BACKOFF_MAX
+            has_lasted = workplace.clock.monotonic() - started_at > BACKOFF_MAX
             failures = 1 if error is None or has_lasted else failures + 1
             if task in self._tasks:
-                await asyncio.sleep(backoff(spec.backoff, failures, place.rng))
+                await asyncio.sleep(backoff(spec.backoff, failures, workplace.rng))

@@ -49,9 +49,9 @@ class Workplace:
 class Shard:
     """Writes the records of one shard with one token."""
 
-    def __init__(self, number: int, token: int, place: Workplace) -> None:
+    def __init__(self, number: int, token: int, workplace: Workplace) -> None:
         self.token = token
-        self.place = place
+        self.workplace = workplace
         self.should_move = False
         self._ownership = number, token
         self._is_lost = False
@@ -61,7 +61,7 @@ class Shard:
     @property
     def is_lost(self) -> bool:
         """Whether this member has stopped serving the shard."""
-        return self._is_lost or self.place.committer.has_stopped
+        return self._is_lost or self.workplace.committer.has_stopped
 
     @property
     def is_idle(self) -> bool:
@@ -72,7 +72,7 @@ class Shard:
         """Count code of the application that begins (1) or ends (-1) to execute."""
         self._busy_count += count
         if self.should_move and self.is_idle:
-            self.place.attention.set()
+            self.workplace.attention.set()
 
     def check(self) -> None:
         """Raise `NotOwnerError` if the shard is lost."""
@@ -84,7 +84,7 @@ class Shard:
         if isinstance(value, msgspec.Struct):
             value = msgspec.msgpack.encode(value)
         if not self._is_lost:
-            self.place.committer.put(self._ownership, key, value)
+            self.workplace.committer.put(self._ownership, key, value)
         return len(value or b"")
 
     async def commit(self) -> None:
@@ -96,7 +96,7 @@ class Shard:
         """
         self.check()
         try:
-            await self.place.committer.stored(self._ownership)
+            await self.workplace.committer.stored(self._ownership)
         except CacheError:
             self.lose()
             raise
@@ -107,14 +107,14 @@ class Shard:
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()
-        self.place.attention.set()
+        self.workplace.attention.set()
 
     def at(self, name: object, instant: float, callback: Callable[[], object]) -> None:
         """Replace the timer `name`. It is set by the wall clock, and then runs by the monotonic one."""
         self.cancel_timer(name)
         if not self._is_lost:
-            delay, loop = instant - self.place.clock.wall(), asyncio.get_running_loop()
-            context = self.place.empty
+            delay, loop = instant - self.workplace.clock.wall(), asyncio.get_running_loop()
+            context = self.workplace.empty
             self._timers[name] = loop.call_later(delay, self._fire, name, callback, context=context)
 
     def _fire(self, name: object, callback: Callable[[], object]) -> None:
@@ -128,4 +128,4 @@ class Shard:
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         """Start a task that inherits no context variable of the request that caused it."""
-        return Context().run(self.place.scope.spawn, work, name=name)
+        return Context().run(self.workplace.scope.spawn, work, name=name)

@@ -48,7 +48,7 @@ class StoredRun:
 
     def check_room(self, size_bytes: int) -> None:
         """Raise `TooLargeError` if a further result or signal of this size does not fit."""
-        limit = self.shard.place.config.run_bytes_max
+        limit = self.shard.workplace.config.run_bytes_max
         if self._size_bytes + size_bytes > limit:
             raise TooLargeError(
                 f"the steps and signals of run {self.record.id} exceed run_bytes_max={limit:,}; pass"

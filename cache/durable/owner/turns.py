@@ -38,7 +38,7 @@ class Turns:
             KeyConflictError: the request's key, or that of a run which it submits, belongs to another call.
         """
         kind = request.target.partition("/")[0]
-        spec = self._shard.place.catalog.entities.get(kind)
+        spec = self._shard.workplace.catalog.entities.get(kind)
         if spec is None or request.method not in spec.methods:
             raise UnavailableError(
                 f"the worker that owns {request.target} lacks {kind}.{request.method}; start workers that"
@@ -84,7 +84,7 @@ class Turns:
         self, spec: EntitySpec, request: CallEntity, turn: Turn
     ) -> tuple[bytes, bytes] | Failure:
         """Return the new state and the reply."""
-        config, signature = self._shard.place.config, spec.methods[request.method]
+        config, signature = self._shard.workplace.config, spec.methods[request.method]
         CURRENT.set(turn)
         limit, size = asyncio.timeout(config.operation_timeout / 2), config.payload_bytes_max
         try:

@@ -459,7 +459,7 @@ def test_the_wait_for_a_thread_does_not_count_toward_the_timeout() -> None:
         return elapsed()
 
     async def scenario() -> float:
-        room = app._caller.running()._place.threads._room
+        room = app._caller.running()._workplace.threads._room
         async with room:  # Simulated threads take no time.
             run = await job.submit()
             await wait(5)
