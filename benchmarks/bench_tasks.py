@@ -28,7 +28,8 @@ from typing import Final, NamedTuple
 ROOT: Final = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
-from benchmarks.support import free_port, print_table, redis_server  # noqa: E402
+from benchmarks.support import print_table, redis_server  # noqa: E402
+from tests.ports import free_port  # noqa: E402
 
 CALLERS: Final = 20
 TIMEOUT: Final = 300.0

@@ -201,8 +201,8 @@ async def check(shop: Shop, ledger: Ledger) -> None:
     await asyncio.sleep(3)
     ticks = sorted(ledger.ticks.items())
     assert ticks, "the schedule never ticked"
-    for (before, _), (at, missed) in itertools.pairwise(ticks):
-        assert at - before == missed + 1, "a tick is not accounted for"
+    for (before, _), (tick, missed) in itertools.pairwise(ticks):
+        assert tick - before == missed + 1, "a tick is not accounted for"
     assert {1} == {len(one) for one in ledger.singletons.values()}, "two singletons had one token"
 
 
