@@ -42,7 +42,7 @@ from cache.errors import (
 )
 from cache.file_locks import HAS_FILE_LOCKS, lock_file
 from cache.file_owners import check_owners
-from cache.folders import sync_folder
+from cache.folders import sync_data, sync_folder
 from cache.forks import watch
 from cache.storage import records
 from cache.storage.base import FORMAT, PENDING_BYTES_MAX, Identity
@@ -297,7 +297,7 @@ class SqliteStorage(RecordedStorage):
         assert self._mark_descriptor is not None, "opened with the database"
         with contextlib.suppress(OSError):  # An outdated mark is still a valid lower bound.
             os.pwrite(self._mark_descriptor, records.seal_count(count).sealed, 0)
-            getattr(os, "fdatasync", os.fsync)(self._mark_descriptor)  # macOS has no `fdatasync`.
+            sync_data(self._mark_descriptor)
 
     def _compare_with_mark(self, connection: sqlite3.Connection) -> None:
         """Mark every group as permanently damaged if transactions are missing."""
