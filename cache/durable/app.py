@@ -120,6 +120,10 @@ class App:
         A tick waits until the run of the previous one has ended. Ticks that were missed meanwhile, or while
         no worker ran, become one.
 
+        Consistency: each tick has one run, or is counted in the next one's `missed`. That run is a `Task`'s.
+        Clocks: ticks follow the wall clock, and never go back.
+        Tested by: `tests/unit/durable/test_schedules.py`.
+
         Args:
             when: a cron expression such as "0 3 * * *". With six fields, the first one is the second.
             tz: the time zone, such as "Europe/Berlin". A time that a change of clocks skips or repeats
@@ -147,8 +151,11 @@ class App:
         """Keep one call of an async function running, in one of the workers.
 
         It is called again when it returns or raises, after a pause from 1 s to 5 minutes. It is cancelled
-        when its worker stops. It makes no steps, but it can submit tasks and call entities. A paused worker's
-        call may overlap with its successor's, so guard its writes with `token()`.
+        when its worker stops. It makes no steps, but it can submit tasks and call entities.
+
+        Consistency: at most one fenced owner.
+        Under pause: a paused worker's call may overlap with its successor's. Guard writes with `token()`.
+        Tested by: `tests/unit/durable/test_schedules.py`.
         """
         spec = self._spec(function, {})
         _require_parameters(function, "no parameter")

@@ -39,6 +39,8 @@ class RunStatus:
     """Number of failed attempts."""
     error: str | None
     """The exception of the last failed attempt, or the difference that a changed run has found."""
+    code: int | None
+    """A hash of the task's source at the last failed attempt. `Task.code` has the current one."""
     member: str | None
     """The worker that executed it last: its process id and a random suffix."""
     submitted: float
@@ -108,6 +110,7 @@ def status_of(record: RunRecord, now: float) -> RunStatus:
         signals=record.signals if is_waiting else (),
         failures=record.failures,
         error=record.difference if record.state is RunState.CHANGED else failure,
+        code=record.code or None,
         member=record.member or None,
         submitted=record.submitted,
         ended=record.ended,

@@ -111,6 +111,11 @@ class BaseTask(Generic[P, R]):
     def __repr__(self) -> str:
         return f"<Task {self.name}>"
 
+    @property
+    def code(self) -> int:
+        """A hash of the function's source, to compare with `RunStatus.code` before a retry."""
+        return self._spec.code
+
     def options(self, *, key: str | None = None, delay: Duration = 0) -> Self:
         """Return this task with options for `submit`.
 

@@ -215,6 +215,7 @@ def test_a_failed_run_can_be_retried() -> None:
     async def scenario() -> object:
         run = await flaky.options(key="k").submit()
         await wait(6 * 86_400)
+        assert flaky.code == (await run.status()).code
         return await run.retry(), await run.result(), await run.retry()
 
     assert (True, "k", False) == simulate(app, scenario)
