@@ -386,9 +386,9 @@ def test_a_grant_that_arrives_after_its_lease_is_not_returned(
         slow, other = consistent(replicas, client), consistent(replicas, replicas.client())
         command = client.command
 
-        async def answer_late(data: bytes) -> bytes:
+        async def answer_late(data: bytes, *, deadline: float | None = None) -> bytes:
             monkeypatch.setattr(client, "command", command)
-            answer = await command(data)
+            answer = await command(data, deadline=deadline)
             await other.lock("x").acquire(wait="3s")
             return answer
 
