@@ -118,6 +118,11 @@ class Handshake:
         return self._hello if self._role is Side.INITIATOR else self.peer
 
     @property
+    def is_member(self) -> bool:
+        """Whether this side is a member, not a client."""
+        return bool(self._hello.member)
+
+    @property
     def is_awaiting_caller(self) -> bool:
         """Whether this side is the acceptor and has received no hello yet."""
         return self._role is Side.ACCEPTOR and self.state is HandshakeState.EXPECT_HELLO

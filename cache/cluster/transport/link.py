@@ -423,14 +423,16 @@ class Link(Connection):
             ending = Ending(f"{ending.text} (through {self.relay})", sent=ReroutedError)
         self._on_ended(self)
         pending, self._pending = self._pending, {}
+        is_rejected = ending.unsent is JoinRefusedError or (
+            ending.unsent is OverloadedError and self._handshake.is_member
+        )
         for request_id, (future, _) in pending.items():
             if not future.done():
                 kind = ending.sent
                 if request_id in self._unsent:
                     _, _, anybody = self._unsent[request_id]
                     # A rejection is not authenticated. It shows only that the member is out of reach.
-                    is_absent = ending.unsent is JoinRefusedError and not anybody
-                    kind = UnavailableError if is_absent else ending.unsent
+                    kind = UnavailableError if is_rejected and not anybody else ending.unsent
                 future.set_exception(self._error(kind, ending.text))
         self._drop_notices()
         self._unsent.clear()

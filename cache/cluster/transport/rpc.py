@@ -214,7 +214,7 @@ class RpcEndpoint:
             JoinRefusedError: one side rejected the other during the handshake. Without `anybody`, this
                 is an `UnavailableError`, because a stranger may have taken the address.
             OverloadedError: not sent, because too many calls or bytes are pending for this peer, or the peer
-                is at its connection limit.
+                is at its connection limit. For a member, the latter counts as a rejection.
             CodecError: not sent, because the request is over the frame limit.
             ClosedError: this endpoint is closed.
             OperationTimeoutError, ConnectionLostError: sent, outcome unknown.

@@ -587,6 +587,17 @@ async def test_members_are_bounded_too(endpoints: Endpoints) -> None:
     await first.rpc.call(server.address, GET, timeout=5)
 
     with pytest.raises(OverloadedError, match=r"limits\.members_max"):
+        await second.rpc.call(server.address, GET, timeout=5, anybody=True)
+
+
+async def test_a_member_takes_a_full_peer_for_unreachable(endpoints: Endpoints) -> None:
+    """A stranger at a dead leader's address can claim to be full, and callers keep a busy leader."""
+    server = await endpoints.member({"members_max": 1})
+    server.rpc.register(Get, _echo)
+    first, second = await endpoints.member(), await endpoints.member()
+    await first.rpc.call(server.address, GET, timeout=5)
+
+    with pytest.raises(UnavailableError, match=r"limits\.members_max"):
         await second.rpc.call(server.address, GET, timeout=5)
 
 
