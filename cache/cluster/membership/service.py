@@ -77,6 +77,9 @@ LEAVE_ANSWER_TIMEOUT: Final = 0.25
 EXCHANGES_MAX: Final = 16
 """Push-pulls under way at once."""
 
+UNKNOWN_SENDERS_MAX: Final = 4
+"""Senders that may be dialled within `EXCHANGE_TIMEOUT` and remain unknown."""
+
 SIGNS_OF_LIFE: Final = (IndeterminateError, OverloadedError, SilentPeerError)
 """Errors that show that a member is running: it accepted the connection or the call, or was at a limit."""
 
@@ -133,6 +136,8 @@ class MembershipService:
         """Whether `join` may form a cluster, or join one whose members are all leaving."""
         self._joined = False
         self._exchanging: dict[Address, None] = {}
+        self._unknown_until: dict[MemberId, float] = {}
+        """Unknown senders that were dialled, and when each may be dialled again."""
         self._refused: dict[Address, None] = {}
         self._register_gauges()
         rpc.register(StreamPing, self._on_stream_ping)
@@ -197,9 +202,24 @@ class MembershipService:
         if known or not self._codec.authenticates:
             return packet
         self._metrics.counter("packets.unknown_sender").add()
-        self._start_exchange(source)
+        self._check_sender(MemberId(packet.sender), source)
         parts: list[Part] = [part for part in packet.parts if not isinstance(part, MemberUpdate)]
         return msgspec.structs.replace(packet, parts=parts)
+
+    def _check_sender(self, sender: MemberId, source: Address) -> None:
+        """Start a push-pull with an unknown sender, at a limited rate.
+
+        Whoever replays a packet chooses its source. It can forward the stream to a member, and keep it open.
+        """
+        now = self._clock.monotonic()
+        recent = self._unknown_until = {
+            one: until
+            for one, until in self._unknown_until.items()
+            if now < until and self.member(one) is None
+        }
+        if sender not in recent and len(recent) < UNKNOWN_SENDERS_MAX:
+            recent[sender] = now + EXCHANGE_TIMEOUT
+            self._start_exchange(source)
 
     def report_refused(self, address: Address) -> None:
         """Report a refused connection, which is evidence that the member at `address` is gone."""

@@ -353,6 +353,12 @@ class Link(Connection):
         else:
             future.set_exception(self._error(self._timeout_error, "not connected in time"))
 
+    def keep_alive(self) -> None:
+        """Ping the peer, or end an idle link that reached another address, as a stranger can arrange."""
+        if self._is_elsewhere and not self._pending:
+            self.abandon()
+        self.ping()
+
     def ping(self) -> None:
         """Send a PING if the link is open."""
         if self._open:

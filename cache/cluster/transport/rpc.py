@@ -365,8 +365,8 @@ class RpcEndpoint:
     def _keep_alive(self) -> None:
         """Ping every link, and end the inbound streams that are stale."""
         self._keepalive_timer = None
-        for link in self._links.values():
-            link.ping()
+        for link in list(self._links.values()):
+            link.keep_alive()
         for connection in [one for one in self._inbound if one not in self._relayed]:
             connection.end_if_stale()
         if self._links or self._inbound:

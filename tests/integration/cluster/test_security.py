@@ -19,7 +19,7 @@ from cache.cli.commands import cli
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.client.client import ClusterClient, member_at
 from cache.cluster.config import TlsConfig
-from cache.cluster.ids import MemberId, parse_address
+from cache.cluster.ids import Address, MemberId, parse_address
 from cache.cluster.membership.messages import MemberRecord
 from cache.cluster.wire.packets import MemberUpdate, Packet, PacketCodec
 from cache.errors import CacheError, ConfigError, JoinRefusedError, UnavailableError
@@ -301,6 +301,24 @@ async def test_packet_of_a_life_that_is_over_brings_nobody_back() -> None:
         await _until(lambda: _reading(node, "packets.dropped.replayed") == 1)
 
         assert _ids(node) == [node.id]
+
+
+@pytest.mark.parametrize(("sender_count", "expected"), [(1, 1), (100, 4)])
+async def test_replayed_packets_cause_few_connections(
+    monkeypatch: pytest.MonkeyPatch, sender_count: int, expected: int
+) -> None:
+    """A stranger who is dialled can forward the stream to a member, and so hold two descriptors."""
+    async with Node(ClusterConfig.local(secret=OLD)) as node:
+        membership, codec = node._services.membership, PacketCodec(cluster_name="cache", secret=OLD)
+        dialled: list[Address] = []
+        monkeypatch.setattr(membership, "_start_exchange", dialled.append)
+        monkeypatch.setattr("cache.cluster.membership.service.EXCHANGE_TIMEOUT", 3600.0)
+
+        for number in range(100):
+            payload = codec.seal(Packet(f"ghost#{number % sender_count}", []))
+            membership.receive_packet(Address(f"127.0.0.1:{number + 1}"), payload)
+
+        assert expected == len(dialled)
 
 
 async def test_packet_of_a_member_is_taken_in_once() -> None:

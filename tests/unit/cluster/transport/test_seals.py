@@ -161,3 +161,19 @@ async def test_a_member_is_reached_once_it_has_its_address_back(
                 await caller.rpc.call(relay.address, GET, timeout=5)
 
         assert Value(b"key") == await caller.rpc.call(relay.address, GET, timeout=5)
+
+
+async def test_a_link_to_another_member_is_closed_once_it_is_idle(endpoints: Endpoints) -> None:
+    """A stranger could otherwise hold a descriptor for ever with each address that it gets dialled."""
+    caller, server, _ = await _serving(endpoints)
+    server.rpc.address = server.address
+    async with Relay(server.address) as relay:
+        await caller.rpc.call(server.address, GET, timeout=5)
+        await caller.rpc.call(relay.address, GET, timeout=5, anybody=True)
+        pending = caller.rpc.call(relay.address, GET, timeout=5, anybody=True)
+        caller.rpc._keep_alive()
+        assert Value(b"key") == await pending
+
+        caller.rpc._keep_alive()
+
+        assert [server.address] == list(caller.rpc._links)
