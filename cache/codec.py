@@ -89,6 +89,11 @@ def decode_items(encoded: Iterable[tuple[K, bytes | None]]) -> dict[K, object]:
     }
 
 
+def key_starts(prefix: bytes) -> tuple[bytes, ...]:
+    """Return the possible starts of an encoded key with `prefix`. Integers have only the empty one."""
+    return (b"s" + prefix, b"b" + prefix) if prefix else (b"",)
+
+
 def decode_key(encoded: bytes) -> str | bytes | int:
     """Decode a key; the inverse of `encode_key`.
 

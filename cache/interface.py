@@ -240,7 +240,12 @@ class Cache(ABC, Generic[V]):
         return self
 
     def _outdate_loads(self, prefix: str) -> None:
-        """Prevent running loads of keys with `prefix` from being stored. A namespace's `clear` calls this."""
+        """Prevent running loads of keys with `prefix` from being stored."""
+
+    async def _clear_prefix(self, prefix: str) -> int:
+        """Like `clear`, for the keys that begin with `prefix`. A namespace's `clear` calls this."""
+        self._outdate_loads(prefix)
+        return await self.delete_many([key async for key in self.scan(prefix)])
 
     def namespace(self, prefix: str, *, ttl: Ttl = DEFAULT) -> Cache[V]:
         """Return a view of this cache whose keys begin with `prefix` and a colon.
@@ -450,12 +455,11 @@ class NamespacedCache(Cache[V]):
         return sum([1 async for _ in self.scan()])
 
     async def clear(self) -> int:
-        """Remove every key of this namespace; takes a scan."""
-        self._outdate_loads("")
-        return await self.delete_many([key async for key in self.scan()])
+        """Remove every key of this namespace; visits all keys of the cache."""
+        return await self._clear_prefix("")
 
-    def _outdate_loads(self, prefix: str) -> None:
-        self._cache._outdate_loads(self._prefix + prefix)
+    async def _clear_prefix(self, prefix: str) -> int:
+        return await self._cache._clear_prefix(self._prefix + prefix)
 
     def stats(self) -> CacheStats:
         """Return the counts of the whole cache."""

@@ -347,9 +347,8 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
         async for key in (await self.open()).scan(prefix):
             yield key
 
-    def _outdate_loads(self, prefix: str) -> None:
-        if self._open_map is not None:
-            self._open_map._outdate_loads(prefix)
+    async def _clear_prefix(self, prefix: str) -> int:
+        return await (await self.open())._clear_prefix(prefix)
 
     def stats(self) -> CacheStats:
         """Return this member's operation counts since the cache opened, and the size of its share."""

@@ -95,10 +95,11 @@ class Leases:
         if key in self.granted:
             self.finish(key)
 
-    def outdate_map(self, partition: int, map_name: str) -> None:
-        """End all leases of a map in one partition, because its keys were deleted."""
+    def outdate_map(self, partition: int, map_name: str, starts: tuple[bytes, ...]) -> None:
+        """End a map's leases in one partition whose keys begin with one of `starts`, for a clear."""
         for key in [k for k in self.granted if k[0] == partition and k[1] == map_name]:
-            self.finish(key)
+            if key[2].startswith(starts):
+                self.finish(key)
 
     def invalidate(self, partition: int, map_name: str, tags: Iterable[str]) -> None:
         """End the leases that have one of the invalidated `tags`, because their values will be stale.

@@ -182,10 +182,13 @@ class AllKeysOperations(Generic[V]):
 
     async def clear(self) -> int:
         """Remove every key that is present now; return how many. Later writes stay, and so do locks."""
-        self._flights.outdate_all()
+        return await self._clear_prefix("")
+
+    async def _clear_prefix(self, prefix: str) -> int:
+        self._flights.outdate_all(prefix)
         count = await self._fan_out.remove(
             lambda owned, operation, finished_below: ClearEntries(
-                self._name, owned, operation, finished_below
+                self._name, owned, operation, finished_below, prefix.encode()
             ),
             "clear",
         )

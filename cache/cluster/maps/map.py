@@ -214,9 +214,6 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
             after=after,
         )
 
-    def _outdate_loads(self, prefix: str) -> None:
-        self._flights.outdate_all(prefix)
-
     def _as_read(self, value: object) -> object:
         return self._access.decode(self._access.encode(value))
 

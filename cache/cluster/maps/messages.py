@@ -170,6 +170,8 @@ class ClearEntries(WireMessage, frozen=True, tag=72):
     operation: Operation
     """Base operation id. Partition p uses this id plus p."""
     finished_below: Operation = 0
+    prefix: bytes = b""
+    """If not empty, only text and bytes keys that begin with it are deleted."""
 
 
 class Counted(WireMessage, frozen=True, tag=73):

@@ -27,13 +27,14 @@ from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import Done, Failure
 from cache.cluster.wire.registry import Reply
+from cache.codec import key_starts
 from cache.errors import IndeterminateError, NotOwnerError, RejectedError
 
 BATCH: Final = 256
 """Most changes per write. The number is even, so that a delete stays with its write-behind queue entry."""
 
 SLICE_KEYS: Final = 2_000
-"""Keys to check for tags before yielding to the event loop."""
+"""Keys to check before yielding to the event loop."""
 
 Confirmations = list[asyncio.Future[None]]
 
@@ -75,11 +76,12 @@ class Removals:
         """Changes per write. With the longest keys, they fill at most approximately half a frame."""
 
     async def clear(self, message: ClearEntries, peer: Peer | None) -> Reply:
-        """Delete all entries of a map."""
-        count, refused, deadline = 0, list[int](), self._stores.deadline()
+        """Delete the entries of a map, or of one of its namespaces."""
+        count, looked, refused, deadline = 0, 0, list[int](), self._stores.deadline()
+        starts = key_starts(message.prefix)
         confirmations: Confirmations = []
         for ownership in self._admitted(message.partitions, refused):
-            self._leases.outdate_map(ownership.partition, message.map)
+            self._leases.outdate_map(ownership.partition, message.map, starts)
             if message.map in self._stores.through:
                 try:
                     count += await self._remove_through(ownership, message, confirmations, deadline)
@@ -90,7 +92,12 @@ class Removals:
                     refused.append(ownership.partition)
             else:
                 keys = ownership.replica.keys(message.map, self._clock.monotonic())
+                keys = [key for key in keys if key.startswith(starts)]
                 count += self._remove(ownership, message, keys, confirmations)
+            looked += ownership.replica.entry_count
+            if looked > SLICE_KEYS:
+                looked = 0
+                await asyncio.sleep(0)
         await asyncio.gather(*confirmations)
         return Counted(count=count, refused=refused)
 
@@ -209,7 +216,8 @@ class Removals:
         this wait are ordered after it, and stay.
         """
         name, partition, stamp = message.map, ownership.partition, self._replication.stamp()
-        keys = self._through.keys(ownership, name)
+        starts = key_starts(message.prefix)
+        keys = [key for key in self._through.keys(ownership, name) if key.startswith(starts)]
         async with self._through.turn(name, [(partition, key) for key in keys], deadline):
             if self._replication.admit(partition, frees=True) is not ownership:
                 raise NotOwnerError(f"partition {partition} moved away and back during the clear")

@@ -23,6 +23,7 @@ from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.registry import Reply
+from cache.codec import key_starts
 from cache.errors import ConfigError, NotOwnerError, RemoteProtocolError
 from cache.globs import check_pattern, key_matcher
 from cache.metrics import Metrics
@@ -214,7 +215,7 @@ class QueryService:
         order = replica.view(name, KeyOrder)
         if order is None:
             if len(entries) <= SMALL:
-                starts = (b"s" + prefix, b"b" + prefix) if prefix else (b"",)
+                starts = key_starts(prefix)
                 return iter(sorted(k for k in entries if k > after and k.startswith(starts)))
             order = KeyOrder(entries, now)
             replica.attach(name, order)

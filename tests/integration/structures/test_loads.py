@@ -301,6 +301,26 @@ async def test_a_write_on_any_member_beats_a_load_on_any_other(cluster: TestClus
         assert {"set": "written"}.get(write) == await users.get(KEY)
 
 
+@cluster_test("simulated", size=2, partition_count=8)
+async def test_clearing_a_namespace_beats_its_loads_on_other_members(cluster: TestCluster) -> None:
+    """The keys and loads outside the namespace stay."""
+    here, there = (node_of(cluster, index).map("users") for index in range(2))
+    loads = Loads("old", released=False)
+    for key in ("a:b:1", b"a:b:2", "a:bc", 4):
+        await cluster.member(0).map("users").set(key, 1)
+    callers = [
+        asyncio.ensure_future(run_on(cluster, 0, partial(here.get_or_set, key, loads.on(0))))
+        for key in ("a:b:ada", "a:ada")
+    ]
+    await cluster.sleep(0.1)
+
+    count = await run_on(cluster, 1, there.namespace("a").namespace("b").clear)
+    loads.released.set()
+
+    assert ["old", "old"] == await asyncio.gather(*callers)
+    assert (2, {"a:ada", "a:bc", 4}) == (count, set(await cluster.member(1).map("users").scan()))
+
+
 @cluster_test("simulated", size=3, partition_count=8)
 async def test_a_version_that_was_merged_meanwhile_stays(cluster: TestCluster) -> None:
     """It came from a copy, as after a split, not through this owner's own writes."""

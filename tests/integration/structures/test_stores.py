@@ -433,6 +433,17 @@ async def test_an_exception_of_a_processor_reaches_its_caller(cluster: TestClust
 
 
 @cluster_test("simulated", partition_count=8, **through())
+async def test_clearing_a_namespace_spares_the_other_rows(cluster: TestCluster) -> None:
+    """The owners select the keys before they call the store."""
+    rows, users = _fresh(cluster), node_of(cluster, 0).map("users")
+    await cluster.member(0).map("users").set_many({"a:ada": 1, "b:ada": 2})
+
+    assert 1 == await run_on(cluster, 0, users.namespace("a").clear)
+
+    assert {"b:ada": 2} == rows.rows
+
+
+@cluster_test("simulated", partition_count=8, **through())
 async def test_two_that_clear_a_map_count_each_key_once(cluster: TestCluster) -> None:
     """So does one that clears while another one deletes."""
     rows = _fresh(cluster)

@@ -89,7 +89,7 @@ def test_a_write_outdates_one_lease_and_a_clear_those_of_its_map(leases: Leases)
     leases.outdate(KEY)
     leases.outdate(KEY)
     assert len(leases.granted) == 3
-    leases.outdate_map(3, "users")
+    leases.outdate_map(3, "users", (b"",))
 
     assert leases.held(elsewhere, b"one", TERM) is not None
     assert leases.held(another, b"one", TERM) is not None
