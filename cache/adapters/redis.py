@@ -19,7 +19,15 @@ import msgpack
 from cache.adapters.batches import Batch, batches_of
 from cache.adapters.connection import Command, Server, Word
 from cache.adapters.info import ServerInfo, parse_info, total
-from cache.adapters.layout import LEASE, REGISTER, Layout, Values, milliseconds, seconds_left
+from cache.adapters.layout import (
+    LEASE,
+    REGISTER,
+    Layout,
+    Values,
+    milliseconds,
+    name_of,
+    seconds_left,
+)
 from cache.adapters.loads import Load
 from cache.adapters.routing import Call, Router
 from cache.adapters.scripts import (
@@ -464,10 +472,6 @@ class RedisCache(ConnectedCache[V]):
     def _as_read(self, value: object) -> object:
         return self._values.decode(self._values.encode(value))
 
-    def _outdate_loads(self, prefix: str) -> None:
-        if self._state is not None:
-            self._state.flights.outdate_all(prefix)
-
     def _new_load(self, state: LoopState, key: Key, tags: tuple[str, ...]) -> Load:
         bucket, base, data = self._place(key)
         keys = (data, base + LEASE + data[len(base) :])
@@ -617,14 +621,18 @@ class RedisCache(ConnectedCache[V]):
 
     async def clear(self) -> int:
         """Remove every key that is present now; return how many. Other prefixes are not touched."""
+        return await self._clear_prefix("")
+
+    async def _clear_prefix(self, prefix: str) -> int:
         state = await self._begun(self._here())
-        state.flights.outdate_all()
+        state.flights.outdate_all(prefix)
+        starts = (name_of(prefix), name_of(prefix.encode()))
         calls: list[Call] = [
-            (bucket, ("EVALSHA", FORGET_LOADS.digest, 1, base + REGISTER, base))
+            (bucket, ("EVALSHA", FORGET_LOADS.digest, 1, base + REGISTER, base, *starts))
             for bucket, base in enumerate(self._layout.bases)
         ]
         await state.router.many(calls)
-        return sum([await self.delete_many(page) async for page in self._pages("")])
+        return sum([await self.delete_many(page) async for page in self._pages(prefix)])
 
     async def invalidate_tags(self, *tags: str) -> int:
         """Remove every key that has one of `tags`; return how many.

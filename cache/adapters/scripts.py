@@ -293,11 +293,14 @@ return {removed, more}
 """)
 
 FORGET_LOADS: Final = _script(r"""
--- KEYS: register  ARGV: base
+-- KEYS: register  ARGV: base, start of text names, start of bytes names
 for _, name in ipairs(redis.call('ZRANGE', KEYS[1], 0, -1)) do
-  redis.call('DEL', base .. '\0l' .. name)
+  if name:sub(1, #ARGV[2]) == ARGV[2] or name:sub(1, #ARGV[3]) == ARGV[3] then
+    redis.call('DEL', base .. '\0l' .. name)
+    redis.call('ZREM', KEYS[1], name)
+  end
 end
-return redis.call('DEL', KEYS[1])
+return 0
 """)
 
 TEXTS: Final[Mapping[str, str]] = {

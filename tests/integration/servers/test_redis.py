@@ -601,6 +601,24 @@ async def test_writes_of_other_processes_outdate_a_load(
     assert await other.get("k") in {None, "written"}
 
 
+async def test_clearing_a_namespace_outdates_its_loads_in_other_processes(
+    two: tuple[RedisCache[Any], RedisCache[Any]],
+) -> None:
+    """A load outside the namespace is stored."""
+    one, other = two
+    slows: dict[str | bytes, Slow] = {key: Slow("old") for key in ("a:k", b"a:k", "ab")}
+    callers = [asyncio.ensure_future(one.get_or_set(key, slow)) for key, slow in slows.items()]
+    for slow in slows.values():
+        await slow.started.wait()
+
+    await other.namespace("a").clear()
+    for slow in slows.values():
+        slow.released.set()
+
+    assert ["old"] * 3 == await asyncio.gather(*callers)
+    assert {"ab": "old"} == await other.get_many(list(slows))
+
+
 async def test_a_load_is_not_stored_when_the_register_forgot_it(
     shared: tuple[RedisCache[Any], RedisServer],
 ) -> None:
