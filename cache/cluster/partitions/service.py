@@ -523,6 +523,7 @@ class PartitionService:
         return base is not None and await self._push_once(member)
 
     async def _release(self, owner: MemberId, partitions: list[int]) -> None:
+        table = self.table
         try:
             released = await self._release_once(owner, partitions)
         except CacheError as error:
@@ -530,10 +531,10 @@ class PartitionService:
             released = []
         finally:
             self._releasing.pop(owner, None)
-        if released:
-            self._coordinator.released(owner, released)
-        else:
+        if not released:
             await asyncio.sleep(RETRY_INTERVAL)
+        elif self.table.id == table.id:  # With a newer table, the owner serves again.
+            self._coordinator.released(owner, released)
         self._wake.set()
 
     async def _release_once(self, owner: MemberId, partitions: list[int]) -> list[int]:

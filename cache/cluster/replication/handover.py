@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final
 
+from cache.cluster.partitions.table import Table
 from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.service import ReplicationService
 
@@ -39,8 +40,11 @@ class Handover:
         replication.partitions.set_releaser(self.release)
 
     async def release(self, partitions: Sequence[int]) -> list[int]:
-        """Stop serving `partitions`; return those whose writes have all reached every replica."""
-        frozen = []
+        """Stop serving `partitions`; return those whose writes have all reached every replica.
+
+        A release lasts until the next table, or until the coordinator confirms that none has followed.
+        """
+        table, frozen = self._replication.partitions.table, []
         for partition in partitions:
             ownership = self._replication.owned.get(partition)
             if ownership is not None and ownership.serving and not ownership.row.joining:
@@ -52,32 +56,35 @@ class Handover:
                 frozen.append(ownership)
         writes = [p.future for owned in frozen for p in owned.writes() if not p.is_over]
         if writes:
-            round_trips, addresses = (
-                self._replication.round_trips,
-                self._replication.partitions.table.addresses,
-            )
+            round_trips = self._replication.round_trips
             holders = dict.fromkeys(holder for owned in frozen for holder in owned.holders)
-            slowest = max(round_trips.to(addresses.get(holder)) for holder in holders)
+            slowest = max(round_trips.to(table.addresses.get(holder)) for holder in holders)
             await asyncio.wait(writes, timeout=DRAIN_TIMEOUT + slowest)
+        if not self._is_current(table):
+            return []
         released = []
         for ownership in frozen:
             if any(pending.waiting for pending in ownership.pending):
                 self._thaw(ownership)
             else:
-                released.append(ownership.partition)
+                released.append(ownership)
         if released:
-            self._replication.scope.spawn(self._thaw_later(frozen), name="thaw")
-        return released
+            self._replication.scope.spawn(self._thaw_later(released, table), name="thaw")
+        return [ownership.partition for ownership in released]
 
-    async def _thaw_later(self, frozen: Sequence[Ownership]) -> None:
+    def _is_current(self, table: Table) -> bool:
+        return self._replication.partitions.table.id == table.id
+
+    async def _thaw_later(self, frozen: Sequence[Ownership], table: Table) -> None:
         await asyncio.sleep(THAW_TIMEOUT)
-        while any(ownership.frozen for ownership in frozen):
+        while self._is_current(table):
             # Another member may serve them by a table that did not arrive here.
             if await self._replication.partitions.confirm(CONFIRM_TIMEOUT):
-                for ownership in frozen:
-                    self._thaw(ownership)
-            else:
-                await asyncio.sleep(CONFIRM_INTERVAL)
+                break
+            await asyncio.sleep(CONFIRM_INTERVAL)
+        if self._is_current(table):  # Otherwise they may be frozen by a later release.
+            for ownership in frozen:
+                self._thaw(ownership)
 
     def _thaw(self, ownership: Ownership) -> None:
         if ownership.frozen:

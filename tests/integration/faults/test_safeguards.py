@@ -10,6 +10,7 @@ import pytest
 
 from cache.cluster.maps.messages import Modification, Modify, Outcomes, Set, SetMany, Value
 from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.handover import THAW_TIMEOUT
 from cache.cluster.replication.messages import EntryRecord, FetchDigests, Offer, Replicate
 from cache.cluster.replication.ownership import Ownership
 from cache.cluster.transport.rpc import Peer
@@ -314,6 +315,70 @@ async def test_a_partition_with_an_unconfirmed_write_is_not_handed_over(
 
     assert [] == await run_on(cluster, owner, write_and_release)
     cluster.heal()
+
+
+async def _publish_unrelated_table(cluster: TestCluster, member: int) -> None:
+    """Let the coordinator publish a table that moves nothing, and wait until `member` has it."""
+    coordinator, node = node_of(cluster, 0), node_of(cluster, member)
+    before = node.partition_table()
+    own = list(before.owned_by(coordinator.id))[:1]
+    await run_on(cluster, 0, lambda: coordinator._services.partitions.report_fenced(own))
+
+    async def has_arrived() -> bool:
+        return node.partition_table().id != before.id
+
+    await cluster.eventually(has_arrived, what="the next table")
+
+
+@pytest.mark.slow
+@cluster_test("simulated", size=3, partition_count=8)
+async def test_a_release_that_a_table_has_ended_moves_no_partition(cluster: TestCluster) -> None:
+    """The owner serves again after any new table, so its late answer must not count."""
+    coordinator, leaver = node_of(cluster, 0), node_of(cluster, 2)
+    keys = {coordinator.map("users").partition_of(key): key for key in range(100)}
+    await cluster.member(0).map("users").set_many(dict.fromkeys(keys.values(), "old"))
+    released: list[int] = []
+    has_released, may_answer = asyncio.Event(), asyncio.Event()
+
+    async def answer_late(partitions: list[int]) -> list[int]:
+        released[:] = await leaver._services.handover.release(partitions)
+        has_released.set()
+        await may_answer.wait()
+        return released
+
+    leaver._services.partitions.set_releaser(answer_late)
+    leaving = asyncio.ensure_future(cluster.remove_member(2))
+    await has_released.wait()
+    partition = released[0]
+    await _publish_unrelated_table(cluster, 2)
+    forbid_tunnels(cluster)
+    cluster.link(0, 2, latency=0.3)
+    may_answer.set()
+
+    async def has_moved() -> bool:
+        return coordinator.partition_table().rows[partition].owner != leaver.id
+
+    await cluster.eventually(has_moved, what="the handover")
+    await cluster.member(0).map("users").set(keys[partition], "new")
+
+    assert "new" == await run_on(cluster, 2, lambda: leaver.map("users").get(keys[partition]))
+    await leaving
+
+
+@cluster_test("simulated", size=2, partition_count=8)
+async def test_the_timeout_of_a_release_does_not_end_a_later_one(cluster: TestCluster) -> None:
+    node = node_of(cluster, 1)
+    partition = next(iter(node.partition_table().owned_by(node.id)))
+    assert await run_on(cluster, 1, lambda: node._services.handover.release([partition]))
+    await cluster.sleep(THAW_TIMEOUT / 2)
+    await _publish_unrelated_table(cluster, 1)
+
+    assert await run_on(cluster, 1, lambda: node._services.handover.release([partition]))
+
+    await cluster.sleep(THAW_TIMEOUT * 0.75)
+    assert not node._services.replication.owned[partition].serving
+    await cluster.sleep(THAW_TIMEOUT / 2)
+    assert node._services.replication.owned[partition].serving
 
 
 @cluster_test("simulated", size=2, partition_count=8)
