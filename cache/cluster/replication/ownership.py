@@ -185,7 +185,9 @@ class PendingWrite:
         """Complete the write if it has enough confirmations; fail it if it can no longer get them."""
         if self.is_over:
             return
-        if not self.waiting if self.needed is None else self.needed <= 0:
+        if self.waiting and (self.needed is None or self.ownership.waits_for_all):
+            return
+        if self.needed is None or self.needed <= 0:
             self._end(None)
         elif not self.waiting:
             self.fail(IndeterminateError("fewer replicas than write_quorum were left to confirm"))
@@ -373,6 +375,7 @@ class Ownership:
         "settled",
         "store_calls",
         "stores_resume_at",
+        "waits_for_all",
     )
 
     def __init__(self, partition: int, row: Row, replica: PartitionReplica) -> None:
@@ -398,6 +401,8 @@ class Ownership:
         """Running writes to stores. A handover waits for them, because the next owner could overtake them."""
         self.stores_resume_at = 0.0
         """No write to a store starts before this instant, because a handover is waiting."""
+        self.waits_for_all = False
+        """Whether a write that has its quorum still waits for the other holders, because they serve reads."""
 
     @property
     def serving(self) -> bool:

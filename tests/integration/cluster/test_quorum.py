@@ -244,3 +244,33 @@ async def test_a_copy_that_cannot_be_asked_holds_up_nothing_for_ever(cluster: Te
     await cluster.sleep(2 * SETTLE_PATIENCE)
 
     assert 10 == await users.get(key)
+
+
+@pytest.mark.slow
+@cluster_test("simulated", size=4, replica_count=2, write_quorum=2, partition_count=8)
+async def test_a_full_write_quorum_includes_the_extra_replicas_of_a_migration(
+    cluster: TestCluster,
+) -> None:
+    """Any backup may serve a read, so none may lack an acknowledged write."""
+    key, (owner, backup) = held_elsewhere(cluster)
+    node, users = node_of(cluster, owner), cluster.member(0).map("users")
+    partition = node.map("users").partition_of(key)
+    await users.set(key, "old")
+
+    async def release_nothing(partitions: list[int]) -> list[int]:
+        return []
+
+    async def has_extra_replica() -> bool:
+        return len(node.partition_table().rows[partition].replicas) > 2
+
+    node._services.partitions.set_releaser(release_nothing)
+    await run_on(cluster, owner, node._services.membership.announce_leaving)
+    await cluster.eventually(has_extra_replica, what="the new replica")
+    forbid_tunnels(cluster)
+    cluster.link(owner, backup, latency=0.4)
+
+    await users.set(key, "new")
+
+    await cluster.kill(owner)
+
+    assert "new" == await users.get(key)
