@@ -179,13 +179,22 @@ def _object_text(value: Any, depth: int) -> str:  # Any: its attributes are look
         return (
             f"{unique_class_name(kind)}<{canonical_text(key() if callable(key) else key, depth)}>"
         )
-    if isinstance(value, enum.Enum) and value.name is not None:
-        return f"{unique_class_name(kind)}.{value.name}"
+    if isinstance(value, enum.Enum):
+        if name := own_name(value):
+            return f"{unique_class_name(kind)}.{name}"
+        return f"{unique_class_name(kind)}({canonical_text(value._value_, depth)})"
     if isinstance(value, type):
         return f"class({unique_class_name(value)})"
     if (state := state_of(value)) is not None:
         return unique_class_name(kind) + canonical_text(dict(sorted(state.items())), depth)
     raise CodecError(f"is {kind.__qualname__}, which has no exact text")
+
+
+def own_name(member: enum.Enum) -> str | None:
+    """Return the name that identifies a member. An empty flag has none, and `_missing_` may repeat one."""
+    name = getattr(member, "_name_", "")
+    is_declared = type(member).__members__.get(name) is member
+    return name if is_declared or isinstance(member, enum.Flag) else None
 
 
 def _joined(values: Iterable[object], depth: int) -> str:

@@ -23,7 +23,7 @@ from operator import attrgetter
 from typing import Any, Final
 from zoneinfo import ZoneInfo
 
-from cache.decorator.arguments import ATOMS, Arguments, canonical_text, shorten
+from cache.decorator.arguments import ATOMS, Arguments, canonical_text, own_name, shorten
 from cache.decorator.identity import PROMPT, Definition, Instances, module_name, random_name
 from cache.errors import CodecError, ConfigError
 from cache.keys import Key
@@ -164,6 +164,8 @@ def _key_text(value: object) -> str:
     if type(value) in ATOMS and type(value) not in (datetime, time):
         return str(value)
     exact = canonical_text(value)
+    if isinstance(value, Enum):
+        return f"{value}" if _prints_as(value, own_name(value)) else exact
     has_named_zone = isinstance(value, (datetime, time)) and type(value.tzinfo) is ZoneInfo
     return f"{value}" if _is_scalar(value) and not has_named_zone else exact
 
@@ -177,8 +179,15 @@ def _tag_text(value: object) -> str:
 def _is_scalar(value: object) -> bool:
     """Return whether an f-string identifies `value`. An enum's own label may be ambiguous or translated."""
     if isinstance(value, Enum):
-        return f"{value}" in (f"{value.value}", value.name, f"{type(value).__name__}.{value.name}")
+        return _prints_as(value, value.name) or _prints_as(value, own_name(value))
     return type(value) in ATOMS
+
+
+def _prints_as(member: Enum, name: str | None) -> bool:
+    """Return whether an f-string shows the member's value, or `name` if there is one."""
+    kind, value = type(member).__name__, member.value
+    by_name = (name, f"{kind}.{name}") if name else ()
+    return f"{member}" in (f"{value}", f"{kind}({value})", *by_name)
 
 
 def unfit(function_name: str, what: str, name: str, error: Exception) -> CodecError:

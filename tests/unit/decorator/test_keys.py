@@ -379,7 +379,58 @@ class Plan(enum.StrEnum):
     PRO = "pro"
 
 
-@pytest.mark.parametrize("value", [7, b"a", None, Plan.PRO, *DISTINCT[-7:]], ids=repr)
+class Right(enum.Flag):
+    READ = 1
+    WRITE = 2
+
+
+class Bits(enum.IntFlag):
+    LOW = 1
+
+
+class Status(enum.Enum):
+    """Accepts values that a newer server may send."""
+
+    PAID = "paid"
+
+    @classmethod
+    def _missing_(cls, value: object) -> Status:
+        member = object.__new__(cls)
+        vars(member).update(_name_="UNKNOWN", _value_=value)
+        return member
+
+
+class Town(enum.Enum):
+    PARIS_FRANCE = 1
+    PARIS_TEXAS = 2
+
+    @enum.property
+    def name(self) -> str:
+        return "Paris"
+
+
+@pytest.mark.parametrize("key", [None, "p:{user_id}"])
+@pytest.mark.parametrize(
+    "members",
+    [
+        [Status.PAID, Status("held"), Status("lost")],
+        [Right(0), Right.READ, Right.READ | Right.WRITE],
+        [Bits(0), Bits(8), Bits(9), Bits(16)],
+        list(Town),
+    ],
+    ids=["unknown", "empty", "bits", "renamed"],
+)
+def test_enum_members_without_a_name_of_their_own_have_their_own_keys(
+    members: list[enum.Enum], key: str | None
+) -> None:
+    read = cached(LocalCache[Any](), key=key, tags=["user:{user_id}"])(profile)
+
+    assert len({read.key_for(member) for member in members}) == len(members)
+
+
+@pytest.mark.parametrize(
+    "value", [7, b"a", None, Plan.PRO, Right(0), Right(3), Bits(8), *DISTINCT[-7:]], ids=repr
+)
 async def test_an_f_string_names_the_tag_and_the_key_of_a_template(value: object) -> None:
     async with LocalCache[Any]() as store:
         read = cached(store, key="p:{user_id}", tags=["user:{user_id}"])(profile)
