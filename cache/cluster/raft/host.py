@@ -565,7 +565,11 @@ class RaftHost:
                 group.witness.give_up()
 
     async def _end_if_removed(self, group: GroupReplica) -> None:
-        """Remove the local replica if an up-to-date member's configuration no longer contains it."""
+        """Remove the local replica if the leader's configuration no longer contains it.
+
+        Only a leader has every committed change. A follower may lag, and a member without a running replica
+        lists no voters. The commit index does not expose either of them, because a restart resets it here.
+        """
         asked = group.status()
         if asked is None:
             return
@@ -574,11 +578,13 @@ class RaftHost:
         members = [one for one in map(self.directory.member_of, replicas) if one is not None]
         answers = await self.directory.ask_all(members, request, GroupView)
         status = group.status()
-        for view in answers.values():
+        for one, view in answers.items():
             if not group.learn(view) or status is None:
                 continue
+            leader = self.directory.member_of(view.leader)
+            leads = leader is not None and leader.id == one and view.leader in view.voters
             later = view.term >= status.term and view.commit >= status.commit
-            if later and view.leader and group.me not in (*view.voters, *view.learners):
+            if leads and later and group.me not in (*view.voters, *view.learners):
                 async with group.changing:
                     await self._end(group, "it was removed from the group")
                 return

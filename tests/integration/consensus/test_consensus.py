@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from cache.cluster import Node
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.errors import CorruptStorageError, NoQuorumError
 from cache.testing import TestCluster, cluster_test
@@ -416,6 +417,38 @@ async def test_a_replica_whose_disk_fails_stops_and_is_replaced(cluster: TestClu
     after = await voters_of(cluster, 3)
     assert f"m{victim}" not in after
     assert 2 == await Counter(cluster, victim).add()
+
+
+@pytest.mark.slow
+@pytest.mark.sim
+@pytest.mark.parametrize("fault", ["full", "emptied"])
+def test_a_member_without_a_running_replica_makes_no_voter_discard_its_log(fault: str) -> None:
+    """It remembers a leader and lists no voters, which is no proof of a removal."""
+
+    async def cancelled_read(node: Node) -> None:
+        await asyncio.wait_for(node.consistent.counter("visits").get(), 0.05)
+
+    async def scene(cluster: TestCluster) -> None:
+        leader = await leader_of(cluster)
+        broken, healthy = (leader + 1) % 3, (leader + 2) % 3
+        if fault == "full":
+            cluster.disk(broken, full=True)
+        assert 1 == await Counter(cluster, leader).add()
+        await cluster.kill(healthy)
+        if fault == "emptied":
+            await cluster.kill(broken)
+            await cluster.restart(broken, keep_disk=False)
+            with pytest.raises(TimeoutError):  # The call finds the leader, and is cancelled.
+                await cluster.member(broken).run(cancelled_read)
+        await cluster.kill(leader)
+
+        await cluster.restart(healthy)
+        await cluster.sleep(5.0)
+        await cluster.restart(leader)
+
+        assert 2 == await Counter(cluster, healthy).add()
+
+    run_cluster(scene, size=3, partition_count=8, consistent=AT_START, data_dir="kept")
 
 
 async def damage_a_log(cluster: TestCluster) -> None:
