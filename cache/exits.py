@@ -1,7 +1,7 @@
 """Shuts down the member of a blocking application gracefully when Python skips `atexit`.
 
-Python skips it in three cases: SIGTERM without a handler, a child of `multiprocessing`, and a worker of
-uvicorn, which raises SIGTERM again after its own shutdown. A member would then lose its entries.
+Python skips it in three cases: SIGTERM without a handler, a child of `multiprocessing` or Celery, and a
+worker of uvicorn, which raises SIGTERM again after its own shutdown. A member would then lose its entries.
 """
 
 from __future__ import annotations
@@ -24,9 +24,18 @@ hold a lock that the member needs to leave.
 
 
 def call_at_child_exit(leave: Callable[[], None]) -> None:
-    """Call `leave` at the end of this process, if `multiprocessing` started it."""
+    """Call `leave` at the end of this process, if `multiprocessing` or Celery's prefork pool started it."""
     if util := _child_utilities():
         util.Finalize(None, leave, exitpriority=0)
+    if signals := sys.modules.get("celery.signals"):
+        own_pid = os.getpid()
+
+        def leave_own_process(**_: object) -> None:
+            # An inherited receiver would run before the application's later ones, which may use the cache.
+            if os.getpid() == own_pid:
+                leave()
+
+        signals.worker_process_shutdown.connect(leave_own_process, weak=False)
 
 
 def call_before_pools_stop(finish: Callable[[], None]) -> None:

@@ -178,7 +178,7 @@ def _django(names: Names) -> None:
 def _celery(names: Names) -> None:
     names["set_price"].apply(args=["apple", 3]).get()
     assert names["shop"].get("apple") == 3
-    names["leave"]()
+    names["shop"].close()
 
 
 async def _nightly(names: Names) -> None:

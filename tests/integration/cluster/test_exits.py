@@ -108,11 +108,29 @@ def work():
         shop.get(1)
     with shop.consistent_lock("x"):
         shop.set(200, 200)
+"""
 
+FORKED: Final = """
 child = multiprocessing.get_context("fork").Process(target=work)
 child.start()
 child.join()
 print(child.exitcode, shop.size())
+"""
+
+CELERY: Final = """
+from billiard.pool import Pool
+from celery.concurrency.prefork import process_destructor
+from celery.signals import worker_process_shutdown
+
+@worker_process_shutdown.connect
+def count(**_):
+    shop.incr("n")
+
+pool = Pool(1, on_process_exit=process_destructor)
+pool.apply(work)
+pool.close()
+pool.join()
+print(shop.get("n"), shop.size())
 """
 
 
@@ -159,7 +177,14 @@ def test_sigterm_keeps_the_entries(run: Run, program: str, status: int) -> None:
 
 def test_a_forked_child_joins_its_parent_and_hands_its_entries_back(run: Run) -> None:
     """There is one copy of each key, and `multiprocessing` runs no `atexit`."""
-    assert (0, "0 201") == run(CHILD)
+    assert (0, "0 201") == run(CHILD + FORKED)
+
+
+def test_a_process_of_celery_hands_its_entries_back_after_the_applications_handlers(
+    run: Run,
+) -> None:
+    """Celery's pool runs neither `atexit` nor the finalizers of `multiprocessing`."""
+    assert (0, "1 202") == run("import celery.signals" + CHILD + CELERY)
 
 
 def test_a_first_call_after_the_exit_hook_leaves_the_dump_alone(run: Run) -> None:
