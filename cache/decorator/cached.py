@@ -58,6 +58,18 @@ class Decorated(Generic[Calls]):
     def __repr__(self) -> str:
         return f"<cached {self._calls.plan.name} over {self._calls.cache!r}>"
 
+    def __eq__(self, other: object) -> bool:
+        """Compare like bound methods, because each access of a method makes a new object."""
+        if not isinstance(other, Decorated):
+            return NotImplemented
+        return self._identity() == other._identity()
+
+    def __hash__(self) -> int:
+        return hash(self._identity())
+
+    def _identity(self) -> tuple[int, ...]:
+        return id(self._calls), *map(id, self._bound)
+
     def __reduce__(self) -> str | tuple[object, ...]:
         """Pickle and copy by name, like a function or a bound method."""
         name = self._calls.plan.name

@@ -200,3 +200,11 @@ async def test_counts_are_kept_for_each_function() -> None:
     await read("b")
 
     assert counts(read.cache_info()) == {"hits": 1, "misses": 2, "loads": 2}
+
+
+def test_a_bound_method_is_equal_to_itself_and_to_no_other() -> None:
+    ours, theirs = Users("a"), Users("a")
+    overrides = {ours.everywhere: "fake"}
+
+    assert ours.everywhere in overrides
+    assert ours.everywhere not in (theirs.everywhere, ours.by_tenant, Users.everywhere, None)
