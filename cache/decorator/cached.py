@@ -51,9 +51,13 @@ class Decorated(Generic[Calls]):
         self._wrapper = wrapper  # classmethod or staticmethod, if the function had one
         self._bound: tuple[Any, ...] = ()  # Any: the `self` or `cls` this is bound to
         function = calls.plan.function
-        for name in functools.WRAPPER_ASSIGNMENTS:  # Not `__dict__`: it would replace ours.
+        for name in functools.WRAPPER_ASSIGNMENTS:
             if hasattr(function, name):
                 setattr(self, name, getattr(function, name))
+        # Frameworks mark functions with attributes, such as Django's `csrf_exempt`.
+        for name, value in getattr(function, "__dict__", {}).items():
+            if not name.startswith("_") and not hasattr(self, name):
+                setattr(self, name, value)
 
     def __repr__(self) -> str:
         return f"<cached {self._calls.plan.name} over {self._calls.cache!r}>"

@@ -220,3 +220,13 @@ async def test_a_namespace_and_a_null_cache_decorate_too() -> None:
         assert await read("a") == 1
         assert await read("a") == (2 if cache is nothing else 1)
     assert await outer.get("inner:a") == 1
+
+
+def test_attributes_that_other_decorators_set_are_kept_unless_they_would_hide_ours() -> None:
+    async def view() -> None: ...
+
+    vars(view).update(csrf_exempt=True, cache_info="theirs")
+    decorated = cached(LocalCache(), key=lambda: "view")(view)
+
+    assert getattr(decorated, "csrf_exempt", False)
+    assert 0 == decorated.cache_info().hits
