@@ -311,6 +311,9 @@ class Runs:
         queue = None
         if record.queue in catalog.concurrency:
             queue = self._queues.setdefault(record.queue, Gate(catalog.concurrency[record.queue]))
+        elif record.task in catalog.schedules:
+            # The schedule awaits only its latest tick, but `retry` can continue any earlier one.
+            queue = self._queues.setdefault(f"{record.task}:", Gate(1))  # No queue has a colon.
         run.seat = _Seat(run, queue)
         run.seat.is_detached = record.needs_cleanup
         run.seat.request(partial(self._start, run, spec, run.seat))

@@ -65,6 +65,27 @@ def test_one_tick_runs_at_a_time() -> None:
     assert [(23, 0), (1, 1), (4, 2)] == ticks
 
 
+def test_failed_ticks_that_are_retried_execute_one_at_a_time() -> None:
+    app, events = App("local://"), list[str]()
+
+    @app.cron("0 * * * *", retries=0)
+    async def report(tick: Tick) -> None:
+        if elapsed() < 2 * HOUR:
+            raise OSError("down")
+        events.append("start")
+        await wait(HOUR / 2)
+        events.append("end")
+
+    async def scenario() -> object:
+        await wait(2.5 * HOUR)
+        for failed in (await app.report()).runs():
+            await app.run(failed.id).retry()
+        await wait(1.6 * HOUR)
+        return events[:6]
+
+    assert ["start", "end"] * 3 == simulate(app, scenario)
+
+
 @pytest.mark.parametrize(
     "day", [datetime(2024, 3, 30, tzinfo=UTC), datetime(2024, 10, 26, tzinfo=UTC)]
 )
