@@ -96,13 +96,25 @@ class Schedules:
                 await self._shard.commit()
             if self._shard.is_lost:
                 return
-            started_at, error = workplace.clock.monotonic(), None
-            try:
-                await call_function(spec, (), {}, workplace.threads)
-            except Exception as raised:
-                logger.exception("durable.singleton_failed name=%s", spec.name)
-                error = str(Failure.of(raised))
+            started_at = workplace.clock.monotonic()
+            # The call has its own task, so that its code cannot cancel this loop.
+            async with asyncio.TaskGroup() as group:
+                call = group.create_task(self._call(spec))
+            error = (
+                f"RuntimeError: other code cancelled the asyncio task of {spec.name}"
+                if call.cancelled()
+                else call.result()
+            )
             has_lasted = workplace.clock.monotonic() - started_at > BACKOFF_MAX
             failures = 1 if error is None or has_lasted else failures + 1
             if task in self._tasks:
                 await asyncio.sleep(backoff(spec.backoff, failures, workplace.rng))
+
+    async def _call(self, spec: TaskSpec) -> str | None:
+        """Call a singleton once; return the text of its error, if it raises one."""
+        try:
+            await call_function(spec, (), {}, self._workplace.threads)
+        except Exception as error:
+            logger.exception("durable.singleton_failed name=%s", spec.name)
+            return str(Failure.of(error))
+        return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from datetime import UTC, datetime
 from typing import Any
 
@@ -139,3 +140,24 @@ def test_a_singleton_restarts_with_a_growing_pause_and_a_rising_token() -> None:
 
     assert ("consume", "OSError: down") == simulate(app, scenario)
     assert [(0, 1), (1, 1), (3, 1), (10, 2)] == [(int(at), number) for at, number in starts]
+
+
+def test_a_singleton_restarts_after_its_own_asyncio_task_was_cancelled() -> None:
+    """In Python 3.11, a `TaskGroup` that failed also leaves its task marked as cancelled."""
+    app, starts = App("local://"), list[int]()
+
+    @app.singleton
+    async def consume() -> None:
+        starts.append(int(elapsed()))
+        if len(starts) == 1 and (task := asyncio.current_task()):
+            task.cancel()
+        await wait(HOUR)
+
+    async def scenario() -> object:
+        await wait(10)
+        return [one.error for one in (await app.report()).singletons()]
+
+    assert ["RuntimeError: other code cancelled the asyncio task of consume"] == simulate(
+        app, scenario
+    )
+    assert [0, 1] == starts
