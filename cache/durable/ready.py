@@ -161,5 +161,8 @@ async def http(
     if response.status >= 400:
         is_retried = response.status >= 500 or response.status in RETRIED_STATUSES
         raise (HttpError if is_retried else HttpClientError)(response.status, bytes(content))
-    names = {name.lower(): value for name, value in response.headers.items()}
+    names = {
+        name.decode(errors="replace").lower(): value.decode(errors="replace")
+        for name, value in response.raw_headers
+    }
     return HttpResponse(response.status, names, bytes(content))

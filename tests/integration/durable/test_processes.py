@@ -328,3 +328,20 @@ async def test_a_request_is_retried_with_one_idempotency_key() -> None:
             await (await request.options(key="b").submit("GET", url)).result()
 
     assert (200, b"[1]", list("aaab")) == (response.status, response.body, keys)
+
+
+async def test_a_response_header_that_is_not_utf8_can_be_stored() -> None:
+    app = App("local://")
+    request = app.task(http)
+
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 204 OK\r\nName: caf\xe9\r\n\r\n")
+        writer.close()
+
+    server = await asyncio.start_server(answer, "127.0.0.1", 0)
+    url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
+    async with server, app:
+        response = await (await request.submit("GET", url)).result()
+
+    assert {"name": "caf\ufffd"} == response.headers
