@@ -37,7 +37,7 @@ class Workplace:
     bodies: Gate
     """Limits the runs that execute. Its limit is 0 in a member that is no worker, or that leaves."""
     suspects: Gate = field(default_factory=lambda: Gate(1))
-    """Admits one of the runs that another crash would fail, so that such a crash has one culprit."""
+    """Admits one of the runs that another crash would fail, so that such a crash fails only one."""
     unfinished: Counter[str] = field(default_factory=Counter)
     """Number of runs, by queue or else by task."""
     attention: asyncio.Event = field(default_factory=asyncio.Event)
