@@ -108,7 +108,7 @@ class Link(Connection):
         self._timeout_error = UnavailableError
         self._open = False
         self._is_elsewhere = False
-        """Whether the member that responds at this address advertises a different one."""
+        """Whether the member that responds at this address advertises a different one, or none yet."""
         self._opened: asyncio.Future[None] | None = None
         self._connecting: asyncio.Task[None] | None = None
         self._pending: dict[int, tuple[asyncio.Future[Reply], float]] = {}
@@ -264,7 +264,7 @@ class Link(Connection):
     def established(self, peer: Hello) -> None:
         """Send the calls and one-way messages that waited for the handshake."""
         self._open = True
-        self._is_elsewhere = bool(peer.address) and peer.address != self.address
+        self._is_elsewhere = bool(peer.member) and peer.address != self.address
         self.context.links_opened.add()
         self._heard_at = self.context.clock.monotonic()
         self.opening_time = self._heard_at - self._started_at

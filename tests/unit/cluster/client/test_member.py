@@ -60,6 +60,7 @@ class FakeMember:
         self._rpc.register(Inspect, self._on_inspect)
         self._rpc.register(Drain, self._on_drain)
         self.address = await self._transport.listen(lambda _, __: None, self._rpc.accept)
+        self._rpc.address = self.address
 
     async def close(self) -> None:
         await self._rpc.close()

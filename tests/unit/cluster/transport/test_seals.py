@@ -143,6 +143,16 @@ async def test_a_call_reaches_no_other_member_than_the_one_it_is_for(endpoints: 
     assert [b"key"] == served
 
 
+async def test_a_call_does_not_reach_a_member_that_has_no_address_yet(endpoints: Endpoints) -> None:
+    """A stranger can connect while a member binds its ports, and pass a call on to that stream."""
+    caller, server, served = await _serving(endpoints)
+    server.rpc.address = None
+    async with Relay(server.address) as relay:
+        with pytest.raises(CacheError, match="advertises another address"):
+            await caller.rpc.call(relay.address, GET, timeout=5)
+    assert not served
+
+
 @pytest.mark.parametrize("sends", ["call", "notice"])
 async def test_a_member_is_reached_once_it_has_its_address_back(
     endpoints: Endpoints, sends: str
