@@ -184,11 +184,11 @@ class MembershipService:
         self._subscribers.append(callback)
 
     def receive_packet(self, source: Address, payload: bytes) -> None:
-        """Handle a packet from the network."""
+        """Handle a packet from the network. This member's own packets are ignored: they may be replays."""
         packet = self._codec.open(payload)
         if isinstance(packet, Drop):
             self._metrics.counter(f"packets.dropped.{packet.value}").add()
-        elif self._joined:
+        elif self._joined and packet.sender != self.local().id:
             self._driver.post(PacketReceived(source, self._drop_untrusted_updates(source, packet)))
 
     def _drop_untrusted_updates(self, source: Address, packet: Packet) -> Packet:

@@ -338,3 +338,18 @@ async def test_packet_of_a_member_is_taken_in_once() -> None:
             await _until(lambda: _reading(first, "packets.dropped.replayed") == 1)
 
             assert _reading(first, "member.joined") == 2
+
+
+async def test_a_member_ignores_its_own_packets() -> None:
+    """It never receives them, so it has no window that would recognise a recording."""
+    async with Node(ClusterConfig.local(secret=OLD)) as node:
+        membership = node._services.membership
+        ghost = _record("ghost#0123456789abcdef", "127.0.0.1:9")
+        packet = Packet(node.id, [MemberUpdate(record=ghost, accuser=node.id)])
+
+        _send(node, membership._codec.seal(packet))
+        _send(node, b"behind it")
+        await _until(lambda: _reading(node, "packets.dropped.too_short") == 1)
+        membership._driver.flush()
+
+        assert _reading(node, "member.joined") == 0
