@@ -122,6 +122,7 @@ class MembershipService:
             votes=config.data if config.consistent.votes is None else config.consistent.votes,
         )
         self._swim = Swim(local, config, self._codec, rng)
+        self._codec.is_member = lambda sender: self.member(MemberId(sender)) is not None
         self._driver: Driver[Event, Output] = Driver(
             self._swim,
             clock=clock,

@@ -16,6 +16,7 @@ from __future__ import annotations
 import enum
 import hashlib
 import hmac
+from collections.abc import Callable
 from typing import Annotated, Final
 
 import msgspec
@@ -39,7 +40,7 @@ LAG_TENTHS_MAX: Final = 127
 """Largest lag that a packet carries, 12.7 seconds: what fits one byte."""
 
 SENDERS_MAX: Final = 8192
-"""Senders whose numbers are tracked. The least recently seen sender is discarded first."""
+"""Senders whose numbers are tracked. The least recently seen non-member is discarded first."""
 
 PINGS_MAX: Final = 3
 """Pings answered per packet, so that one small packet cannot cause many."""
@@ -151,7 +152,7 @@ class PacketCodec:
         secret: the cluster's secrets. The first is used for sending, and all are accepted.
     """
 
-    __slots__ = ("_decoder", "_encoder", "_header", "_keys", "_number", "_windows")
+    __slots__ = ("_decoder", "_encoder", "_header", "_keys", "_number", "_windows", "is_member")
 
     def __init__(self, *, cluster_name: str, secret: str | tuple[str, ...] | None) -> None:
         self._header = MAGIC + bytes([PACKET_VERSION]) + xxh32_digest(cluster_name.encode())
@@ -161,6 +162,8 @@ class PacketCodec:
         self._decoder = msgspec.msgpack.Decoder(_Numbered)
         self._number = NUMBER_FIRST
         self._windows: dict[str, _Window] = {}
+        self.is_member: Callable[[str], bool] = lambda sender: False
+        """Whether a sender is known. Replays of past instances must not displace its window."""
 
     @property
     def authenticates(self) -> bool:
@@ -219,7 +222,8 @@ class PacketCodec:
         window = self._windows.pop(sender, None)
         is_new = window is None or window.admit(number)
         if window is None and len(self._windows) >= SENDERS_MAX:
-            del self._windows[next(iter(self._windows))]
+            others = (one for one in self._windows if not self.is_member(one))
+            del self._windows[next(others, next(iter(self._windows)))]
         # Reinserted at the end, so that the least recently seen sender comes first.
         self._windows[sender] = _Window(number) if window is None else window
         return is_new

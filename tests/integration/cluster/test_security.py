@@ -353,3 +353,21 @@ async def test_a_member_ignores_its_own_packets() -> None:
         membership._driver.flush()
 
         assert _reading(node, "member.joined") == 0
+
+
+async def test_recordings_of_past_instances_do_not_displace_the_window_of_a_member(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Otherwise all old packets of that member would count as new."""
+    monkeypatch.setattr("cache.cluster.wire.packets.SENDERS_MAX", 2)
+    async with Node(ClusterConfig.local(secret=OLD)) as first:
+        config = ClusterConfig.local(secret=OLD, peers=(first.address,))
+        async with Node(config) as second:
+            await _until(lambda: len(first.members()) == 2)
+            seal = second._services.membership._codec.seal
+            old, *past = (seal(Packet(sender, [])) for sender in (second.id, "a#1", "b#1"))
+
+            for payload in (old, *past, old):
+                first._services.membership.receive_packet(Address("127.0.0.1:9"), payload)
+
+            assert _reading(first, "packets.dropped.replayed") == 1
