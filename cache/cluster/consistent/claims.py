@@ -271,9 +271,12 @@ class Claims:
         if hold.depth > 1 and hold.error is None:
             hold.depth -= 1
             return
-        with self._context.needing_session():
-            self._drop(hold)
-            await self._give_back(hold)
+        self._drop(hold)
+        try:
+            with self._context.needing_session():
+                await self._give_back(hold)
+        finally:
+            self._context.forget(hold)  # Only now: the command may discover a lost session.
 
     async def _give_back(self, hold: Hold) -> None:
         if isinstance(hold.error, SessionLostError):
@@ -284,8 +287,10 @@ class Claims:
         except SessionLostError:
             hold.lose()
             raise
-        except BaseException:
+        except BaseException as error:
             self._context.settle(command)
+            if hold.error is not None and isinstance(error, RejectedError):
+                raise hold.error from error
             raise
         if not released.done:
             hold.end_lease()
@@ -319,7 +324,8 @@ class Claims:
             return
         command = Release(self._access.name, self._kind, hold.owner, int(token))
         self._context.settle(command)
-        self._drop(hold)  # After `settle`, so that the session stays needed in between.
+        self._drop(hold)
+        self._context.forget(hold)  # After `settle`, so that the session stays needed in between.
 
     async def _release_quietly(self, token: LockToken) -> CacheError | None:
         """Release the hold unless the block did; return the error if the hold was lost."""
@@ -349,7 +355,6 @@ class Claims:
     def _drop(self, hold: Hold) -> None:
         hold.stop()
         del self._holds[hold.owner]
-        self._context.forget(hold)
 
 
 def _lease_of(lease: Wait) -> float:

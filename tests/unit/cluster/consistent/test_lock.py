@@ -617,3 +617,16 @@ def test_a_task_whose_lease_expired_does_not_use_the_hold_of_another_task() -> N
         assert await lock.locked()
 
     play(scene)
+
+
+@pytest.mark.parametrize("is_cut", [False, True])
+def test_a_release_that_discovers_the_lost_session_reports_it(*, is_cut: bool) -> None:
+    """A blocked event loop runs the end of the block before the session's timer."""
+
+    async def scene(replicas: Ground) -> None:
+        client = replicas.client()
+        with pytest.raises(SessionLostError, match="lock 'x'"):
+            async with consistent(replicas, client).lock("x"):
+                client.lose_session, client.is_cut = True, is_cut
+
+    play(scene)
