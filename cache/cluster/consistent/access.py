@@ -84,6 +84,8 @@ class GroupContext:
         self.group = group
         self.clock = clock
         self.scope = scope
+        self.generation = 0
+        """Rises when another group replaces this one. Its session numbers begin again."""
         self._lost = 0
         self._owners = itertools.count(1)
         self._dependents: dict[Losable, None] = {}
@@ -164,6 +166,7 @@ class GroupContext:
                 dependent.lose()
         if session == EVERY_SESSION:
             self._lost = 0
+            self.generation += 1
 
 
 class GroupAccess:
@@ -224,25 +227,27 @@ class GroupAccess:
             RejectedError: the group was still unavailable at the deadline.
             SessionLostError: `session` was lost during the wait.
         """
-        deadline = self.clock.monotonic() + wait
+        deadline, generation = self.clock.monotonic() + wait, self.context.generation
         while True:
             left = max(0.0, deadline - self.clock.monotonic())
             try:
                 data = await self.context.group.query(encode(query), wait=min(left, HOLD_MAX))
             except RejectedError:
-                self._require_session(session)
+                self.require_session(session, generation)
                 if self.clock.monotonic() + RETRY_MIN >= deadline:
                     raise
                 await asyncio.sleep(RETRY_MIN)
                 continue
+            # The next group may give the number of a lost session to another node.
+            self.require_session(session, generation)
             if data is not None:
                 return self._checked(decode_answer(data), kind)
-            self._require_session(session)
             if self.clock.monotonic() >= deadline:
                 return None
 
-    def _require_session(self, session: int) -> None:
-        if session and self.context.is_lost(session):
+    def require_session(self, session: int, generation: int) -> None:
+        """Raise `SessionLostError` if `session` of that `GroupContext.generation` is lost."""
+        if session and (self.context.is_lost(session) or generation != self.context.generation):
             raise SessionLostError(f"{self.label}: session {session} ended while it waited")
 
     async def poll(self, query: Query, kind: type[A]) -> A | None:

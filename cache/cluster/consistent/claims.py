@@ -204,10 +204,9 @@ class Claims:
 
     async def _require_session(self, session: int) -> None:
         """Keep the request's session alive. It may have replaced one that was lost during the call."""
-        if await self._context.group.session(self._context) != session:
-            raise SessionLostError(
-                f"{self._access.label}: session {session} ended during the acquire"
-            )
+        generation = self._context.generation
+        await self._context.group.session(self._context)
+        self._access.require_session(session, generation)
 
     async def _wait(self, attempt: _Attempt, session: int, deadline: float) -> Answer:
         """Return the grant of a queued claim, or `Ended`."""

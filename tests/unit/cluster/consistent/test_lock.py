@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 import pytest
 
 from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.consistent.election import Leader
+from cache.cluster.consistent.group import EVERY_SESSION
 from cache.cluster.consistent.state.commands import (
     Look,
     Seats,
@@ -628,5 +630,26 @@ def test_a_release_that_discovers_the_lost_session_reports_it(*, is_cut: bool) -
         with pytest.raises(SessionLostError, match="lock 'x'"):
             async with consistent(replicas, client).lock("x"):
                 client.lose_session, client.is_cut = True, is_cut
+
+    play(scene)
+
+
+def test_a_waiter_of_a_group_that_was_given_up_takes_no_grant(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The next group reuses session and owner numbers, so the grant may be another node's."""
+
+    async def scene(replicas: Ground) -> None:
+        client = replicas.client()
+        hooks: list[Callable[[int], None]] = []
+        monkeypatch.setattr(client, "on_session_lost", hooks.append)
+        async with consistent(replicas, replicas.client()).lock("x"):
+            waiting = asyncio.ensure_future(consistent(replicas, client).lock("x").acquire())
+            await until_waiting(client, 1)
+            await pause(1.0)
+            hooks[0](await client.session())
+            hooks[0](EVERY_SESSION)
+        with pytest.raises(SessionLostError):
+            await waiting
 
     play(scene)
