@@ -134,6 +134,8 @@ class Claims:
         """Wait for a grant; return its fencing token. See `ConsistentLock.acquire`."""
         seconds = seconds_of(wait)
         mine = self._of_this_task()
+        if mine is not None and mine.error is not None and not self._reentrant:
+            mine = None  # The hold is lost, so this task would not wait for itself.
         if mine is not None and self._kind is not StructureKind.SEMAPHORE:
             return self._reenter(mine)
         attempt = _Attempt(self._context.next_owner())

@@ -653,3 +653,20 @@ def test_a_waiter_of_a_group_that_was_given_up_takes_no_grant(
             await waiting
 
     play(scene)
+
+
+def test_a_leader_that_lost_its_session_campaigns_again() -> None:
+    """It leads no more, so it would not wait for itself."""
+
+    async def scene(replicas: Ground) -> None:
+        client = replicas.client(ttl=1.0)
+        election = consistent(replicas, client).election("x")
+        first = await election.campaign()
+        client.is_cut = True
+        await first.lost.wait()
+        client.is_cut = False
+        assert first < await election.campaign(wait="10s")
+        await election.resign()
+        assert await election.leader() is None
+
+    play(scene)
