@@ -1,7 +1,8 @@
 """Runs blocking calls beside the event loop, also after a fork and while the interpreter exits.
 
 The library does not use the loop's default executor, because the application may fill it. Disk work and name
-resolution have separate pools, so that a silent name server cannot delay a flush.
+resolution have separate pools, so that a silent name server cannot delay a flush. Each cached sync
+function has its own, too, because the threads of any other pool may be waiting for its load.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import socket
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from typing import Final, Literal, TypeVar
+from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
 R = TypeVar("R")
@@ -24,7 +25,7 @@ THREADS_MAX: Final = 32
 
 
 def in_thread(
-    function: Callable[..., R], *arguments: object, pool: Literal["disk", "names"] = "disk"
+    function: Callable[..., R], *arguments: object, pool: str = "disk"
 ) -> asyncio.Future[R]:
     """Run `function` in a thread of `pool`; return the future of its result.
 
@@ -57,7 +58,7 @@ def in_thread(
     return future
 
 
-def thread_pool(name: Literal["disk", "names"]) -> ThreadPoolExecutor:
+def thread_pool(name: str) -> ThreadPoolExecutor:
     """Return a pool of `in_thread`. Holding it keeps its threads alive between calls."""
     pools = _pools(os.getpid())
     return pools.get(name) or pools.setdefault(

@@ -6,6 +6,7 @@ import asyncio
 import inspect
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Final, Protocol, runtime_checkable
 
@@ -16,6 +17,7 @@ from cache.entries import CacheEntry
 from cache.flights import Loaded, SingleFlight
 from cache.keys import Key, Ttl
 from cache.sharing import IMMUTABLE, private_copy
+from cache.threads import in_thread
 from cache.waits import detached_context
 
 TASK_NAME: Final = "cache.refresh"
@@ -69,10 +71,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
         self._get_entry_nowait: Callable[[Key], CacheEntry[Any] | None] | None = entry_nowait
         self._timeout = plan.settings.timeout
         # A sync function would block the loop, and other members consider a stalled member dead.
-        function = plan.function
-        self._run: Callable[..., Any] = (
-            function if is_async else partial(asyncio.to_thread, _run_blocking, function)
-        )
+        self._run: Callable[..., Any] = plan.function if is_async else self._run_in_thread
         self._refreshes: dict[asyncio.AbstractEventLoop, dict[Key | None, asyncio.Task[Any]]] = {}
         self._flights: SingleFlight[Any] = SingleFlight()
 
@@ -132,6 +131,10 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
             self.plan.count_error(error)
             raise
         return load.loaded
+
+    def _run_in_thread(self, /, *args: Any, **kwargs: Any) -> asyncio.Future[Any]:
+        run = partial(_run_blocking, self.plan.function, *args, **kwargs)
+        return in_thread(copy_context().run, run, pool=f"load.{self.plan.name}")
 
     async def _get_or_set(self, call: Call, load: Load, min_ttl: float) -> Any:
         factory, ttl, tags = partial(self._load, load), self._policy.row_ttl(), self.plan.tags(call)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import threading
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
@@ -15,6 +16,7 @@ from cache.errors import (
 )
 from cache.flights import Loaded
 from cache.local import LocalCache
+from cache.threads import THREADS_MAX
 from tests.unit.decorator.support import World, counts, reading, turns, world
 
 MINUTE = 60.0
@@ -281,6 +283,42 @@ async def test_refresh_to_nothing_removes_the_old_value(here: World) -> None:
 
 
 # -- sync functions -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("waiter", ["to_thread", "cached"])
+async def test_threads_that_wait_for_a_sync_function_cannot_keep_it_from_running(
+    waiter: str,
+) -> None:
+    """They may wait for its load through a `SyncCache`, so a shared pool would be a deadlock."""
+    loaded = threading.Event()
+
+    def wait(number: int) -> bool:
+        in_time = loaded.wait(10)
+        loaded.set()
+        return in_time
+
+    async with LocalCache[Any]() as local:
+        load = cached(local, key="load:{number}")(lambda number: loaded.set())
+        cached_wait = cached(local, key="wait:{number}")(wait)
+        waiting = asyncio.gather(
+            *(
+                cached_wait(number) if waiter == "cached" else asyncio.to_thread(wait, number)
+                for number in range(THREADS_MAX)
+            )
+        )
+        await turns()
+
+        await load(0)
+
+        assert all(await waiting)
+
+
+async def test_a_sync_function_sees_the_context_variables_of_its_caller() -> None:
+    tenant = contextvars.ContextVar[str]("tenant")
+    tenant.set("ada")
+
+    async with LocalCache[Any]() as local:
+        assert await cached(local, key="{number}")(lambda number: tenant.get())(0) == "ada"
 
 
 async def test_a_sync_function_becomes_async_and_runs_in_a_thread(here: World) -> None:
