@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, cast
 
@@ -143,7 +143,7 @@ class Connection(asyncio.Protocol):
         self._handshake = handshake
         self._high_water = high_water
         self._parser = frames.FrameParser(frames.GREETING_BYTES_MAX)
-        self._dispatch: Callable[[int, int, bytes], None] = self._greet
+        self._is_established = False
         self._in_place: InPlace | None = None
         self._is_private = False
         """Whether third parties cannot write to the stream: TLS, or a Unix socket within one user."""
@@ -216,8 +216,10 @@ class Connection(asyncio.Protocol):
         try:
             if self._opener is not None:
                 data = self._opener.open(data)
-                self._dispatch = self.receive
-            self.handle(self._parser.feed(data))
+            if self._is_established:
+                self.handle(self._parser.feed(data))
+            else:
+                self._shake_hands(self._parser.feed(data))
         except RemoteProtocolError as error:
             self.break_off(error)
         finally:
@@ -229,11 +231,11 @@ class Connection(asyncio.Protocol):
             self._begin_large()
 
     def handle(self, received: list[frames.Frame]) -> None:
-        """Handle frames in order."""
+        """Handle frames after the handshake, in order."""
         for kind, request_id, body in received:
             if self.ended:
                 return
-            self._dispatch(kind, request_id, body)
+            self.receive(kind, request_id, body)
 
     def _begin_large(self) -> None:
         """Receive the large body that has begun in place, if the stream supports that."""
@@ -359,7 +361,26 @@ class Connection(asyncio.Protocol):
 
     # -- handshake ---------------------------------------------------------------------------------
 
-    def _greet(self, kind: int, request_id: int, body: bytes) -> None:
+    def _shake_hands(self, received: list[frames.Frame]) -> None:
+        """Handle frames that arrived without a seal.
+
+        Anybody who relays the handshake can add frames behind the last greeting. If the stream needs seals,
+        they must not reach `handle`, which may defer them and cannot tell them from sealed ones.
+        """
+        rest = iter(received)
+        for kind, _, body in rest:
+            if self.ended:
+                return
+            self._greet(kind, body)
+            if self._is_established:
+                break
+        added = list(rest)
+        if self._opener is not None and (added or self._parser.held_bytes):
+            raise RemoteProtocolError("unauthenticated data after the last greeting")
+        if added:
+            self.handle(added)
+
+    def _greet(self, kind: int, body: bytes) -> None:
         if kind == frames.RELAYED and self._handshake.is_awaiting_caller and not self._is_relayed:
             # The mark needs no proof, because it turns tags on. A direct caller keeps its binding.
             self._is_relayed, self._handshake.binding = True, b""
@@ -378,7 +399,7 @@ class Connection(asyncio.Protocol):
                 self.enter_tunnel(Address(initiator.tunnel_to), keys)
                 return
             self._parser.limit = self.context.limits.frame_bytes_max
-            self._dispatch = self.receive
+            self._is_established = True
             if keys is not None and (self._is_relayed or not self._is_private):
                 self._seal(*keys)
             self.established(self._handshake.peer)
@@ -389,12 +410,6 @@ class Connection(asyncio.Protocol):
         self._flush_is_due = True  # Restore the flag that the running `data_received` set.
         self._sealer, self._opener = Sealer(own, outer=self._sealer), Opener(peers)
         self._in_place = None
-        self._dispatch = self._refuse_unsealed  # Until `data_received` is called again.
-        if self._parser.held_bytes:
-            self._refuse_unsealed()
-
-    def _refuse_unsealed(self, *_: object) -> None:
-        raise RemoteProtocolError("unauthenticated data after the last greeting")
 
     def _end_refused(self) -> None:
         handshake = self._handshake

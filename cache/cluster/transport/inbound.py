@@ -279,7 +279,7 @@ class InboundConnection(Connection):
                     self._held = [(kind, request_id, body), *rest]
                     break
                 self._turns.charge(self, 1 + len(body) // STEP_BYTES)
-            self._dispatch(kind, request_id, body)
+            self.receive(kind, request_id, body)
             if self.batch_bytes > self._reply_bytes_max:
                 self.flush()
             if self.congested or self._deferred:

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import pairwise
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from cache.cluster.maps.messages import Get, Value
-from cache.cluster.transport.handshake import Side
+from cache.cluster.transport.handshake import MAC_BYTES, Side
 from cache.cluster.transport.inbound import Peer
+from cache.cluster.transport.messages import Proof
 from cache.cluster.transport.seals import HEADER_BYTES, PAYLOAD_BYTES_MAX, Opener, Sealer
+from cache.cluster.transport.turns import ROUND_STEPS, SLICE_BYTES
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.frames import encode_frame
@@ -116,6 +119,22 @@ async def test_nothing_may_come_together_with_the_last_greeting(endpoints: Endpo
     await peer.greet(Side.INITIATOR, secret=SECRET, added=request)
 
     await eventually(lambda: server.count("malformed") == 1)
+    assert not served
+
+
+async def test_frames_behind_a_proof_do_not_wait_for_a_turn(endpoints: Endpoints) -> None:
+    """A busy member defers a client's frames. The start of a record must not make them pass for sealed."""
+    _, server, served = await _serving(endpoints)
+    peer = await endpoints.connect_raw(server.address)
+    proof = encode_frame(frames.GREETING, 0, encode_message(Proof(bytes(MAC_BYTES))))
+    request = encode_frame(frames.REQUEST, 9, encode_message(GET))
+    room = SLICE_BYTES - len(proof) - len(request) - frames.HEADER_BYTES
+    padding = encode_frame(frames.PING, 0, bytes(room))
+    server.rpc.backlog.turns.charge(Mock(), ROUND_STEPS)
+
+    await peer.greet(Side.INITIATOR, secret=SECRET, added=request + padding + b"\0")
+
+    await eventually(lambda: bool(served) or server.count("malformed") == 1)
     assert not served
 
 
