@@ -1,0 +1,95 @@
+"""The latency of `submit`, the cost of waiting timers, and the time of a takeover after SIGKILL.
+
+`python benchmarks/bench_task_bars.py [--timers 1000000]`. `bench_tasks.py` compares with other libraries.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import statistics
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Final
+
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
+
+from benchmarks.support import print_table, resident_bytes
+from cache.durable import App, AppConfig
+from tests.simulations.kills import running
+
+SUBMITS: Final = 1000
+KILLS: Final = 7
+IDLE_SECONDS: Final = 5.0
+
+
+async def nothing() -> None:
+    pass
+
+
+async def submit_milliseconds(url: str) -> float:
+    """Return the median time of a `submit` while no other one is in flight."""
+    app, times = App(url), []
+    job = app.task(nothing)
+    async with app:
+        for _ in range(SUBMITS):
+            started = time.perf_counter()
+            await job.submit()
+            times.append(time.perf_counter() - started)
+    return 1000 * statistics.median(times)
+
+
+async def idle_cost(url: str, timers: int) -> tuple[float, float]:
+    """Return the percentage of a core that a worker with waiting timers takes, and its bytes per timer."""
+    app = App(url, AppConfig(waiting_max=timers))
+    job, before = app.task(nothing).options(delay="1d"), resident_bytes("self")
+    async with app:
+        for _ in range(timers // SUBMITS):
+            await asyncio.gather(*(job.submit() for _ in range(SUBMITS)))
+        shares = []
+        for _ in range(3):  # A compaction may still run during the first.
+            used = time.process_time()
+            await asyncio.sleep(IDLE_SECONDS)
+            shares.append(100 * (time.process_time() - used) / IDLE_SECONDS)
+        return statistics.median(shares), (resident_bytes("self") - before) / timers
+
+
+async def takeover_seconds(folder: Path) -> float:
+    """Return the longest time from killing the worker of a waiting run until another has finished it."""
+    times = []
+    async with running(folder, 2) as (shop, workers):
+        for _ in range(KILLS):
+            await asyncio.sleep(1)  # The shards spread over the workers.
+            run = await shop.order.submit([])
+            while (status := await run.status()).why != "signal":  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+            owner = int(str(status.member).partition("-")[0])
+            started = time.perf_counter()
+            await workers.kill([one for one in workers.processes if one.pid == owner])
+            await run.send("approved", value=True)
+            await run.result()
+            times.append(time.perf_counter() - started)
+            await workers.start()
+    return max(times)
+
+
+async def main(timers: int, folder: Path) -> None:
+    url = f"cluster://siblings/bench?data_dir={folder}"
+    rows = [
+        ("submit, median, in memory", f"{await submit_milliseconds('local://'):.2f} ms", "1.5 ms"),
+        ("submit, median, on the disk", f"{await submit_milliseconds(url):.2f} ms", ""),
+        (f"SIGKILL to result, worst of {KILLS}", f"{await takeover_seconds(folder):.2f} s", "1 s"),
+    ]
+    share, size = await idle_cost(url, timers)
+    rows.append((f"idle with {timers:,} timers", f"{share:.2f} % of a core", "1 %"))
+    rows.append(("memory per timer", f"{size:,.0f} bytes", ""))
+    print_table("Durable work", ("", "measured", "bar"), rows)
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--timers", type=int, default=1_000_000)
+    with tempfile.TemporaryDirectory() as made:
+        asyncio.run(main(parser.parse_args().timers, Path(made)))
