@@ -9,6 +9,7 @@ import typing
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cached_property
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
 
@@ -27,6 +28,9 @@ TEXT_MAX: Final = 2000
 
 FAILURE_BYTES_MAX: Final = 16_384
 """Size above which an argument list or attribute of an exception is not kept."""
+
+PACKAGE: Final = str(Path(__file__).parent)
+"""The folder of this package, whose frames are left out of tracebacks and locations."""
 
 _ARGUMENTS: Final = msgspec.msgpack.Decoder(dict[str, bytes])
 
@@ -178,7 +182,9 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def of(cls, error: Exception) -> Failure:
         """Describe an exception. Its arguments and attributes are kept if they are plain data."""
         attributes = {name: _encode_if_small(value) for name, value in vars(error).items()}
-        trace = "".join(traceback.format_tb(error.__traceback__))[-TEXT_MAX:]
+        frames = traceback.extract_tb(error.__traceback__)
+        foreign = [one for one in frames if not one.filename.startswith(PACKAGE)]
+        trace = "".join(traceback.format_list(foreign))[-TEXT_MAX:]
         return cls(
             type(error).__module__,
             type(error).__qualname__,

@@ -8,7 +8,6 @@ import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from types import FrameType
 from typing import Any, Final, NoReturn, TypeVar
 
@@ -20,7 +19,7 @@ from cache.durable.frames import CURRENT, Frame
 from cache.durable.owner.execution import Changed, Execution, Outcome, Restarted, Wait
 from cache.durable.owner.threads import Threads
 from cache.durable.records import Attempt, StepKind, StepRecord, Why
-from cache.durable.values import Failure, digest_of
+from cache.durable.values import PACKAGE, Failure, digest_of
 from cache.errors import CodecError
 
 # Any: the results of the application's functions, in this whole module.
@@ -32,8 +31,6 @@ DEPTH_MAX: Final = 64
 
 ATTEMPTS_KEPT: Final = 10
 """Number of a step's latest attempts that its record shows."""
-
-_PACKAGE: Final = str(Path(__file__).parents[1])
 
 
 async def execute(execution: Execution) -> Outcome:
@@ -376,7 +373,7 @@ async def call_function(
 def _location() -> str:
     """Return the file and line at which the application's code has called this package, if it has."""
     frame: FrameType | None = sys._getframe()
-    while frame is not None and frame.f_code.co_filename.startswith(_PACKAGE):
+    while frame is not None and frame.f_code.co_filename.startswith(PACKAGE):
         if frame.f_code.co_qualname.startswith(("Execution.conclude", "Branch.gather.<locals>")):
             return ""
         frame = frame.f_back

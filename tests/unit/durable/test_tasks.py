@@ -134,6 +134,7 @@ def test_three_retries_pause_for_one_two_and_four_seconds_with_jitter() -> None:
         with pytest.raises(TaskFailedError, match="of broken failed: KeyError: 'gone'") as raised:
             await run.result()
         status = await run.status()
+        assert 1 == (await app.report()).traceback(run.id).count('File "')
         return repr(raised.value.__cause__), status.state, status.failures
 
     assert ("KeyError('gone')", "failed", 4) == simulate(app, scenario)
