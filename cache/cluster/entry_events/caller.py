@@ -295,6 +295,9 @@ class EntryEvents:
 
     def _hold_back(self, source: _Source, reply: EntryChanges) -> None:
         """Hold back the events of `reply` until the round ends. Those of one key keep their order."""
+        for held in self._held_back:
+            if held.source is source and held.order == math.inf:  # A gap that came without events.
+                held.order = min(reply.stamps, default=math.inf)
         latest: dict[Key, float] = {
             held.event.key: held.order
             for held in self._held_back

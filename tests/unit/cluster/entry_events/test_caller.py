@@ -1,0 +1,45 @@
+"""The order in which a reader delivers events and gaps."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import Mock
+
+from cache.cluster.cluster_events import EventsMissed
+from cache.cluster.entry_events.caller import ALL, EntryEvent, EntryEvents, _Source
+from cache.cluster.entry_events.log import EVENT_UPDATED
+from cache.cluster.entry_events.messages import EntryChanges
+from cache.cluster.ids import MemberId
+from cache.cluster.wire.registry import Reply
+
+
+def answer(*stamps: int, missed: int = 0) -> asyncio.Future[Reply]:
+    poll: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+    count = len(stamps)
+    poll.set_result(
+        EntryChanges(
+            journal=1,
+            sequence=count,
+            latest=count,
+            missed=missed,
+            owned=1,
+            sequences=list(range(1, count + 1)),
+            kinds=[EVENT_UPDATED] * count,
+            keys=[b"sk"] * count,
+            values=[None] * count,
+            stamps=list(stamps),
+        )
+    )
+    return poll
+
+
+async def test_a_gap_without_events_precedes_the_next_events_of_its_member() -> None:
+    events = EntryEvents(Mock(), kinds=None, key=None, prefix=None, include_value=False, after=None)
+    source = events._sources[MemberId("m#1")] = _Source(ALL)
+
+    events._receive(source, answer(missed=-1))
+    events._receive(source, answer(7))
+    events._end_round()
+
+    delivered = [event for _, _, event in events._queue]
+    assert [EventsMissed(None), EntryEvent("updated", "k", None)] == delivered
