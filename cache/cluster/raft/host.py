@@ -576,6 +576,8 @@ class RaftHost:
         request = FindGroup(group.name)
         replicas = (*everyone(asked.members), group.leader or group.me)
         members = [one for one in map(self.directory.member_of, replicas) if one is not None]
+        if not asked.members.voters:  # A leader enlisted this replica, and never added it.
+            members = list(self.directory.live().values())
         answers = await self.directory.ask_all(members, request, GroupView)
         status = group.status()
         for one, view in answers.items():
