@@ -395,7 +395,7 @@ async def test_packets_of_strangers_are_dropped_counted_and_not_answered(
     """A spoofed source gets nothing at all: no amplification."""
     spoofer = await spoof(node.address)
     before, known = state_of(node), str(node.id)
-    packet = Packet(sender=known, parts=[Ping(sequence=1, target=known)])
+    packet = Packet(sender="x#1", parts=[Ping(sequence=1, target=known)])
     ours = PacketCodec(cluster_name="cache", secret=SECRET).seal(packet)
     strange = {
         "too_short": ours[:10],
