@@ -392,6 +392,8 @@ class TestCluster:
     ) -> int:
         """Wait until every member responds and all replicas agree on the leader and the term.
 
+        Every replica has then applied at least the first entry of the log.
+
         Returns:
             The index of the leader, which is one of the queried members and confirms its role.
         """

@@ -186,6 +186,8 @@ def _agreed(infos: Infos) -> list[int]:
     named = {(info.leader, info.term) for info in replicas}
     leads = infos[leader]
     alone = sum(info.role == LEADER for info in replicas) == 1
+    if not all(info.applied for info in replicas):
+        return []  # A new follower knows its leader before it knows the group's first entry.
     return [leader] if leads and alone and named == {(leads.replica, leads.term)} else []
 
 
