@@ -6,7 +6,7 @@ import inspect
 import sys
 import traceback
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
@@ -99,6 +99,9 @@ class Signature:
         self._name = name
         self._signature = inspect.signature(function)
         self._namespace = getattr(inspect.unwrap(function), "__globals__", {})
+        parameters = self._signature.parameters.values()
+        self._is_plain = all(one.kind is one.POSITIONAL_OR_KEYWORD for one in parameters)
+        """Whether a call with all arguments needs no `bind`, which costs an eighth of an empty task."""
 
     @cached_property
     def result(self) -> Codec:
@@ -131,19 +134,25 @@ class Signature:
             TypeError: they do not fit the parameters.
             CodecError: one cannot be stored, or all together exceed `limit` bytes.
         """
-        try:
-            given = self._signature.bind(*args, **kwargs).arguments
-        except TypeError as error:
-            raise TypeError(f"{self._name}{self._signature}: {error}") from None
         encoded = msgspec.msgpack.encode(
             {
                 name: self._codecs[name].encode(value, f"argument {name} of {self._name}", limit)
-                for name, value in given.items()
+                for name, value in self._bind(args, kwargs)
             },
             order="sorted",
         )
         check_size(encoded, f"the call of {self._name}", limit)
         return encoded
+
+    def _bind(
+        self, args: tuple[object, ...], kwargs: Mapping[str, object]
+    ) -> Iterable[tuple[str, object]]:
+        if self._is_plain and not kwargs and len(args) == len(self._codecs):
+            return zip(self._codecs, args, strict=True)
+        try:
+            return self._signature.bind(*args, **kwargs).arguments.items()
+        except TypeError as error:
+            raise TypeError(f"{self._name}{self._signature}: {error}") from None
 
     def decode(self, encoded: bytes) -> tuple[tuple[object, ...], dict[str, object]]:
         """Return the positional and the keyword arguments of a stored call.
@@ -153,6 +162,8 @@ class Signature:
         """
         try:
             stored = _ARGUMENTS.decode(encoded)
+            if self._is_plain and stored.keys() == self._codecs.keys():
+                return tuple([one.decode(stored[name]) for name, one in self._codecs.items()]), {}
             if unknown := stored.keys() - self._codecs.keys():
                 raise TypeError(f"it has no parameter {min(unknown)}")
             bound = self._signature.bind_partial()
