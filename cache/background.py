@@ -195,9 +195,9 @@ def check_may_wait(target: asyncio.AbstractEventLoop, *, may_block_loop: bool = 
         )
     if running is not None and not may_block_loop:
         raise WrongLoopError(
-            "a blocking call would block the event loop that runs in this thread; await the async "
-            "cache here (`cache.open`), make the call with `asyncio.to_thread`, or pass "
-            "blocking='allow' to the SyncCache"
+            "a blocking call would block the event loop that runs in this thread; make the call "
+            "with `asyncio.to_thread` (in Django, `sync_to_async`), or pass blocking='allow' to the "
+            "SyncCache. Under an ASGI server you can also await the async cache here (`cache.open`)"
         )
     if not target.is_running():
         raise WrongLoopError("the cache's event loop is not running")

@@ -157,6 +157,7 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
         # A forked child keeps the inherited state, because asyncio would report its destroyed tasks.
         self._parents: list[_Instance[L]] = []
         self._is_child = False
+        self._ended_loop_count = 0
         watch(self, OpenedCache._in_child)
 
     def __repr__(self) -> str:
@@ -264,10 +265,23 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
             await link.wait_closed()
         except asyncio.CancelledError:  # `finally` would also run if a child discards the task.
             self._end(instance)
+            self._count_ended_loop()
             await link.abort()  # The loop is ending, so a graceful shutdown is impossible.
             raise
         self._closed = True  # A node that an operator drained must not restart either.
         self._end(instance)
+
+    def _count_ended_loop(self) -> None:
+        """Warn when a second loop ends without `close`. One such loop is usual in a script."""
+        if self._closed:
+            return
+        self._ended_loop_count += 1
+        if self._ended_loop_count == 2:
+            logger.warning(
+                "cache.loop_ended cache=%s: each event loop starts this cache again and stops it like "
+                "a crash; use SyncCache in the async views of Flask, and of Django under WSGI",
+                self.name,
+            )
 
     def _end(self, instance: _Instance[L]) -> None:
         """Detach a node or client that is stopping. The next call starts a new one."""

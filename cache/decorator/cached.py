@@ -334,7 +334,8 @@ class BlockingDecorator:
         plan, wrapper = _planned(function, self._settings, self._cache)
         if _is_async(plan.function):
             raise TypeError(
-                f"{plan.name} is async and {self._cache!r} blocks: use an async cache for it"
+                f"{plan.name} is async and {self._cache!r} blocks: use an async cache for it. In "
+                "Flask, and in Django under WSGI, cache a sync function instead"
             )
         kind = _BlockingCachedMethod if plan.is_method or wrapper else BlockingCached
         return kind(BlockingCalls(self._cache, plan), wrapper)

@@ -166,6 +166,16 @@ def test_each_loop_gets_a_node_of_its_own() -> None:
     assert "not open" in repr(cache)
 
 
+def test_a_loop_for_each_request_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:
+    """Flask runs async views that way. A script with one loop gets no warning."""
+    cache, counts = make(), []
+    for _ in range(3):
+        asyncio.run(cache.incr("visits"))
+        counts.append(caplog.text.count("cache.loop_ended"))
+
+    assert [0, 1, 1] == counts
+
+
 async def test_from_another_threads_loop_it_is_refused() -> None:
     """With the remedy; writes, batches, loads, the whole map, and the end of it. It goes on at home."""
     cache = make()
