@@ -16,6 +16,7 @@ import inspect
 import json
 import re
 import sys
+import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -171,6 +172,10 @@ def _django(names: Names) -> None:
     assert names["price"].cache_info().loads == 2
     asyncio.run(names["show_async"](request, "apple"))
     names["catalog"](request)
+    # Django replaces a broken database connection only in the thread of the request.
+    names["price"] = lambda item: threading.get_ident()
+    response = import_module("asgiref.sync").async_to_sync(names["show_async"])(request, "apple")
+    assert json.loads(response.content) == {"price": threading.get_ident()}
     assert any("cache_page" in key for key in names["shop"].scan())
     names["shop"].close()
 
