@@ -8,7 +8,7 @@ from typing import Any  # cachelib stores values of every type.
 from cachelib import BaseCache
 from cachelib.serializers import BaseSerializer
 
-from cache.integrations.stored import add, pack, read, read_many, store
+from cache.integrations.stored import add, incr, pack, read, read_many, store
 from cache.sync import SyncCache
 
 Timeout = int | timedelta | None
@@ -55,9 +55,8 @@ class Cache(BaseCache):
         return packed is not None and add(self._cache, f"{key}", packed, self._ttl(timeout))
 
     def inc(self, key: object, delta: int = 1) -> int:
-        return self._cache.incr(
-            f"{key}", delta, ttl=None
-        )  # A counter in Redis does not expire either.
+        # A counter in Redis does not expire either.
+        return incr(self._cache, f"{key}", delta, ttl=None)
 
     def dec(self, key: object, delta: int = 1) -> int:
         return self.inc(key, -delta)

@@ -10,7 +10,7 @@ from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 from cache.errors import ConfigError
-from cache.integrations.stored import add, pack, read, read_many, store
+from cache.integrations.stored import add, incr, pack, read, read_many, store
 from cache.sync import SyncCache
 
 Version = int | None
@@ -72,7 +72,7 @@ class Cache(BaseCache):
 
     def incr(self, key: str, delta: int = 1, version: Version = None) -> int:
         try:
-            return self._cache.incr(self.make_and_validate_key(key, version), delta, initial=None)
+            return incr(self._cache, self.make_and_validate_key(key, version), delta, initial=None)
         except KeyError:
             raise ValueError(f"key {key!r} is absent; create it with add") from None
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any  # Frameworks store values of every type.
 
-from cache.errors import CacheError, CodecError
+from cache.errors import CacheError, CodecError, WrongTypeError
 from cache.sync import SyncCache
 from cache.unusable import ABSENT, Unusable
 
@@ -69,6 +69,17 @@ def add(cache: SyncCache, key: str, value: object, ttl: float | None) -> bool:
     if ttl is not None and ttl <= 0:
         return not cache.exists(key)
     return cache.add(key, value, ttl=ttl)
+
+
+def incr(cache: SyncCache, key: str, delta: int, **options: Any) -> int:
+    """Add to an integer that `pack` left as it is. To the key's owner, all other values are bytes."""
+    try:
+        return cache.incr(key, delta, **options)
+    except WrongTypeError:
+        raise WrongTypeError(
+            f"key {key!r}: the value and the sum must be 64-bit integers, not a float or another "
+            "type; nothing was changed"
+        ) from None
 
 
 def digest(*parts: object) -> str:

@@ -11,6 +11,7 @@ import pytest
 from dogpile.cache import make_region, register_backend
 
 from cache import SyncCache
+from cache.errors import WrongTypeError
 from cache.integrations import cachelib, django, stored
 
 URL: Final = "local://?max_entries=78"
@@ -72,3 +73,13 @@ def test_cachelib_formats_keys_as_its_redis_backend_does() -> None:
     assert [2, "text", "text"] == backend.get_many(5, uuid, str(uuid))
     assert (True, "text", True) == (backend.has(uuid), backend.get(uuid), backend.delete(uuid))
     assert ([5], False) == (backend.delete_many(5), backend.has("5"))
+
+
+def test_an_increment_of_a_pickled_value_does_not_blame_bytes() -> None:
+    pages, sessions = django.Cache(URL, {}), cachelib.Cache(URL)
+    pages.set("price", 1.5)
+    sessions.set("price", 1.5)
+
+    for increment in (pages.incr, sessions.inc):
+        with pytest.raises(WrongTypeError, match="not a float"):
+            increment("price")
