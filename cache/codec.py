@@ -29,6 +29,12 @@ TAGS_LENGTH_BYTES: Final = 2
 DEPTH_MAX: Final = 100
 """Maximum nesting of lists and maps that is searched to explain an encoding error."""
 
+UNDECLARED: Final = (
+    "cannot be stored as it is. Declare a dataclass, model or enum with value_type= or the cached "
+    "function's return annotation. Convert other objects, or open the cache with "
+    "serializer=SignedPickle(key)"
+)
+
 
 class UnusableKeyError(CodecError):
     """A key or tag has the right type, but a length or a character that the cache cannot store."""
@@ -293,9 +299,5 @@ def _explain_scalar(value: object, path: str) -> str | None:
     except UnicodeEncodeError:
         return f"{path}: text that is not valid Unicode"
     except (TypeError, ValueError, OverflowError):
-        return (
-            f"{path}: {type(value).__name__} cannot be stored as it is. Declare a dataclass, model or enum "
-            "with value_type= or the cached function's return annotation. Convert other objects, or open "
-            "the cache with serializer=SignedPickle(key)"
-        )
+        return f"{path}: {type(value).__name__} {UNDECLARED}"
     return None

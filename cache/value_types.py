@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from cache.codec import decode_value, encode_value
+from cache.codec import UNDECLARED, decode_value, encode_value
 from cache.errors import CodecError, ConfigError
 from cache.extensions import plain_dict
 from cache.sharing import IMMUTABLE, RECORD_MARKS
@@ -23,6 +23,9 @@ from cache.sharing import IMMUTABLE, RECORD_MARKS
 
 CLASS_MARKS: Final = (*RECORD_MARKS, "__struct_fields__", "_fields", "__members__")
 """Attributes of dataclasses, attrs classes, models, structs, named tuples and enums."""
+UNION_REMEDY: Final = (
+    "; wrap the union in a Pydantic model and use its instances, as in pydantic.RootModel[A | B]"
+)
 
 
 class ValueType:
@@ -47,7 +50,8 @@ class ValueType:
         try:
             msgspec.msgpack.Decoder(annotation)
         except (TypeError, NameError) as error:
-            raise ConfigError(f"value_type={self._name}: {error}") from error
+            remedy = UNION_REMEDY if "union" in str(error).lower() else ""
+            raise ConfigError(f"value_type={self._name}: {error}{remedy}") from error
 
     def __repr__(self) -> str:
         return f"ValueType({self._name})"
@@ -59,6 +63,12 @@ class ValueType:
             problem = _difference(value, self.decode(encoded, context), "$")
         except (TypeError, AttributeError, ArithmeticError, RecursionError) as error:
             problem = f"the value cannot be converted ({error})"
+        except CodecError as error:
+            cause = (
+                f"cannot be stored, even as a field of {self._name}; use a plain type such as str "
+                "there, or open the cache with serializer=SignedPickle(key)"
+            )
+            raise CodecError(str(error).replace(UNDECLARED, cause)) from error
         if problem:
             raise CodecError(
                 f"{problem} with the type {self._name}; declare the value's exact type, or open the cache "
@@ -148,7 +158,8 @@ def _rebuild_model(kind: Any, data: object) -> object:
     except ValueError as error:
         # Pydantic's own message repeats the value, which must not be logged.
         first = error.errors()[0]  # type: ignore[attr-defined]  # A `ValidationError`
-        raise ValueError(f"{first['type']} in {'.'.join(map(str, first['loc']))}") from None
+        place = ".".join(map(str, first["loc"])) or kind.__name__
+        raise ValueError(f"{first['type']} in {place}") from None
 
 
 def _difference(given: Any, rebuilt: Any, path: str) -> str | None:

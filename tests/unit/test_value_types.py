@@ -314,3 +314,32 @@ def test_a_declared_type_rejects_a_dict_with_repeated_keys() -> None:
 
     with pytest.raises(CodecError, match="MultiDict would keep only one value of each key"):
         ValueType(tuple[User, dict[str, str]]).encode((User("Ada"), query))
+
+
+class Login(pydantic.BaseModel):
+    password: pydantic.SecretStr
+
+
+def test_an_unstorable_field_is_not_blamed_on_a_missing_declaration() -> None:
+    with pytest.raises(CodecError, match=r"\$.password: SecretStr .* field of Login") as caught:
+        ValueType(Login).encode(Login(password=pydantic.SecretStr("hunter2")))
+
+    assert "Declare" not in str(caught.value)
+    assert "hunter2" not in str(caught.value)
+
+
+def test_a_model_that_fails_as_a_whole_is_named() -> None:
+    with pytest.raises(CodecError, match=r"model_type in Login$"):
+        ValueType(Login).rebuild([])
+
+
+def test_a_rejected_union_names_a_remedy_that_works() -> None:
+    class Guest(pydantic.BaseModel):
+        name: str
+
+    with pytest.raises(ConfigError, match=r"RootModel\[A \| B\]"):
+        ValueType(Login | Guest)
+
+    visitor = pydantic.RootModel[Login | Guest]
+    codec, value = ValueType(visitor), visitor(Guest(name="Ada"))
+    assert value == codec.decode(codec.encode(value))
