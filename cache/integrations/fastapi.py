@@ -10,6 +10,7 @@ from fastapi import HTTPException, Request
 from fastapi.requests import HTTPConnection
 from starlette.routing import Host, Mount
 
+from cache.errors import CodecError
 from cache.integrations.rate import Limiter
 from cache.interface import Cache
 from cache.keys import Key, check_plain_key
@@ -64,6 +65,11 @@ def limiter(
         caller = key(cast("Request", request))  # A `WebSocket` has the same address and headers.
         if isinstance(caller, Awaitable):
             caller = await caller
+        if caller is None:
+            raise CodecError(
+                f"limiter({rate!r}): key= returned None; return a key for every request, as in "
+                "request.headers.get('x-api-key') or request.client.host"
+            )
         if name is None:
             caller = f"{_place(request.scope)}{check_plain_key(caller)!r}"
         if not (verdict := await counts.hit(caller)):

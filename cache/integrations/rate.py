@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
-from typing import Any  # The cache may hold other values, too.
+from typing import Any, Final  # The cache may hold other values, too.
 
 from cache.durations import parse_ttl
 from cache.engines import root_of
 from cache.errors import ConfigError
+from cache.integrations.stored import digest
 from cache.interface import Cache, ConnectedCache
 from cache.keys import Key
 from cache.local import LocalCache, NullCache
 from cache.sync import SyncCache
 from cache.windows import COUNT_HIT, Verdict, slide
+
+UNIT_WORD: Final = re.compile(r" ?(second|minute|hour|day|week)s?$")
+KEY_LENGTH_MAX: Final = 1024
+"""A longer key is hashed, because a caller may choose it."""
 
 
 class Limiter:
@@ -20,7 +26,7 @@ class Limiter:
 
     Args:
         cache: a local or cluster cache.
-        rate: the number and the period, such as "5/10s" or "100/h".
+        rate: the number and the period, such as "5/10s" or "100/hour".
         name: limiters with the same name and rate share their counts.
     """
 
@@ -30,11 +36,11 @@ class Limiter:
 
     async def hit(self, key: Key, *, cost: int = 1) -> Verdict:
         """Count a hit if the limit allows it. A `cost` of 0 only reads."""
-        return await count_hit(self._cache, key, self._limit, self._window, cost)
+        return await count_hit(self._cache, _short(key), self._limit, self._window, cost)
 
     async def reset(self, key: Key) -> None:
         """Discard the hits of `key`."""
-        await self._cache.delete(key)
+        await self._cache.delete(_short(key))
 
 
 class SyncLimiter:
@@ -77,8 +83,12 @@ async def count_hit(cache: Cache[Any], key: Key, limit: int, window: float, cost
     return Verdict(*await execute(key, COUNT_HIT, limit, window, cost))
 
 
+def _short(key: Key) -> Key:
+    return digest(key) if isinstance(key, str | bytes) and len(key) > KEY_LENGTH_MAX else key
+
+
 def _parse_rate(rate: str) -> tuple[int, float]:
-    count, _, period = rate.partition("/")
+    count, _, period = UNIT_WORD.sub(lambda word: word[1][0], rate).partition("/")
     with suppress(ValueError):
         if int(count) > 0 and (window := parse_ttl(f"1{period}" if period.isalpha() else period)):
             return int(count), window

@@ -8,6 +8,7 @@ import httpx
 import pytest
 from fastapi import APIRouter, Depends, FastAPI, Request, WebSocket
 
+from cache.errors import CodecError
 from cache.integrations.fastapi import limiter
 from cache.local import LocalCache
 
@@ -95,3 +96,13 @@ async def test_the_key_may_be_async() -> None:
     app.get("/")(respond)
 
     assert [200, 200, 429] == await statuses(app, "/?user=a", "/?user=b", "/?user=a")
+
+
+@pytest.mark.parametrize("name", [None, "logins"])
+async def test_a_key_of_none_names_the_remedy(name: str | None) -> None:
+    absent: Any = lambda request: request.headers.get("x-key")  # noqa: E731
+    app = FastAPI(dependencies=[Depends(limiter(LocalCache(), "1/h", key=absent, name=name))])
+    app.get("/")(respond)
+
+    with pytest.raises(CodecError, match=r"key= returned None.*request\.client\.host"):
+        await statuses(app, "/")

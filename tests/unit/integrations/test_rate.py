@@ -48,7 +48,7 @@ async def test_each_hit_leaves_the_window_at_its_own_time() -> None:
     assert Verdict(True, 0, 0, 6) == await limiter.hit("ada")
 
 
-@pytest.mark.parametrize("rate", ["5", "0/s", "-1/s", "5/0s", "5/10", "x/s", "5/minute"])
+@pytest.mark.parametrize("rate", ["5", "0/s", "-1/s", "5/0s", "5/10", "x/s", "5/month"])
 def test_a_malformed_rate_is_rejected(rate: str) -> None:
     with pytest.raises(ConfigError, match="5/10s"):
         Limiter(LocalCache(), rate)
@@ -81,3 +81,24 @@ def test_members_share_a_limit_that_survives_a_crash() -> None:
             assert 3500 < (await hit(1, key)).retry_after < 3600
 
     run_cluster(scenario, world="simulated", replica_count=2, partition_count=16)
+
+
+@pytest.mark.parametrize(
+    ("rate", "seconds"),
+    [("1/second", 1), ("1/minute", 60), ("1/2 hours", 7200), ("1/day", 86_400), ("1/500ms", 0.5)],
+)
+async def test_a_unit_may_be_a_word(rate: str, seconds: float) -> None:
+    limiter = Limiter(LocalCache(clock=ManualClock()), rate)
+    await limiter.hit("ada")
+
+    assert seconds == (await limiter.hit("ada")).retry_after
+
+
+def test_a_key_of_any_length_is_counted() -> None:
+    """A caller chooses the length of a header."""
+    with SyncCache.open(URLS["cluster"]) as cache:
+        limiter, long = SyncLimiter(cache, "1/h"), "k" * 70_000
+
+        assert [True, True, False] == [limiter.hit(long + end).allowed for end in "aba"]
+        limiter.reset(long + "a")
+        assert limiter.hit(long + "a")
