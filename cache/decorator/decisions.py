@@ -249,9 +249,12 @@ class Decisions(ABC, Generic[Refresh]):
         with self._lock:
             self.counts.misses += 1
             self.counts.failures += 1
-        if self.plan.settings.clock.monotonic() >= self._policy.probe_at:
-            self._run_soon(None, partial(self._probe, call.key))
+        self._probe_if_due(call.key)
         return self._unstored(await self._call_without_cache(call))
+
+    def _probe_if_due(self, key: Key) -> None:
+        if self.plan.settings.clock.monotonic() >= self._policy.probe_at:
+            self._run_soon(None, partial(self._probe, key))
 
     def _unstored(self, value: Any) -> Any:
         """Return a result that did not pass through the cache, with the type that a hit has."""

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any  # ASGI messages mix types.
 
 from cache.integrations import http_rules as rules
+from cache.integrations.http_guard import Guard
 from cache.integrations.http_store import Resource, Response
 from cache.interface import Cache
 
@@ -25,11 +26,12 @@ class HttpCache:
     def __init__(self, app: App, cache: Cache[Any], *, body_max_bytes: int = 512 * 1024) -> None:
         self._app = app
         self._cache = cache.namespace("http")
+        self._guard = Guard(self._cache)
         self._body_max_bytes = body_max_bytes
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         if scope["type"] == "http" and scope["method"] not in ("HEAD", "OPTIONS", "TRACE"):
-            resource = Resource(self._cache, scope)
+            resource = Resource(self._cache, self._guard, scope)
             if scope["method"] != "GET":
                 send = _invalidating(resource, send)
             elif not rules.is_bypassing(resource.request):

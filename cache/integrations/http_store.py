@@ -6,18 +6,15 @@ deleting the URL's key invalidates all variants.
 
 from __future__ import annotations
 
-import logging
 import secrets
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
+from functools import partial
 from typing import Any  # Scopes and stored records mix types.
 
-from cache.errors import CacheError
 from cache.integrations import http_rules as rules
+from cache.integrations.http_guard import Guard
 from cache.integrations.stored import digest
 from cache.interface import Cache
-
-logger = logging.getLogger(__name__)
 
 Response = tuple[int, rules.Headers, bytes]
 """(status, headers, body)."""
@@ -26,8 +23,9 @@ Response = tuple[int, rules.Headers, bytes]
 class Resource:
     """Reads and writes the response to one ASGI request."""
 
-    def __init__(self, cache: Cache[Any], scope: Mapping[str, Any]) -> None:
+    def __init__(self, cache: Cache[Any], guard: Guard, scope: Mapping[str, Any]) -> None:
         self._cache = cache
+        self._guard = guard
         self.request = list(scope["headers"])  # The application may change its scope.
         url = map(scope.get, ("scheme", "root_path", "path", "raw_path", "query_string"))
         self._key = digest(rules.field(self.request, "host"), *url)
@@ -37,40 +35,36 @@ class Resource:
 
     async def load(self) -> Response | None:
         """Return the stored response with its `Age`, if the request accepts it."""
-        with _logging_failure():
-            index = await self._cache.get(self._key)
-            if index and (entry := await self._cache.get_entry(self._variant(*index))):
-                status, headers, body, lifetime = entry.value
-                age = max(0, lifetime - entry.ttl)
-                if rules.is_fresh_enough(self.request, age=age, left=entry.ttl):
-                    return status, [*headers, (b"age", b"%d" % age)], body
-        return None
+        response: Response | None = await self._guard.attempt(self._key, self._load)
+        return response
 
     async def save(self, response: Response) -> None:
         """Store a response for as long as it is fresh."""
+        await self._guard.attempt(self._key, partial(self._save, response))
+
+    async def invalidate(self) -> None:
+        """Discard all variants of the URL."""
+        await self._guard.discard(self._key)
+
+    async def _load(self) -> Response | None:
+        index = await self._cache.get(self._key)
+        if index and (entry := await self._cache.get_entry(self._variant(*index))):
+            status, headers, body, lifetime = entry.value
+            age = max(0, lifetime - entry.ttl)
+            if rules.is_fresh_enough(self.request, age=age, left=entry.ttl):
+                return status, [*headers, (b"age", b"%d" % age)], body
+        return None
+
+    async def _save(self, response: Response) -> None:
         status, headers, body = response
         lifetime, names = rules.lifetime(status, headers), rules.vary(headers)
         if (ttl := lifetime - rules.number(rules.field(headers, "age"))) <= 0:
             return
         kept = [[name, value] for name, value in headers if name.lower() != b"age"]
-        with _logging_failure():
-            index = await self._cache.get(self._key)
-            if not index or index[1] != names:
-                index = [secrets.token_hex(16), names]
-                await self._cache.set(self._key, index, ttl=ttl)
-            else:  # A `set` could restore a generation that was just invalidated.
-                await self._cache.touch(self._key, ttl)
-            await self._cache.set(self._variant(*index), [status, kept, body, lifetime], ttl=ttl)
-
-    async def invalidate(self) -> None:
-        """Discard all variants of the URL."""
-        with _logging_failure():
-            await self._cache.delete(self._key)
-
-
-@contextmanager
-def _logging_failure() -> Iterator[None]:
-    try:
-        yield
-    except CacheError as error:
-        logger.warning("http_cache.failed error=%s", error)
+        index = await self._cache.get(self._key)
+        if not index or index[1] != names:
+            index = [secrets.token_hex(16), names]
+            await self._cache.set(self._key, index, ttl=ttl)
+        else:  # A `set` could restore a generation that was just invalidated.
+            await self._cache.touch(self._key, ttl)
+        await self._cache.set(self._variant(*index), [status, kept, body, lifetime], ttl=ttl)

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import httpx
 import pytest
 
 from cache import LocalCache
+from cache.decorator import policy
 from cache.integrations.asgi import HttpCache, Message, Receive, Send
 from tests.contract.conftest import ManualClock
+from tests.unit.decorator.support import UNAVAILABLE, FlakyCache, turns
 
 
 class Site:
@@ -119,3 +123,58 @@ async def test_the_application_responds_when_the_cache_fails() -> None:
 
     assert 1 == await site.get()
     assert 200 == (await site.client.put("/")).status_code
+
+
+def _flaky_site() -> tuple[Site, FlakyCache]:
+    site, flaky = Site(), FlakyCache()
+    transport = httpx.ASGITransport(HttpCache(site.inner, flaky))
+    site.client = httpx.AsyncClient(transport=transport, base_url="http://a")
+    return site, flaky
+
+
+async def test_requests_skip_a_silent_cache_until_it_is_back(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(policy, "PROBE_PAUSE", 0)
+    site, flaky = _flaky_site()
+    await site.get()
+    flaky.read_error = UNAVAILABLE
+    assert [2, 3] == [await site.get(), await site.get()]
+
+    flaky.read_error, flaky.is_silent = None, True
+    back = asyncio.Event()
+    monkeypatch.setattr(flaky, "_answer", back.wait)
+    request = asyncio.ensure_future(site.get())
+    await turns()
+    assert request.done()
+    assert 4 == request.result()
+
+    back.set()
+    await turns()
+    assert 1 == await site.get()
+
+
+async def test_a_skipped_cache_is_invalidated_in_the_background(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Other workers may still serve the URL."""
+    site, flaky = _flaky_site()
+    await site.get()
+    flaky.read_error = UNAVAILABLE
+    await site.get()
+    await site.get()
+    back, delete = asyncio.Event(), flaky.delete
+
+    async def delete_later(key: str) -> bool:
+        await back.wait()
+        return await delete(key)
+
+    monkeypatch.setattr(flaky, "delete", delete_later)
+    request = asyncio.ensure_future(site.client.put("/"))
+    await turns()
+    assert request.done()
+    size = await flaky.size()
+
+    back.set()
+    await turns()
+    assert size - 1 == await flaky.size()
