@@ -283,22 +283,35 @@ class Branch(Frame):
             if record.until is not None and execution.on_replayed is None:
                 await execution.pause(Why.RETRY, record.until)
                 step.started = execution.workplace.clock.wall()
-            try:
-                # Each attempt gets a copy. A change to the caller's objects would be missing in a replay.
-                args, kwargs = spec.signature.decode(arguments)
-                body = Branch(execution, step.place, self._depth + 1, self._origin, enclosing=step)
-                return await body.invoke(spec, args, kwargs)
-            except Exception as error:  # noqa: BLE001  # The root of the application's code.
-                failure = Failure.of(error)
+            outcome = await self._attempt(spec, arguments, step)
+            if isinstance(outcome, bytes):
+                return outcome
             record.failures += 1
-            if failure.is_final or record.failures > spec.retries or execution.on_replayed:
-                return failure
-            step.end_attempt(failure)
+            if outcome.is_final or record.failures > spec.retries or execution.on_replayed:
+                return outcome
+            step.end_attempt(outcome)
             pause = backoff(spec.backoff, record.failures, execution.workplace.rng)
             record.until = execution.workplace.clock.wall() + pause
             step.save()
             execution.run.reopen(f"{step.place}/")
             await execution.commit()
+
+    async def _attempt(self, spec: TaskSpec, arguments: bytes, step: Step) -> bytes | Failure:
+        """Call a step's function once. Pass on a cancellation of the run, even if the function caught it."""
+        assert self._task is not None
+        execution = self.execution
+        was_cancelled, requests = execution.is_cancelled, self._task.cancelling()
+        try:
+            # Each attempt gets a copy. A change to the caller's objects would be missing in a replay.
+            args, kwargs = spec.signature.decode(arguments)
+            body = Branch(execution, step.place, self._depth + 1, self._origin, enclosing=step)
+            outcome: bytes | Failure = await body.invoke(spec, args, kwargs)
+        except Exception as error:  # noqa: BLE001  # The root of the application's code.
+            outcome = Failure.of(error)
+        # A branch gets the cancellation a turn after its run, and must not get it twice.
+        if execution.is_cancelled and not was_cancelled and self._task.cancelling() > requests:
+            raise asyncio.CancelledError
+        return outcome
 
     async def gather(self, coroutines: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
         """Run coroutines concurrently, each in its own branch. Raise the first error after all have ended."""

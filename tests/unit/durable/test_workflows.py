@@ -304,6 +304,44 @@ def test_a_cancelled_workflow_cleans_up_even_if_it_has_left_memory(has_crashed: 
     assert ["a", "b", "undo a", "undo b"] == calls
 
 
+@pytest.mark.parametrize("in_branch", [False, True])
+@pytest.mark.parametrize("answer", ["returns", "raises"])
+def test_a_step_cannot_hide_a_cancellation_from_its_workflow(answer: str, in_branch: bool) -> None:
+    app, calls = App("local://"), list[str]()
+
+    @app.task
+    async def do(name: str) -> None:
+        calls.append(name)
+        try:
+            await wait(2)
+        except asyncio.CancelledError:
+            if answer == "raises":
+                raise ConnectionError from None
+
+    async def buy() -> None:
+        try:
+            await do("reserve")
+            await do("charge")
+        except asyncio.CancelledError:
+            await do("undo")
+            await do("notify")
+            raise
+
+    @app.task
+    async def flow() -> None:
+        await (gather(buy()) if in_branch else buy())
+
+    async def scenario() -> None:
+        run = await flow.submit()
+        await wait(1)
+        await run.cancel()
+        await wait(20)
+
+    simulate(app, scenario)
+
+    assert ["reserve", "undo", "notify"] == calls
+
+
 def test_progress_resets_the_count_of_crashes() -> None:
     app = App("local://")
 
