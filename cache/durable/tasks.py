@@ -133,11 +133,13 @@ class BaseTask(Generic[P, R]):
 
         Raises:
             CodecError: an argument cannot be stored; `TooLargeError` if it is too large.
+            ConfigError: an annotation names a type that cannot be stored, such as a union of two classes.
             KeyConflictError: the key belongs to a call with other arguments.
             RejectedError: the call was not stored; `OverloadedError` if too many runs wait.
             IndeterminateError: the call may be stored. Submit it again with the same key.
         """
         spec, frame = self._spec, CURRENT.get()
+        codec = spec.signature.result  # It may raise, which must come before the write.
         arguments = spec.signature.encode(args, kwargs, self._caller.config.payload_bytes_max)
 
         def make(operation: str, is_keyed: bool) -> Submit:
@@ -151,7 +153,7 @@ class BaseTask(Generic[P, R]):
         else:
             name, digest = f"submit {spec.name}", digest_of(arguments, self._key, spec.queue)
             run_id = self._id((await self._caller.request(StepKind.CALL, name, digest, make))[1])
-        return Run(self._caller, run_id, spec.signature.result)
+        return Run(self._caller, run_id, codec)
 
     def run(self, run_id: str) -> Run[R]:
         """Return the handle of a run of this task. Unlike `App.run`, it rebuilds a result's class."""

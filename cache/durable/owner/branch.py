@@ -138,6 +138,7 @@ class Branch(Frame):
     ) -> bytes:
         """Run one attempt of a task as the body of this branch; return its encoded result."""
         workplace = self.execution.workplace
+        codec = spec.signature.result  # It may raise, which must come before the body's effects.
         if not spec.is_async:  # Before the timeout begins, or a task could fail without running.
             await workplace.threads.reserve()
         previous = CURRENT.set(self)
@@ -160,7 +161,7 @@ class Branch(Frame):
             with suppress(ValueError):
                 CURRENT.reset(previous)
         limit = workplace.config.payload_bytes_max
-        return spec.signature.result.encode(result, f"the result of {spec.name}", limit)
+        return codec.encode(result, f"the result of {spec.name}", limit)
 
     async def step(self, kind: StepKind, name: str, digest: int, work: Work) -> bytes:
         """Return the recorded result of the next step, or raise its error. Run it first if it has neither."""

@@ -19,6 +19,7 @@ from cache.durable import (
     KeyConflictError,
     RunCancelledError,
     TaskFailedError,
+    Tick,
     TooLargeError,
     UnknownRunError,
     UsageError,
@@ -119,6 +120,31 @@ def test_bad_arguments_are_refused_by_submit(
         return (await app.report()).runs()
 
     assert [] == simulate(app, scenario)
+
+
+def test_a_task_whose_result_type_cannot_be_stored_has_no_effect() -> None:
+    app, calls = App("local://"), list[str]()
+
+    @app.task
+    async def pay() -> Parcel | Tick:
+        calls.append("pay")
+        return Tick(datetime.now(UTC))
+
+    @app.task
+    async def flow() -> None:
+        await pay()
+
+    async def scenario() -> None:
+        with pytest.raises(ConfigError, match="unions"):
+            await pay.options(key="k").submit()
+        with pytest.raises(UnknownRunError):
+            await app.run("k").status()
+        with pytest.raises(TaskFailedError, match="unions"):
+            await (await flow.submit()).result()
+
+    simulate(app, scenario)
+
+    assert [] == calls
 
 
 def test_three_retries_pause_for_one_two_and_four_seconds_with_jitter() -> None:
