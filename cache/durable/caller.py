@@ -10,7 +10,7 @@ from typing import Final
 
 from cache.durable.config import AppConfig
 from cache.durable.errors import RunCancelledError, TaskFailedError, UsageError
-from cache.durable.frames import CURRENT, Turn
+from cache.durable.frames import CURRENT, Blocking, Turn
 from cache.durable.member import Member
 from cache.durable.messages import Answer, Request, Watch
 from cache.durable.owner.branch import Branch, Step
@@ -85,6 +85,7 @@ class Caller:
 
     async def result(self, run_id: str, digest: int) -> bytes:
         """Wait for the end of a run, and return its encoded result."""
+        check_may_await_run()
         if (branch := _branch("result")) is None:
             outcome = await self._outcome(run_id)
             if isinstance(outcome, Exception):
@@ -130,6 +131,15 @@ def _branch(name: str) -> Branch | None:
     if isinstance(frame, Turn):
         raise turn_error(frame, name)
     return frame if isinstance(frame, Branch) else None
+
+
+def check_may_await_run() -> None:
+    """Raise in a blocking task. Enough waiting ones would hold all the threads or slots that runs need."""
+    if isinstance(CURRENT.get(), Blocking):
+        raise UsageError(
+            "a blocking task cannot wait for a run, which may need its thread or its slot; call the other"
+            " task as a function, or wait in a task with async def"
+        )
 
 
 def turn_error(turn: Turn, name: str) -> UsageError:

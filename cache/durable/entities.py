@@ -6,7 +6,7 @@ import functools
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final, Generic, TypeVar, cast
 
-from cache.durable.caller import Caller
+from cache.durable.caller import Caller, check_may_await_run
 from cache.durable.catalog import EntitySpec
 from cache.durable.frames import CURRENT
 from cache.durable.messages import CallEntity
@@ -83,6 +83,7 @@ class Entities(Generic[E]):
         if (marked := self._tasks.get(method)) is not None:
             if self._key is None and isinstance(CURRENT.get(), Branch):
                 return await marked(entity_id, *args, **kwargs)
+            check_may_await_run()
             key = self._key and f"{digest_of(target):016x}/{self._key}"
             return await (await marked.options(key=key).submit(entity_id, *args, **kwargs)).result()
         signature, key = self._spec.methods[method], self._key

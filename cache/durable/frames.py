@@ -11,11 +11,16 @@ from cache.durable.messages import Submit
 
 @dataclass(slots=True)
 class Frame:
-    """A call that the library has started. In a plain frame, such as a thread's, calls are not steps."""
+    """A call that the library has started. In a plain frame, such as a singleton's, calls are not steps."""
 
     call_id: str
     token: int
     version: int
+
+
+@dataclass(slots=True)
+class Blocking(Frame):
+    """A call of a task without `async`, in its thread."""
 
 
 @dataclass(slots=True)

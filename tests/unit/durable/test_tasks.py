@@ -15,9 +15,11 @@ import pytest
 from cache.durable import (
     App,
     AppConfig,
+    Entity,
     Fatal,
     KeyConflictError,
     RunCancelledError,
+    SyncApp,
     TaskFailedError,
     Tick,
     TooLargeError,
@@ -25,6 +27,7 @@ from cache.durable import (
     UsageError,
     call_id,
     sleep,
+    task,
 )
 from cache.durable.store import MemoryStore
 from cache.errors import CacheError, ClosedError, CodecError, ConfigError, OverloadedError
@@ -477,6 +480,33 @@ def test_a_url_without_a_durable_store_is_refused(url: str) -> None:
 def test_results_must_outlast_retries() -> None:
     with pytest.raises(ConfigError, match="keep_finished=60: must be at least 70 s"):
         AppConfig(keep_finished=60)
+
+
+@pytest.mark.parametrize("target", ["task", "entity"])
+async def test_a_blocking_task_cannot_wait_for_a_run(target: str) -> None:
+    """It keeps its thread and its slot, so enough such tasks would leave none for the awaited runs."""
+    app, calls = App("local://"), list[str]()
+    jobs, child = SyncApp(app), app.task(lambda: None, name="child")
+
+    class Door(Entity):
+        @task
+        async def open(self) -> None:
+            calls.append("open")
+
+    doors = app.entity(Door)
+
+    @app.task
+    def parent() -> None:
+        if target == "task":
+            jobs.submit(child).result()
+        else:
+            jobs.call(doors["front"].open)
+
+    async with app:
+        with pytest.raises(TaskFailedError, match="UsageError: a blocking task cannot wait"):
+            await (await parent.submit()).result()
+
+    assert [] == calls
 
 
 def test_the_wait_for_a_thread_does_not_count_toward_the_timeout() -> None:
