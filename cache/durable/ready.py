@@ -23,10 +23,11 @@ RETRIED_STATUSES: Final = frozenset({408, 409, 425, 429})
 """The client errors that may pass. An API answers 409 while it still works on the same idempotency key."""
 
 _WATCHED: Final = (
-    'exec 3<&0 </dev/null; (read _ <&3; kill -KILL 0) >/dev/null 2>&1 & exec "$@" 3<&-'
+    'exec 3<&0 </dev/null; ( (read _ <&3; kill -KILL 0) >/dev/null 2>&1 & ); exec "$@" 3<&-'
 )
 """Runs a command beside a process that kills their group when the worker's end of a pipe closes. A worker
-that is killed therefore leaves no command running beside its repetition.
+that is killed therefore leaves no command running beside its repetition. The outer subshell keeps that
+process from being a child of the command, which may wait for all its children.
 """
 
 

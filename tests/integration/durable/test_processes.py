@@ -297,6 +297,15 @@ async def test_a_command_reports_its_outcome_and_leaves_no_process(tmp_path: Pat
         await shell("sleep 600", timeout=0.01)
 
 
+async def test_a_command_has_no_child_that_it_did_not_start() -> None:
+    """A program that waits for all its children would otherwise never end."""
+    program = "import os; os.waitpid(-1, os.WNOHANG)"
+
+    done = await shell([sys.executable, "-S", "-c", program], check=False)
+
+    assert "ChildProcessError" in done.stderr
+
+
 def test_a_killed_worker_takes_its_command_along(tmp_path: Path) -> None:
     os.mkfifo(pipe := tmp_path / "pipe")
     program = (
