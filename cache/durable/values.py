@@ -217,8 +217,8 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
         error = self._instance(kind)
         if error is None:
             error = (_FinalError if self.is_final else TaskFailedError)(str(self))
-        if self.trace:
-            error.__notes__ = [f"It was raised here:\n{self.trace.rstrip()}"]
+        if self.trace:  # A frozen class refuses an assignment.
+            vars(error)["__notes__"] = [f"It was raised here:\n{self.trace.rstrip()}"]
         return error
 
     def _instance(self, kind: Any) -> Exception | None:
@@ -251,6 +251,8 @@ def _is_validation_error(kind: type) -> bool:
 
 
 def _arguments(error: Any) -> Any:
+    if isinstance(error, OSError):  # Its `args` lack the file names.
+        return OSError.__reduce__(error)[1]
     if not _is_validation_error(type(error)):
         return error.args
     # The input is left out, because a model may hide it from errors.

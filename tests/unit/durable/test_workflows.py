@@ -35,6 +35,11 @@ class DeclinedError(Exception):
         self.code = code
 
 
+@dataclass(frozen=True)
+class SoldOutError(Exception):
+    item: str
+
+
 @dataclass
 class Approval:
     by: str
@@ -192,6 +197,26 @@ def test_a_validation_error_of_a_step_keeps_its_class_and_its_details() -> None:
         assert expected == await (await flow.submit()).result()
 
     simulate(app, scenario)
+
+
+@pytest.mark.parametrize("error", [SoldOutError("pen"), FileNotFoundError(2, "missing", "cat.png")])
+def test_frozen_errors_and_file_names_survive_a_step(error: Exception) -> None:
+    app = App("local://")
+
+    @app.task(retries=0)
+    async def fail() -> None:
+        raise error
+
+    @app.task
+    async def flow() -> str:
+        with pytest.raises(type(error)) as caught:
+            await fail()
+        return str(caught.value)
+
+    async def scenario() -> str:
+        return await (await flow.submit()).result()
+
+    assert str(error) == simulate(app, scenario)
 
 
 def test_a_fatal_step_ends_its_run_even_if_its_class_is_local() -> None:
