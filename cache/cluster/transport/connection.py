@@ -85,16 +85,16 @@ class ConnectionContext:
         self._warned_at: float | None = None
         self._refusals: dict[tuple[str, str], None] = {}
 
-    def warn_of_refusal(self, host: str, peer: str, by: str, reason: str) -> None:
-        """Log a rejected handshake. Warn only once per host and reason, because peers keep retrying."""
+    def warn_once(self, host: str, reason: str, event: str, *arguments: object) -> None:
+        """Log a failed handshake. Warn only once per host and reason, because peers keep retrying."""
         if (host, reason) in self._refusals:
-            logger.debug("rpc.refused peer=%s by=%s reason=%s", peer, by, reason)
+            logger.debug(event, *arguments)
             return
         if len(self._refusals) >= REFUSALS_MAX:
             del self._refusals[next(iter(self._refusals))]
         if not self._is_quiet():
             self._refusals[host, reason] = None
-        self.warn("rpc.refused peer=%s by=%s reason=%s", peer, by, reason)
+        self.warn(event, *arguments)
 
     def _is_quiet(self) -> bool:
         warned_at = self._warned_at
@@ -418,9 +418,9 @@ class Connection(asyncio.Protocol):
         else:
             self.context.refused_handshakes.add()
         by = "peer" if handshake.refused_by_peer else "us"
-        name = self._socket_name()  # (host, port); a caller's port differs each time.
-        host = str(name[0]) if isinstance(name, tuple) else repr(name)
-        self.context.warn_of_refusal(host, self.peer_name(), by, quote(handshake.reason))
+        reason = quote(handshake.reason)
+        event = "rpc.refused peer=%s by=%s reason=%s"
+        self.context.warn_once(self._host(), reason, event, self.peer_name(), by, reason)
         unsent = OverloadedError if handshake.is_full else JoinRefusedError
         self.end(Ending(handshake.reason, unsent=unsent), flushing=True)
 
@@ -445,7 +445,11 @@ class Connection(asyncio.Protocol):
     def break_off(self, error: RemoteProtocolError) -> None:
         """Count and log a violation of the protocol, and end this connection."""
         self.context.malformed.add()
-        self.context.warn("rpc.malformed peer=%s error=%s", self.peer_name(), quote(str(error)))
+        event, reason = "rpc.malformed peer=%s error=%s", quote(str(error))
+        if self._is_established:
+            self.context.warn(event, self.peer_name(), reason)
+        else:
+            self.context.warn_once(self._host(), reason, event, self.peer_name(), reason)
         self.end(Ending(f"the peer broke the protocol: {error}"))
 
     def peer_name(self) -> str:
@@ -454,6 +458,10 @@ class Connection(asyncio.Protocol):
         if peer is not None and peer.member:
             return quote(peer.member)
         return repr(self._socket_name())
+
+    def _host(self) -> str:
+        name = self._socket_name()  # (host, port); a caller's port differs each time.
+        return str(name[0]) if isinstance(name, tuple) else repr(name)
 
     def _socket_name(self) -> object:
         return None if self.stream is None else self.stream.get_extra_info("peername")

@@ -467,3 +467,22 @@ async def test_warnings_about_strangers_are_rare(
     warnings = [record for record in caplog.records if record.levelno >= logging.WARNING]
 
     assert 1 <= len(warnings) < 10
+
+
+async def test_another_program_at_an_address_causes_one_warning(
+    endpoints: Endpoints, raw: RawServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A member dials the addresses in `peers` again in every round."""
+    caller = await endpoints.member()
+
+    for _ in range(2):
+        raw.peers.clear()
+        call = caller.rpc.call(raw.address, GET, timeout=60)
+        await eventually(lambda: bool(raw.peers and raw.peers[0].frames()))
+        raw.peers[0].write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+        with pytest.raises(UnavailableError, match="broke the protocol"):
+            await call
+        caller.rpc._context._warned_at = None  # The rate limit has passed.
+
+    assert caller.count("malformed") == 2
+    assert 1 == sum(record.levelno >= logging.WARNING for record in caplog.records)
