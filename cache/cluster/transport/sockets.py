@@ -138,7 +138,8 @@ class SocketTransport:
                 return await self._bind_both(where, choice, on_packet, on_stream)
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
-                    raise
+                    text = f"bind={self._bind} ({self._binding}): {error.strerror or error}"
+                    raise OSError(error.errno, text) from error
                 clash = error
         if port:
             text = f"{self._binding} port in use; end the process that has it if that one hangs,"

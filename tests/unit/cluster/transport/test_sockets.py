@@ -171,6 +171,14 @@ async def test_a_port_that_is_taken_for_packets_only_is_an_error_too() -> None:
         await transport.close()
 
 
+async def test_an_address_of_another_host_is_named_with_its_protocol() -> None:
+    """The system's own error names neither the setting nor the protocol."""
+    transport = SocketTransport(Address("192.0.2.1:7400"))
+
+    with pytest.raises(OSError, match=r"bind=192\.0\.2\.1:7400 \(TCP\): .*address"):
+        await transport.listen(lambda source, payload: None, asyncio.Protocol)
+
+
 async def test_closed_transport_opens_nothing(sides: tuple[_Side, _Side]) -> None:
     """Close is final."""
     first, second = sides
