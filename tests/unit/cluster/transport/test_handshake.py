@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from random import SystemRandom
 from typing import Any
 
 import pytest
 
 from cache.cluster.maps.messages import Value
+from cache.cluster.system import system_environment
 from cache.cluster.transport.handshake import (
     Handshake,
     HandshakeState,
@@ -253,6 +255,20 @@ def test_each_direction_of_each_stream_has_a_key_of_its_own() -> None:
         keys += [own, peers]
 
     assert len(set(keys)) == 4
+
+
+def test_no_greeting_contains_a_key_of_the_stream() -> None:
+    """Keys and proofs are hashes of the same bytes, and anybody on the way reads the proofs."""
+    initiator, acceptor = _pair(keys=(KEY, KEY))
+
+    carried = b"".join(_run(initiator, acceptor))
+
+    assert [False, False] == [key in carried for key in initiator.stream_keys() or ()]
+
+
+def test_nonces_of_real_handshakes_are_unpredictable() -> None:
+    """Any caller can collect enough nonces to predict the next ones of an ordinary generator."""
+    assert isinstance(system_environment().seed("rpc"), SystemRandom)
 
 
 def test_a_peers_reason_is_escaped() -> None:

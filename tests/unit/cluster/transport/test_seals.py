@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import socket
 from collections.abc import Callable
 from itertools import pairwise
 from unittest.mock import Mock
@@ -14,7 +16,13 @@ from cache.cluster.maps.messages import Get, Value
 from cache.cluster.transport.handshake import MAC_BYTES, Side
 from cache.cluster.transport.inbound import Peer
 from cache.cluster.transport.messages import Proof
-from cache.cluster.transport.seals import HEADER_BYTES, PAYLOAD_BYTES_MAX, Opener, Sealer
+from cache.cluster.transport.seals import (
+    HEADER_BYTES,
+    PAYLOAD_BYTES_MAX,
+    Opener,
+    Sealer,
+    is_of_same_user,
+)
 from cache.cluster.transport.turns import ROUND_STEPS, SLICE_BYTES
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import encode_message
@@ -110,13 +118,29 @@ async def test_a_stranger_who_relays_a_handshake_gets_nothing_served(
         assert [b"key"] == served
 
 
-async def test_nothing_may_come_together_with_the_last_greeting(endpoints: Endpoints) -> None:
+@pytest.mark.skipif(not hasattr(socket, "SO_PEERCRED"), reason="the system names no peer")
+def test_a_unix_socket_is_private_only_within_one_user(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another user at the other end may be a relay, so such a stream needs tags."""
+    near, far = socket.socketpair()
+    with near, far:
+        assert is_of_same_user(near)
+
+        other = os.geteuid() + 1
+        monkeypatch.setattr(os, "geteuid", lambda: other)
+
+        assert not is_of_same_user(near)
+
+
+@pytest.mark.parametrize("end", [None, -1], ids=["a frame", "the start of a frame"])
+async def test_nothing_may_come_together_with_the_last_greeting(
+    endpoints: Endpoints, end: int | None
+) -> None:
     """Before the first record, a stranger could add frames to the proof that it passes on."""
     _, server, served = await _serving(endpoints)
     peer = await endpoints.connect_raw(server.address)
     request = encode_frame(frames.REQUEST, 9, encode_message(GET))
 
-    await peer.greet(Side.INITIATOR, secret=SECRET, added=request)
+    await peer.greet(Side.INITIATOR, secret=SECRET, added=request[:end])
 
     await eventually(lambda: server.count("malformed") == 1)
     assert not served
