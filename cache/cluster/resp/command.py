@@ -77,7 +77,7 @@ class RespCommand:
             first,
             last,
             step,
-            SetReply(tuple(SimpleString(category.encode()) for category in self._categories())),
+            SetReply(tuple(SimpleString(category.encode()) for category in self.categories())),
             SetReply(()),
             SetReply(()),
             [command.row() for command in self.subcommands.values()],
@@ -97,7 +97,8 @@ class RespCommand:
             }
         return fields
 
-    def _categories(self) -> list[str]:
+    def categories(self) -> list[str]:
+        """Return the command's ACL categories, such as `@read`."""
         access = [f"@{name}" for flag, name in _CATEGORIES.items() if flag in self.flags]
         speed = "@fast" if "fast" in self.flags else "@slow"
         return [*access, f"@{_GROUPS.get(self.group, self.group)}", speed]

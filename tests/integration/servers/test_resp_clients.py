@@ -109,6 +109,7 @@ def look_around(one: Any) -> None:  # Any: as above
     assert one.config_get("save") == {"save": ""}
     assert one.command_count() == len(one.command())
     assert one.command()["get"]["arity"] == 2
+    assert ["getbit", "setbit"] == sorted(one.command_list(category="BITMAP"))
     assert one.echo("hello") == "hello"
     assert one.ping()
     assert len(one.time()) == 2

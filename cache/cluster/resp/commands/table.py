@@ -57,16 +57,22 @@ def command_docs(client: Client, words: list[bytes]) -> Reply:
 
 
 def command_list(client: Client, words: list[bytes]) -> Reply:
-    """COMMAND LIST [FILTERBY PATTERN pattern]."""
-    match [*(word.upper() for word in words[2:4]), *words[4:]]:
+    """COMMAND LIST [FILTERBY MODULE name | ACLCAT category | PATTERN pattern]."""
+    rows = [row for one in TABLE.values() for row in (one, *one.subcommands.values())]
+    match [word.lower() for word in words[2:]]:
         case []:
-            pattern = b"*"
-        case [b"FILTERBY", b"PATTERN", given]:
-            pattern = given.lower()
+            pass
+        case [b"filterby", b"module", _]:
+            rows = []
+        case [b"filterby", b"aclcat", category]:
+            wanted = "@" + category.decode(errors="replace")
+            rows = [row for row in rows if wanted in row.categories()]
+        case [b"filterby", b"pattern", pattern]:
+            matches = matcher(pattern)
+            rows = [row for row in rows if matches(row.name.encode())]
         case _:
             raise CommandError(SYNTAX)
-    matches = matcher(pattern)
-    return [name for name in TABLE if matches(name)]
+    return [row.name.encode() for row in rows]
 
 
 _row = partial(command, group="server")
