@@ -3,10 +3,14 @@
 A write carries the epoch in which its sender owns the partition. This member rejects an epoch that is older
 than the latest one it knows, from the partition table or from a request it accepted. An owner that was
 replaced and has not noticed can therefore change nothing.
+
+After a stall, this member rejects writes with a time to live. The owner's next writes may already be on their
+way, so it rejects those too, until the first one is resent. `Sender._send_later` says why the order matters.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Final
 
@@ -32,6 +36,7 @@ from cache.cluster.replication.messages import (
 )
 from cache.cluster.replication.operations import Numbers
 from cache.cluster.replication.replica import PartitionReplica
+from cache.cluster.replication.sending import CONFIRM_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.transit import is_mortal, mortal
 from cache.cluster.transport.failures import exception_to_failure
@@ -48,6 +53,7 @@ from cache.errors import (
 from cache.metrics import Metrics
 
 GROWN_OLD: Final = "{} was stalled, so the times to live in this request may be out of date"
+OUT_OF_ORDER: Final = "{} waits for an earlier write that it rejected"
 DAMAGED: Final = "a version is a century ahead of this member's clock, so it is corrupt"
 
 
@@ -61,6 +67,10 @@ class Holder:
         self._handover = handover
         self._fences: dict[int, int] = {}
         """Latest accepted epoch of each partition. Requests with an older epoch are rejected."""
+        self._awaited: dict[tuple[int, int], int] = {}
+        """For each (partition, epoch): the timestamp of the rejected write that must come next."""
+        self._awaits_until = -math.inf
+        """The instant at which `_awaited` ends, because an owner does not resend a write that has failed."""
         self._fenced = metrics.counter("replication.fenced")
         rpc = replication.rpc
         rpc.register(Replicate, self._on_replicate)
@@ -74,8 +84,10 @@ class Holder:
     def _on_replicate(self, message: Replicate, peer: Peer) -> Reply:
         replication, partition, entries = self._replication, message.partition, message.entries
         self._check_partition(partition)
-        if replication.stalled and any(is_mortal(r.value, r.ttl) for r in entries):
-            raise OverloadedError(GROWN_OLD.format(replication.member))
+        if self._awaited or replication.stalled:
+            expires = any(is_mortal(record.value, record.ttl) for record in entries)
+            first = entries[0].hlc if entries else -1
+            self._check_turn(partition, message.epoch, first, expires=expires)
         self._check_epoch(partition, message.epoch, peer)
         self._raise_fence(partition, message.epoch)
         latest = 0
@@ -100,9 +112,9 @@ class Holder:
         now, wall = replication.clock.monotonic(), replication.clock.wall()
         refused: dict[int, Failure] = {}
         newer: list[tuple[int, Replicated]] = []
-        # A timestamp too far ahead, or an outdated time to live, rejects that write and no other.
-        is_stalled = now > replication.validity.until
-        if is_stalled or not replication.hlc.observe(max(message.hlcs or (0,)), wall):
+        # A timestamp too far ahead, or an outdated time to live, rejects a write and not its message.
+        is_behind = self._awaited or now > replication.validity.until
+        if is_behind or not replication.hlc.observe(max(message.hlcs or (0,)), wall):
             refused = self._unfit(message, wall)
         entries = entries_of(
             message.values,
@@ -143,20 +155,30 @@ class Holder:
         return ReplicatedEach(sorted(refused.items()) if refused else [], newer)
 
     def _unfit(self, message: ReplicateEach, wall: float) -> dict[int, Failure]:
-        """Return failures by index, for writes with a timestamp too far ahead or an outdated time to live."""
+        """Return failures by index, for writes that are out of turn or have a timestamp too far ahead."""
         refused: dict[int, Failure] = {}
-        replication, stalled = self._replication, self._replication.stalled
         ttls = for_each(message.ttls, len(message.keys))
-        columns = zip(message.hlcs, message.values, ttls, strict=True)
-        for place, (hlc, value, ttl) in enumerate(columns):
+        columns = (message.partitions, message.epochs, message.hlcs, message.values, ttls)
+        for place, (partition, epoch, hlc, value, ttl) in enumerate(zip(*columns, strict=True)):
             try:
-                if stalled and is_mortal(value, ttl):
-                    raise OverloadedError(GROWN_OLD.format(replication.member))
-                if not replication.hlc.observe(hlc, wall):
+                self._check_turn(partition, epoch, hlc, expires=is_mortal(value, ttl))
+                if not self._replication.hlc.observe(hlc, wall):
                     raise RemoteProtocolError(DAMAGED)
             except CacheError as error:
                 refused[place] = exception_to_failure(error)
         return refused
+
+    def _check_turn(self, partition: int, epoch: int, hlc: int, *, expires: bool) -> None:
+        """Reject a write whose time to live may be outdated, or that would overtake such a write."""
+        replication, now = self._replication, self._replication.clock.monotonic()
+        if now > self._awaits_until:
+            self._awaited.clear()
+        if self._awaited.get((partition, epoch), hlc) != hlc:
+            raise OverloadedError(OUT_OF_ORDER.format(replication.member))
+        if expires and replication.stalled:
+            self._awaited[partition, epoch], self._awaits_until = hlc, now + CONFIRM_TIMEOUT
+            raise OverloadedError(GROWN_OLD.format(replication.member))
+        self._awaited.pop((partition, epoch), None)
 
     def _on_copy_entries(self, message: CopyEntries, peer: Peer) -> Reply:
         self._check_partition(message.partition)

@@ -6,6 +6,7 @@ Invariant 10. The callers here are the library's own, or repeat a request by han
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
@@ -184,6 +185,44 @@ async def test_a_copy_that_missed_a_write_gets_no_later_one_first(cluster: TestC
 
     assert list(range(1, 10)) == sorted([*await first, await last])
     assert 9 == await caller.map("users").get(KEY)
+
+
+@pytest.mark.parametrize("has_recovered", [False, True])
+@pytest.mark.parametrize("is_batched", [False, True])
+def test_a_stalled_backup_takes_no_write_before_one_that_it_rejected(
+    has_recovered: bool, is_batched: bool
+) -> None:
+    """It rejects only times to live. Else it would pop a value whose write the retry runs again."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        caller = await cluster.add_member(data=False)
+        await cluster.wait_for_convergence()
+        users = caller.map("users")
+        await users.set(KEY, 0)
+        owner = await cluster.owner_of(partition_of(cluster))
+        (backup,) = {*await cluster.copies("users", KEY)} - {owner}
+        validity = node_of(cluster, backup)._services.replication.validity
+        cluster.link(backup, owner, latency=0.02)
+
+        async def write(node: Node) -> None:
+            if is_batched:
+                await node.map("users").set_many({KEY: 1}, ttl=60)
+            else:
+                await node.map("users").get_and_set(KEY, 1, ttl=60)
+
+        validity.until = 0.0
+        async with asyncio.TaskGroup() as group:
+            group.create_task(caller.run(write))
+            await cluster.sleep(0.005)
+            if has_recovered:
+                validity.until = math.inf
+            popping = group.create_task(users.pop(KEY))
+            await cluster.sleep(0.03)
+            await cluster.kill(owner)
+
+        assert 1 == [popping.result(), await users.get(KEY)].count(1)
+
+    run_cluster(scenario, size=3, partition_count=1)
 
 
 # -- what is kept ----------------------------------------------------------------------------
