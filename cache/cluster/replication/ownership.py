@@ -6,6 +6,8 @@
   The owner acknowledges a write when all of them, or `needed` of them, have confirmed it.
 * A joining member that misses a write is removed from `holders`, and its transfer restarts. Only a newer
   table can remove a backup, because the backup must not be promoted without the write.
+* A migration may drop the only backup that has a write. From the moment a new replica is complete until the
+  old one is dropped, writes therefore wait for all holders, whatever the quorum.
 * Plain writes of one message with the same holders form one `PendingBatch`. Before anything but a
   confirmation happens to one of them, the batch is split, because each write has its own outcome.
 """
@@ -78,6 +80,7 @@ class PendingWrite:
         "ownership",
         "repeats",
         "waiting",
+        "waits_for_all",
     )
 
     def __init__(
@@ -101,6 +104,7 @@ class PendingWrite:
         self.waiting = ownership.holders.copy()
         self.needed = needed
         """Confirmations of replicas still needed, or None for all of `waiting`."""
+        self.waits_for_all = needed is None or ownership.waits_for_all
         self.deadline = deadline
         self.repeats = 0
         self.evicted = evicted
@@ -185,7 +189,7 @@ class PendingWrite:
         """Complete the write if it has enough confirmations; fail it if it can no longer get them."""
         if self.is_over:
             return
-        if self.waiting and (self.needed is None or self.ownership.waits_for_all):
+        if self.waiting and self.waits_for_all:
             return
         if self.needed is None or self.needed <= 0:
             self._end(None)
@@ -370,12 +374,12 @@ class Ownership:
         "joined",
         "partition",
         "pending",
+        "quorum_of",
         "replica",
         "row",
         "settled",
         "store_calls",
         "stores_resume_at",
-        "waits_for_all",
     )
 
     def __init__(self, partition: int, row: Row, replica: PartitionReplica) -> None:
@@ -401,8 +405,22 @@ class Ownership:
         """Running writes to stores. A handover waits for them, because the next owner could overtake them."""
         self.stores_resume_at = 0.0
         """No write to a store starts before this instant, because a handover is waiting."""
-        self.waits_for_all = False
-        """Whether a write that has its quorum still waits for the other holders, because they serve reads."""
+        self.quorum_of: int | None = len(row.replicas)
+        """The number of replicas of which a quorum is enough; None if all serve reads, so none may lag."""
+
+    @property
+    def waits_for_all(self) -> bool:
+        """Whether a write that has its quorum still waits for the other holders."""
+        count = self.quorum_of
+        return count is None or bool(self.joined) or len(self.row.replicas) > count
+
+    @property
+    def can_spare_a_backup(self) -> bool:
+        """Whether every holder has every acknowledged write, so that a new replica may replace any."""
+        return self.quorum_of is None or (
+            self.settled
+            and not any(w.waiting and (w.merging or not w.waits_for_all) for w in self.writes())
+        )
 
     @property
     def serving(self) -> bool:

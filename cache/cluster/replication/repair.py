@@ -179,9 +179,8 @@ class Repair:
 
     async def _report(self, holder: MemberId) -> None:
         self._bringing_up[holder] = self._clock.monotonic()
-        pairs = [(owned.partition, holder) for owned in self._joining(holder)]
-        pairs = [pair for pair in pairs if holder in self._replication.owned[pair[0]].joined]
-        if pairs:
+        joined = [owned for owned in self._joining(holder) if holder in owned.joined]
+        if pairs := [(owned.partition, holder) for owned in joined if owned.can_spare_a_backup]:
             await self._replication.partitions.report_caught_up(pairs)
 
     async def _complete(self, holder: MemberId, batch: Sequence[Ownership]) -> None:

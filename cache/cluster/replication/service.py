@@ -355,7 +355,7 @@ class ReplicationService:
         ownership = Ownership(partition, row, self.copy_of(partition))
         ownership.replica.take_over(self.clock.monotonic())
         ownership.settled = not self.holders_ahead(partition, old, new)
-        ownership.waits_for_all = not self.has_lower_quorum
+        ownership.quorum_of = self.config.replica_count if self.has_lower_quorum else None
         self.owned[partition] = ownership
 
     def holders_ahead(self, partition: int, old: Table, new: Table) -> Sequence[MemberId]:

@@ -181,6 +181,55 @@ async def test_what_a_quorum_acknowledged_is_on_a_copy_that_was_struck_since(
     assert 11 == await read_while_it_stands_still(cluster, key, other)
 
 
+@pytest.mark.slow
+@cluster_test("simulated", size=5, replica_count=3, write_quorum=2, partition_count=8)
+async def test_a_leaving_replica_stays_until_the_next_owner_has_queried_it(
+    cluster: TestCluster,
+) -> None:
+    """New replicas are no substitute while their owner lacks an acknowledged write."""
+    key, (owner, late, leaving) = held_elsewhere(cluster)
+    users = cluster.member(0).map("users")
+    await users.set(key, 10)
+    forbid_tunnels(cluster)
+    cluster.cut(owner, late)
+    assert 11 == await users.incr(key)
+    cluster.link(leaving, late, latency=0.1)
+
+    await cluster.kill(owner)
+    await run_on(cluster, leaving, node_of(cluster, leaving)._services.membership.announce_leaving)
+
+    assert 12 == await users.incr(key)
+
+
+@pytest.mark.slow
+@cluster_test("simulated", size=5, replica_count=3, write_quorum=2, partition_count=8)
+async def test_a_migration_drops_no_replica_that_a_quorum_relies_on(cluster: TestCluster) -> None:
+    """Only the leaving backup is fast. The owner dies as soon as the table has replaced that backup."""
+    key, (owner, _, leaving) = held_elsewhere(cluster)
+    node, caller = node_of(cluster, 0), await cluster.client()
+    partition, leaver = node.map("users").partition_of(key), cluster.member(leaving).id
+    forbid_tunnels(cluster)
+    for other in {*range(5)} - {owner, leaving}:
+        cluster.link(owner, other, latency=0.1)
+    sums = []
+
+    async def count() -> None:
+        while leaver in node.partition_table().rows[partition].holders:
+            sums.append(await caller.map("users").incr(key))
+            await cluster.sleep(0.02)
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(count())
+        membership = node_of(cluster, leaving)._services.membership
+        await run_on(cluster, leaving, membership.announce_leaving)
+        while leaver in node.partition_table().rows[partition].holders:
+            await cluster.sleep(0.001)
+        await cluster.kill(owner)
+
+    sums.append(await caller.map("users").incr(key))
+    assert list(range(1, len(sums) + 1)) == sums
+
+
 async def strike(cluster: TestCluster, index: int, by: int) -> None:
     """Let an owner report that it cannot reach a member, and wait until all follow."""
     struck, owner = cluster.member(index).id, node_of(cluster, by)
