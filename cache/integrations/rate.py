@@ -13,8 +13,8 @@ from cache.integrations.stored import digest
 from cache.interface import Cache, ConnectedCache
 from cache.keys import Key
 from cache.local import LocalCache, NullCache
+from cache.sliding_window import COUNT_HIT, Verdict, slide
 from cache.sync import SyncCache
-from cache.windows import COUNT_HIT, Verdict, slide
 
 UNIT_WORD: Final = re.compile(r" ?(second|minute|hour|day|week)s?$")
 KEY_LENGTH_MAX: Final = 1024

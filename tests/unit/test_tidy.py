@@ -53,7 +53,7 @@ PURE: Final = (
     "cache.durations",
     "cache.globs",
     "cache.integrations.http_rules",
-    "cache.windows",
+    "cache.sliding_window",
     "cache.keys",
     "cache.decorator.keys",
     "cache.decorator.policy",

@@ -11,7 +11,7 @@ from typing import Any, Final
 from cache.cluster.owner.processors import MutableEntry, Processor
 from cache.codec import decode_counter, decode_value, encode_value, untagged
 from cache.errors import CodecError, ConfigError, RemoteProtocolError, WrongTypeError
-from cache.windows import COUNT_HIT, slide
+from cache.sliding_window import COUNT_HIT, slide
 
 SET: Final = "cache.set"
 EXCHANGE: Final = "cache.exchange"

@@ -10,8 +10,8 @@ import pytest
 
 from cache import ConfigError, LocalCache, SyncCache
 from cache.integrations.rate import Limiter, SyncLimiter
+from cache.sliding_window import SLOT_COUNT, Hits, Verdict, slide
 from cache.testing import TestCluster, run_cluster
-from cache.windows import SLOT_COUNT, Hits, Verdict, slide
 from tests.contract.conftest import ManualClock
 from tests.unit.test_sync import URLS, together
 
