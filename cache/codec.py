@@ -2,7 +2,7 @@
 
 A key is one type byte (`s` text, `b` bytes, `i` integer) followed by its canonical form. A value is 0
 followed by raw bytes, 1 followed by MessagePack, 3 followed by a serializer's output (see `cache.values`), or
-4 followed by MessagePack with extension types (see `cache.extensions`).
+4 followed by MessagePack with extension types (see `cache.msgpack_extensions`).
 A value with tags is 2, the length of the tags in two bytes, the tags as MessagePack, and then the value.
 """
 
@@ -15,7 +15,7 @@ from typing import Final, TypeVar, cast
 import msgpack
 
 from cache.errors import CodecError, WrongTypeError
-from cache.extensions import pack, unpack, without_numpy
+from cache.msgpack_extensions import pack, unpack, without_numpy
 
 K = TypeVar("K")
 

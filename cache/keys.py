@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 from cache.codec import UnusableKeyError, decode_key, encode_key
 from cache.durations import Default
 from cache.errors import CodecError, WrongTypeError
-from cache.extensions import without_numpy
+from cache.msgpack_extensions import without_numpy
 
 Key = str | bytes | int
 K = TypeVar("K", bound=Key)

@@ -16,7 +16,7 @@ import msgspec
 
 from cache.codec import UNDECLARED, decode_value, encode_value
 from cache.errors import CodecError, ConfigError
-from cache.extensions import plain_dict
+from cache.msgpack_extensions import plain_dict
 from cache.sharing import IMMUTABLE, RECORD_MARKS
 
 # Any: values and annotations of every kind, in this whole module.

@@ -23,7 +23,7 @@ from cache.cluster.queries.postings import Postings
 from cache.cluster.replication.entries import Entry
 from cache.codec import decode_value
 from cache.errors import CodecError, RemoteProtocolError
-from cache.extensions import ORDERED, without_numpy
+from cache.msgpack_extensions import ORDERED, without_numpy
 
 IDLE_SECONDS: Final = 600.0
 """Seconds without a query after which a partition's indexes are discarded. The next query rebuilds them."""

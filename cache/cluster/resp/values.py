@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from cache.cluster.resp.replies import CommandError
-from cache.extensions import without_numpy
+from cache.msgpack_extensions import without_numpy
 
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 STRING: Final = b"string"
