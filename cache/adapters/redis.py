@@ -60,7 +60,7 @@ from cache.forks import watch
 from cache.interface import CacheEntry, CacheStats, ConnectedCache
 from cache.keys import INT64_MAX, INT64_MIN, K, Key, Ttl, check_keys, check_tags, has_prefix
 from cache.serializers import Serializer
-from cache.unusable import ABSENT, LoadResult, Unusable
+from cache.unusable_values import ABSENT, LoadResult, Unusable
 
 logger = logging.getLogger(__name__)
 

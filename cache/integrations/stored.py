@@ -10,7 +10,7 @@ from typing import Any  # Frameworks store values of every type.
 
 from cache.errors import CacheError, CodecError, WrongTypeError
 from cache.sync import SyncCache
-from cache.unusable import ABSENT, Unusable
+from cache.unusable_values import ABSENT, Unusable
 
 
 def pack(value: object, dumps: Callable[[Any], bytes | None]) -> int | bytes | None:

@@ -41,7 +41,7 @@ from cache.errors import (
 )
 from cache.flights import Factory, Loaded, load_value
 from cache.keys import Key, check_tags
-from cache.unusable import ABSENT, LoadResult
+from cache.unusable_values import ABSENT, LoadResult
 from cache.waits import current_waits
 
 logger = logging.getLogger(__name__)

@@ -26,7 +26,7 @@ from cache.durations import DEFAULT
 from cache.flights import Factory
 from cache.interface import CacheEntry
 from cache.keys import Key, Ttl, check_tags
-from cache.unusable import ABSENT
+from cache.unusable_values import ABSENT
 
 V = TypeVar("V")
 D = TypeVar("D")

@@ -7,7 +7,7 @@ from typing import Any, Final, NoReturn
 from cache.cluster.replication.owned import Counts
 from cache.errors import ClosedError
 from cache.flights import SingleFlight
-from cache.unusable import Unusable
+from cache.unusable_values import Unusable
 
 
 class MapState:
