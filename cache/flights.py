@@ -10,12 +10,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Generic, TypeVar, cast
 
+from cache.asyncio_cleanup import cancel_and_wait
 from cache.durations import DEFAULT
 from cache.errors import CacheError, ClosedError
 from cache.forks import watch
 from cache.keys import Key, Ttl, has_prefix
 from cache.sharing import private_error
-from cache.tasks import cancel_and_wait
 from cache.waits import CURRENT, Waits
 
 F = TypeVar("F")

@@ -23,6 +23,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 import msgpack
 
+from cache.asyncio_cleanup import mark_retrieved
 from cache.cluster.client.messages import Inspect, Inspected
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.hosts import settings_of_door
@@ -40,7 +41,6 @@ from cache.forks import watch
 from cache.interface import Cache, CacheStats, ConnectedCache
 from cache.keys import Key, Ttl
 from cache.serializers import Serializer
-from cache.tasks import mark_retrieved
 from cache.values import ValueCodec
 
 logger = logging.getLogger(__name__)

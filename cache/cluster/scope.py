@@ -11,7 +11,7 @@ import logging
 from collections.abc import Coroutine
 from typing import Any
 
-from cache.tasks import cancel_and_wait
+from cache.asyncio_cleanup import cancel_and_wait
 
 logger = logging.getLogger(__name__)
 

@@ -16,11 +16,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from cache.asyncio_cleanup import mark_retrieved
 from cache.cluster.config.checks import check_address, require
 from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.ids import Address, format_address, parse_address
 from cache.errors import ConfigError
-from cache.tasks import mark_retrieved
 from cache.threads import in_thread
 
 if TYPE_CHECKING:

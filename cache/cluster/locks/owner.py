@@ -22,6 +22,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final
 
+from cache.asyncio_cleanup import mark_retrieved
 from cache.cluster.config.maps import LOCKS
 from cache.cluster.locks.messages import (
     LOCK_BUSY,
@@ -50,7 +51,6 @@ from cache.cluster.wire.messages import OPERATION_MAX
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, NotOwnerError
 from cache.metrics import Metrics
-from cache.tasks import mark_retrieved
 
 KEEP_SECONDS: Final = 2.0
 """Seconds of one long poll. The caller then repeats its request, which shows that it is alive."""

@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from cache.asyncio_cleanup import mark_retrieved
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.maps import Policies
@@ -39,7 +40,6 @@ from cache.errors import (
     UnavailableError,
 )
 from cache.metrics import Metrics
-from cache.tasks import mark_retrieved
 
 T = TypeVar("T")
 
