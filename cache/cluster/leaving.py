@@ -127,7 +127,7 @@ class Leaving:
         )
 
     async def _until_room(self, deadline: float) -> None:
-        """Keep serving until enough members stay to take the entries, or none stays; see `dumps.room`.
+        """Keep serving until enough members stay to take the entries, or none stays; see `dumps.footprint`.
 
         This precedes the announcement, because the coordinator then moves the entries to any member.
         """

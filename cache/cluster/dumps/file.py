@@ -29,8 +29,8 @@ import msgspec
 from xxhash import xxh3_64_digest
 
 from cache.clock import Clock
+from cache.cluster.dumps.footprint import Footprint
 from cache.cluster.dumps.messages import Share
-from cache.cluster.dumps.room import Footprint
 from cache.cluster.replication.messages import Evictions, OperationRecord
 from cache.file_locks import HAS_FILE_LOCKS, lock_file
 

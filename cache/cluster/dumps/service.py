@@ -51,8 +51,8 @@ from cache.cluster.dumps.file import (
     is_dump,
     records,
 )
+from cache.cluster.dumps.footprint import Footprint, footprint_of
 from cache.cluster.dumps.messages import UNSETTLED, FetchProgress, Share, Stage, StartProgress
-from cache.cluster.dumps.room import Footprint, footprint_of
 from cache.cluster.dumps.rules import DeleteHistory, reach_at_start
 from cache.cluster.dumps.start import Phase, Start, knows_last_run
 from cache.cluster.environment import Environment
