@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Final
 
 from cache.cluster.consistent.access import GroupAccess, Wait, error_of, seconds_of
@@ -272,17 +272,23 @@ class Claims:
         if hold.depth > 1 and hold.error is None:
             hold.depth -= 1
             return
-        self._drop(hold)
+        with self._releasing(hold) as command:
+            await self._give_back(hold, command)
+
+    @contextmanager
+    def _releasing(self, hold: Hold) -> Iterator[Release]:
+        """Remove `hold` from this handle, and yield the command that releases it."""
+        hold.stop()
+        del self._holds[hold.owner]
         try:
             with self._context.needing_session():
-                await self._give_back(hold)
+                yield Release(self._access.name, self._kind, hold.owner, int(hold.token))
         finally:
-            self._context.forget(hold)  # Only now: the command may discover a lost session.
+            self._context.forget(hold)  # Only now, because the command may discover a lost session.
 
-    async def _give_back(self, hold: Hold) -> None:
+    async def _give_back(self, hold: Hold, command: Release) -> None:
         if isinstance(hold.error, SessionLostError):
             raise hold.error
-        command = Release(self._access.name, self._kind, hold.owner, int(hold.token))
         try:
             released = await self._access.apply(command, CommandResult)
         except SessionLostError:
@@ -323,10 +329,8 @@ class Claims:
         if hold.depth > 1:
             hold.depth -= 1
             return
-        command = Release(self._access.name, self._kind, hold.owner, int(token))
-        self._context.settle(command)
-        self._drop(hold)
-        self._context.forget(hold)  # After `settle`, so that the session stays needed in between.
+        with self._releasing(hold) as command:
+            self._context.settle(command)
 
     async def _release_quietly(self, token: LockToken) -> CacheError | None:
         """Release the hold unless the block did; return the error if the hold was lost."""
@@ -352,10 +356,6 @@ class Claims:
         if hold is None:
             raise LockLostError(f"{self._access.label}: this handle does not hold it")
         return hold
-
-    def _drop(self, hold: Hold) -> None:
-        hold.stop()
-        del self._holds[hold.owner]
 
 
 def _lease_of(lease: Wait) -> float:
