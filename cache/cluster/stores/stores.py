@@ -314,32 +314,40 @@ class Stores:
     def check_memory(self, map_name: str, ownership: Ownership, key: bytes, entry: Entry) -> None:
         """Raise `OverloadedError` if the map's queue or intents have no room for a decided write.
 
-        The limit is by partition, because they cannot be evicted and also fill the backups. Partitions over
-        their limit share a reserve, so that a large rejected row blocks no others. The members divide the
-        reserve, because all such partitions may have the same backup.
+        The limit is by partition, because they cannot be evicted and also fill the backups.
         """
-        replication, budget = self._replication, self._replication.budget
-        limit = budget.usage.limit or math.inf
-        if budget.usage.bytes <= limit / 2 or map_name not in self.writing or is_loaded(entry):
+        budget = self._replication.budget
+        is_scarce = budget.usage.bytes > (budget.usage.limit or math.inf) / 2
+        if not is_scarce or map_name not in self.writing or is_loaded(entry):
             return
         name = queue_of(map_name) if map_name in self.behind else intents_of(map_name)
         growth = weight(key, entry) + len(WRITTEN)
         if (held := ownership.replica.entry(name, key)) is not None and held.value is not None:
             growth -= weight(key, held)
         size, size_max = _waiting_bytes(name, ownership), budget.share / 2
-        if growth <= 0 or size + growth <= size_max:
-            return
-        if size > size_max:
-            room = QUEUE_RESERVE * limit / len(replication.partitions.table.addresses)
-        else:  # The reserve would throttle a healthy store whose values are all that large.
-            room = size_max * len(replication.owned)
-        sizes = (_waiting_bytes(name, one) for one in replication.owned.values())
-        if any(total > room for total in accumulate(one for one in sizes if one > size_max)):
+        fits = growth <= 0 or size + growth <= size_max
+        if not fits and self._is_reserve_full(name, size, size_max):
             self.full.add()
             raise OverloadedError(
                 f"the writes of map {map_name!r} that wait for its store fill their share of"
                 " limits.memory_bytes_max: is it down, or does it reject rows (store.set_aside)?"
             )
+
+    def _is_reserve_full(self, name: str, size: int, size_max: float) -> bool:
+        """Return whether the partitions over `size_max` leave no room for a partition that has `size`.
+
+        They share a reserve, so that a large rejected row blocks no others. The members divide the reserve,
+        because all such partitions may have the same backup.
+        """
+        replication = self._replication
+        if size > size_max:
+            limit = replication.budget.usage.limit or math.inf
+            room = QUEUE_RESERVE * limit / len(replication.partitions.table.addresses)
+        else:  # The small reserve would throttle a healthy store whose values are all that large.
+            room = size_max * len(replication.owned)
+        sizes = (_waiting_bytes(name, one) for one in replication.owned.values())
+        # A running total stops early, which keeps rejections cheap while a store is down.
+        return any(total > room for total in accumulate(one for one in sizes if one > size_max))
 
     def _check_room(self, map_name: str, store: Store) -> None:
         waiting = self._replication.budget.usage.of(queue_of(map_name)).pending
