@@ -311,18 +311,9 @@ class Router:
         Returns:
             (reply, member that replied, instant at which the successful attempt was sent).
         """
-        patience = READ_PATIENCE / 2
-
-        def doubled(remaining: float) -> float:
-            nonlocal patience
-            patience *= 2
-            return min(remaining, patience)
-
+        deadline = self.deadline() if deadline is None else deadline
         return await self._retry_idempotent(
-            partition,
-            lambda: request,
-            doubled,
-            self.deadline() if deadline is None else deadline,
+            partition, lambda: request, READ_PATIENCE, deadline, growth=2
         )
 
     async def call_idempotent(
@@ -336,9 +327,7 @@ class Router:
             (reply, instant at which the successful attempt was sent).
         """
         # Any: a map request.
-        reply, _, sent_at = await self._retry_idempotent(
-            partition, request, lambda remaining: min(patience, remaining), deadline
-        )
+        reply, _, sent_at = await self._retry_idempotent(partition, request, patience, deadline)
         return reply, sent_at
 
     async def poll(self, partition: int, request: Any, wait: float) -> Reply:  # Any: a request
@@ -353,10 +342,12 @@ class Router:
         self,
         partition: int,
         request: Callable[[], Any],
-        patience: Callable[[float], float],
+        patience: float,
         deadline: float,
+        *,
+        growth: float = 1,
     ) -> tuple[Reply, MemberId, float]:
-        """Retry an idempotent request. `patience` maps the remaining seconds to an attempt's timeout.
+        """Retry an idempotent request. Each attempt multiplies its timeout, `patience`, by `growth`.
 
         Returns:
             (reply, member that replied, instant at which the successful attempt was sent).
@@ -366,9 +357,10 @@ class Router:
         sent_at = 0.0
 
         async def ask(remaining: float) -> Reply:
-            nonlocal asked, sent_at
+            nonlocal asked, sent_at, patience
+            timeout, patience = min(patience, remaining), patience * growth
             asked, sent_at = self.owner(partition), self.clock.monotonic()
-            return await self._ask(asked, request(), patience(remaining))
+            return await self._ask(asked, request(), timeout)
 
         reply = await self._until_answered(ask, deadline, idempotent=True)
         assert asked is not None, "a member responded"
