@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Iterable, Mapping
-from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, Never, Self, TypeVar, Unpack, overload
 
 from cache.durations import DEFAULT, Default, parse_ttl
@@ -43,12 +42,7 @@ class Cache(ABC, Generic[V]):
     def _reopen(self) -> None:
         """Accept calls again if `close` has finished. Any thread may call this."""
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.close()
 
     # -- one key, read -----------------------------------------------------------------------

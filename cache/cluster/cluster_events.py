@@ -5,7 +5,6 @@ from __future__ import annotations
 import weakref
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from types import TracebackType
 from typing import Self
 
 from cache.cluster.feed import BYTES_MAX, COUNT_MAX, Feed
@@ -101,12 +100,7 @@ class ClusterEvents:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         self._feed.close()
 
     def __aiter__(self) -> AsyncIterator[ClusterEvent]:

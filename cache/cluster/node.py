@@ -14,7 +14,6 @@ import math
 from contextlib import AsyncExitStack, suppress
 from dataclasses import asdict
 from enum import StrEnum, auto
-from types import TracebackType
 from typing import Any, Final, Literal, Self, overload
 
 from cache.cluster.cluster_events import ClusterEvents
@@ -175,12 +174,7 @@ class Node:
         await self.start()
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.close()
 
     async def start(self) -> None:

@@ -16,7 +16,6 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections import deque
 from collections.abc import AsyncIterator, Iterable
 from dataclasses import dataclass
-from types import TracebackType
 from typing import Any, Final, Literal, Self, get_args
 
 import msgpack
@@ -151,12 +150,7 @@ class EntryEvents:
             await asyncio.wait(polls, timeout=ANSWER_TIMEOUT)
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         self._state = "closed"
         for source in self._sources.values():
             self._cancel_poll(source)

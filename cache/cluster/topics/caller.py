@@ -7,7 +7,6 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections import deque
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from types import TracebackType
 from typing import Any, Final, Self
 
 import msgpack
@@ -192,12 +191,7 @@ class ReliableSubscription:
             self._read = dict(self._cursor)
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         self._state = "closed"
 
     def __aiter__(self) -> AsyncIterator[ReliableMessage]:
