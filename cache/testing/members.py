@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from typing import Any, Protocol, TypeVar
+from functools import wraps
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
 from cache.cluster.client.client import ClientStats, ClusterClient
 from cache.cluster.client.gateway import call_method
 from cache.cluster.ids import Address, MemberId
+from cache.cluster.maps.map import DistributedMap
 from cache.cluster.node import Node
 from cache.cluster.raft.status import GroupInfo
 from cache.codec import encode_key
@@ -15,6 +17,7 @@ from cache.durations import DEFAULT
 from cache.interface import CacheEntry
 from cache.keys import K, Key
 
+P = ParamSpec("P")
 R = TypeVar("R")
 
 Runner = Callable[[Coroutine[Any, Any, Any]], Coroutine[Any, Any, Any]]
@@ -41,6 +44,16 @@ class Backend(Caller, Protocol):
         ...
 
 
+def _forwarded(method: Callable[Concatenate[Any, P], R]) -> Callable[Concatenate[MapHandle, P], R]:
+    """Return a method of `MapHandle` that passes all arguments to the map's `method`."""
+
+    @wraps(method)
+    async def call(self: MapHandle, /, *args: object, **kwargs: object) -> object:
+        return await self._call(method.__name__, positional=args, **kwargs)
+
+    return cast("Callable[Concatenate[MapHandle, P], R]", call)  # `R` is a coroutine.
+
+
 class MapHandle:
     """A map as seen from one member or client. The methods are those of `DistributedMap`."""
 
@@ -52,6 +65,19 @@ class MapHandle:
         given = {name: value for name, value in arguments.items() if value is not DEFAULT}
         return await self._backend.call(self._name, method, given)
 
+    add = _forwarded(DistributedMap[Any].add)
+    clear = _forwarded(DistributedMap[Any].clear)
+    compare_and_set = _forwarded(DistributedMap[Any].compare_and_set)
+    delete = _forwarded(DistributedMap[Any].delete)
+    execute = _forwarded(DistributedMap[Any].execute)
+    exists = _forwarded(DistributedMap[Any].exists)
+    get_and_set = _forwarded(DistributedMap[Any].get_and_set)
+    persist = _forwarded(DistributedMap[Any].persist)
+    replace = _forwarded(DistributedMap[Any].replace)
+    set = _forwarded(DistributedMap[Any].set)
+    size = _forwarded(DistributedMap[Any].size)
+    ttl = _forwarded(DistributedMap[Any].ttl)
+
     async def get(self, key: Key, default: object = None) -> Any:  # Any: the stored value
         """See `DistributedMap.get`."""
         return await self._call("get", key=key, default=default)
@@ -61,45 +87,6 @@ class MapHandle:
         entry = await self._call("get_entry", key=key)
         return None if entry is None else CacheEntry(*entry)
 
-    async def set(
-        self, key: Key, value: object, *, ttl: object = DEFAULT, **options: object
-    ) -> bool:
-        """See `DistributedMap.set`."""
-        return bool(await self._call("set", key=key, value=value, ttl=ttl, **options))
-
-    async def compare_and_set(
-        self, key: Key, expected: object, value: object, **options: object
-    ) -> bool:
-        """See `DistributedMap.compare_and_set`."""
-        arguments = {"key": key, "expected": expected, "value": value, **options}
-        return bool(await self._call("compare_and_set", **arguments))
-
-    async def get_and_set(self, key: Key, value: object, **options: object) -> Any:
-        """See `DistributedMap.get_and_set`."""
-        # Any: the stored value
-        return await self._call("get_and_set", key=key, value=value, **options)
-
-    async def execute(self, key: Key, function: str, *arguments: object) -> Any:
-        """See `DistributedMap.execute`."""
-        # Any: what the function returns
-        return await self._call("execute", positional=[key, function, *arguments])
-
-    async def add(self, key: Key, value: object, *, ttl: object = DEFAULT) -> bool:
-        """See `DistributedMap.add`."""
-        return bool(await self._call("add", key=key, value=value, ttl=ttl))
-
-    async def replace(self, key: Key, value: object, *, ttl: object = DEFAULT) -> bool:
-        """See `DistributedMap.replace`."""
-        return bool(await self._call("replace", key=key, value=value, ttl=ttl))
-
-    async def delete(self, key: Key) -> bool:
-        """See `DistributedMap.delete`."""
-        return bool(await self._call("delete", key=key))
-
-    async def exists(self, key: Key) -> bool:
-        """See `DistributedMap.exists`."""
-        return bool(await self._call("exists", key=key))
-
     async def pop(self, key: Key, default: object = None) -> Any:  # Any: the stored value
         """See `DistributedMap.pop`."""
         return await self._call("pop", key=key, default=default)
@@ -107,15 +94,6 @@ class MapHandle:
     async def touch(self, key: Key, ttl: object = DEFAULT) -> bool:
         """See `DistributedMap.touch`."""
         return bool(await self._call("touch", key=key, ttl=ttl))
-
-    async def ttl(self, key: Key) -> float | None:
-        """See `DistributedMap.ttl`."""
-        remaining: float | None = await self._call("ttl", key=key)
-        return remaining
-
-    async def persist(self, key: Key) -> bool:
-        """See `DistributedMap.persist`."""
-        return bool(await self._call("persist", key=key))
 
     async def incr(self, key: Key, delta: float = 1) -> Any:
         """See `DistributedMap.incr`."""
@@ -143,14 +121,6 @@ class MapHandle:
         """See `DistributedMap.scan`; the keys as a list."""
         # Any: keys
         return list(await self._call("scan", prefix=prefix))
-
-    async def clear(self) -> int:
-        """See `DistributedMap.clear`."""
-        return int(await self._call("clear"))
-
-    async def size(self) -> int:
-        """See `DistributedMap.size`."""
-        return int(await self._call("size"))
 
 
 class MemberHandle:
