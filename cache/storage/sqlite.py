@@ -28,6 +28,7 @@ import sqlite3
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -347,6 +348,8 @@ class SqliteStorage(RecordedStorage):
                 connection.execute(f"PRAGMA max_page_count = {self._size_bytes_max // page}")
             if is_new:
                 self._make(connection)
+            elif not _is_tree_intact(connection):
+                self._rebuild(connection)
             sealed = _SqliteReader(connection).find(records.IDENTITY_POSITION)
             records.check_identity(sealed, self.identity, str(self.directory))
             self._compare_with_mark(connection)
@@ -363,6 +366,22 @@ class SqliteStorage(RecordedStorage):
         _apply(connection, records.seal_identity(self.identity))
         connection.execute("COMMIT")
         sync_folder(self.directory.parent)  # The folder itself may be new.
+
+    def _rebuild(self, connection: sqlite3.Connection) -> None:
+        """Copy the records to a new table, because a damaged tree would lose later writes too.
+
+        The damaged records stay as they are, so reading them still reports them.
+        """
+        logger.warning("storage.rebuilding folder=%s: the database is damaged", self.directory)
+        connection.execute("BEGIN IMMEDIATE")
+        connection.execute("ALTER TABLE records RENAME TO damaged")
+        connection.execute(SCHEMA)
+        connection.execute(
+            "INSERT OR IGNORE INTO records"
+            " SELECT CAST(position AS BLOB), CAST(sealed AS BLOB) FROM damaged"
+        )
+        connection.execute("DROP TABLE damaged")
+        connection.execute("COMMIT")
 
 
 class _SqliteReader:
@@ -384,6 +403,14 @@ class _SqliteReader:
             "ORDER BY position LIMIT ?"
         )
         return self._connection.execute(query, (first, end, limit)).fetchall()
+
+
+def _is_tree_intact(connection: sqlite3.Connection) -> bool:
+    """Return whether the table's pages are consistent and its positions are in order."""
+    if connection.execute("PRAGMA quick_check(1)").fetchall() != [("ok",)]:
+        return False
+    rows = connection.execute("SELECT CAST(position AS BLOB) FROM records").fetchall()
+    return all(before < after for before, after in pairwise(rows))
 
 
 def _check_owners(directory: Path) -> None:

@@ -280,6 +280,31 @@ async def test_a_missing_record_is_found(tmp_path: Path, index: int) -> None:
     await storage.close()
 
 
+@pytest.mark.parametrize("byte", [0, 1], ids=["kind", "group"])
+async def test_a_wrong_bit_in_a_position_does_not_damage_the_next_log(
+    tmp_path: Path, byte: int
+) -> None:
+    """The record is out of order, which misleads SQLite's searches for the others."""
+    storage, path = SqliteStorage(tmp_path, IDENTITY), tmp_path / "records.sqlite"
+    await storage.open()
+    await storage.commit(append(1, 9))
+    await storage.close()
+    data = bytearray(path.read_bytes())
+    data[data.index(records.entry_position("g", 6)) + byte] ^= 0x10
+    path.write_bytes(data)
+
+    await storage.open()
+    with pytest.raises(CorruptStorageError, match="of group 'g' is missing"):
+        await storage.entries("g", 1, 9)
+    await storage.commit(Forget("g"), append(1, 12), Put("n", b"k", b"v"))
+    await storage.close()
+
+    await storage.open()
+    assert list(entries(1, 12)) == await storage.entries("g", 1, 12)
+    assert b"v" == await storage.get("n", b"k")
+    await storage.close()
+
+
 def _flip(log: Path) -> None:
     data = bytearray(log.read_bytes())
     data[len(data) // 2] ^= 1
