@@ -315,6 +315,12 @@ def _cut(log: Path) -> None:
     os.truncate(log, log.stat().st_size // 2)
 
 
+def _flip_last(log: Path) -> None:
+    data = bytearray(log.read_bytes())
+    data[-1] ^= 1
+    log.write_bytes(data)
+
+
 def _tear(log: Path) -> None:
     """Add the beginning of a transaction, as a loss of power leaves it."""
     log.write_bytes(log.read_bytes() + bytes(3000))
@@ -333,7 +339,7 @@ async def _crashed(tmp_path: Path, damage: Callable[[Path], None] | None) -> Sql
     return SqliteStorage(tmp_path / "crashed", IDENTITY)
 
 
-@pytest.mark.parametrize("damage", [_flip, _cut])
+@pytest.mark.parametrize("damage", [_flip, _cut, _flip_last])
 async def test_damage_to_the_write_ahead_log_is_found(
     tmp_path: Path, damage: Callable[[Path], None], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -377,6 +383,21 @@ async def test_damage_is_found_after_a_power_cut(
     with pytest.raises(CorruptStorageError, match="state of group 'g' is damaged"):
         storage.group("g")
     assert mark.parent in synced
+    await storage.close()
+
+
+async def test_the_name_of_a_new_folder_is_synced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a power cut could take the folder, with everything that was synced in it."""
+    parent = await asyncio.to_thread(tmp_path.stat)
+    synced: list[os.stat_result] = []
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(os.fstat(descriptor)))
+    storage = SqliteStorage(tmp_path / "new", IDENTITY)
+
+    await storage.open()
+
+    assert any(os.path.samestat(parent, one) for one in synced)
     await storage.close()
 
 
