@@ -8,7 +8,8 @@ from typing import Final
 
 from cache.cluster.replication.differences import Key
 from cache.cluster.replication.entries import Entry, remaining, to_record
-from cache.cluster.replication.messages import CopyEntries, EntryRecord
+from cache.cluster.replication.messages import CopyEntries, EntryRecord, Offer
+from cache.cluster.replication.operations import RECORD_BYTES, fitted, in_chunks, without_keys
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.wire.messages import NEVER
 
@@ -40,6 +41,26 @@ def chunks(
             chunk, size, at = [], 0, now()
     if chunk:
         yield chunk
+
+
+def in_frames(offer: Offer, bytes_max: int) -> Iterator[Offer]:
+    """Yield an offer in parts of at most `bytes_max`. An operation stays with the entry of its key."""
+    partition, entries, operations = offer.partition, offer.entries, offer.operations
+    room = bytes_max - sum(
+        OVERHEAD_BYTES + len(one.map) + len(one.key) + len(one.value or b"") for one in entries
+    )
+    if sum(RECORD_BYTES + len(one.key) + len(one.result or b"") for one in operations) <= room:
+        yield offer
+    elif len(entries) > 1:
+        first, second = entries[: len(entries) // 2], entries[len(entries) // 2 :]
+        of_first = without_keys(operations, [(one.map, one.key) for one in second])
+        taken = {one.id for one in of_first}
+        of_second = [one for one in operations if one.id not in taken]
+        yield from in_frames(Offer(partition, first, of_first), bytes_max)
+        yield from in_frames(Offer(partition, second, of_second), bytes_max)
+    else:
+        for some in [some for some, _ in in_chunks(operations, room // 2)] or [[]]:
+            yield Offer(partition, entries, fitted(some, entries, bytes_max))
 
 
 class Cutter:

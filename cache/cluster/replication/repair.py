@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.budget import EVICTED_MAX
-from cache.cluster.replication.chunks import chunks
+from cache.cluster.replication.chunks import chunks, in_frames
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.copying import Copier
 from cache.cluster.replication.differences import Key, batches, by_map, difference
@@ -48,7 +48,7 @@ from cache.cluster.replication.messages import (
 from cache.cluster.replication.operations import without_keys
 from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.replica import PartitionReplica
-from cache.cluster.replication.sending import CONFIRM_TIMEOUT
+from cache.cluster.replication.sending import CONFIRM_TIMEOUT, FRAME_RESERVE_BYTES
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.registry import Reply
@@ -381,10 +381,13 @@ class Repair:
         records: Sequence[EntryRecord],
         operations: Sequence[OperationRecord],
         counted_from: float,
+        *,
+        is_offer: bool = False,
     ) -> asyncio.Future[None] | None:
         """Commit those of `records` that are later than the owner's entries.
 
-        Their times to live count from the instant `counted_from`.
+        Their times to live count from the instant `counted_from`. The operations of an offer count even if
+        the owner has its entries, because they may take several messages.
         """
         if self._replication.owned.get(ownership.partition) is not ownership:
             return None
@@ -408,10 +411,10 @@ class Repair:
             lost=len(records) - len(changes),
             tombstones=sum(entry.value is None for _, _, entry in changes),
         )
-        if not changes:
-            return None
         # An operation whose version lost has had no effect, so a retry must run it again.
         effective = without_keys(operations, overtaken)
+        if not changes and (overtaken or not effective or not is_offer):
+            return None
         pending = self._commits.commit(ownership, changes, effective, merging=True)
         return None if pending is None else pending.future
 
@@ -503,7 +506,7 @@ class Repair:
         table = self._replication.partitions.table
         owner = table.rows[partition].owner
         address = None if owner is None else table.addresses.get(owner)
-        if address is None or not self._strays(partition):
+        if owner is None or address is None or not self._strays(partition):
             return
         replica = self._replication.copies[partition]
         comparisons = self._replication.comparisons[partition]
@@ -522,8 +525,7 @@ class Repair:
                     entries=records,
                     operations=replica.operations.about(records),
                 )
-                answer = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
-                assert isinstance(answer, Offered)
+                await self._send_offer(owner, address, message)
                 self._keys_sent.add(len(records))
         # Drop the data only if the current table still has the same owner and does not list this member.
         # Keep it while replicas are incomplete, because the owner may hold the only other one. Keep it, too,
@@ -543,12 +545,17 @@ class Repair:
         """
         table = self._replication.partitions.table
         owner = table.rows[message.partition].owner
-        if owner == self._replication.member:
-            await self._on_offer(message, Peer(owner, None))
-        elif owner is None:
+        if owner is None:
             raise UnavailableError(f"nobody owns partition {message.partition} yet")
-        else:
-            await self._rpc.call(table.addresses[owner], message, timeout=CALL_TIMEOUT)
+        await self._send_offer(owner, table.addresses[owner], message)
+
+    async def _send_offer(self, owner: MemberId, address: Address, message: Offer) -> None:
+        """Send an offer in parts that fit into a frame, also on their way from the owner to its backups."""
+        for part in in_frames(message, self._config.limits.frame_bytes_max - FRAME_RESERVE_BYTES):
+            if owner == self._replication.member:
+                await self._on_offer(part, Peer(owner, None))
+            else:
+                await self._rpc.call(address, part, timeout=CALL_TIMEOUT)
 
     async def _on_offer(self, message: Offer, peer: Peer) -> Reply:
         ownership = self._replication.serve(message.partition, merging=True)
@@ -557,7 +564,7 @@ class Repair:
             return Offered(won=0, lost=0)
         won = self._merge_won.value
         now = self._clock.monotonic()
-        confirmed = self._merge(ownership, message.entries, message.operations, now)
+        confirmed = self._merge(ownership, message.entries, message.operations, now, is_offer=True)
         won = self._merge_won.value - won
         if confirmed is not None:
             await confirmed

@@ -1381,3 +1381,41 @@ async def test_an_older_dump_restores_nothing_whose_replacement_was_evicted(
 
         assert {"read": "old"} == await shop.get_many(old)
         assert 1 == await shop.get(29)
+
+
+SMALL_FRAMES: Final = LimitsConfig(
+    value_bytes_max=16 * 1024, key_bytes_max=1024, frame_bytes_max=96 * 1024
+)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("excess", ["entries", "large results", "small results"])
+async def test_a_dump_reaches_its_owners_although_a_block_exceeds_a_frame(
+    folder: Path, excess: str
+) -> None:
+    """The member that finds the dump does not own the partition."""
+    settings = {"partition_count": 1, "limits": SMALL_FRAMES}
+    values = {key: bytes(8000 if excess == "entries" else 1) for key in list(KEYS)[:30]}
+    async with worker(folder, dump_dir=str(folder / "old"), **settings) as old:
+        await old.map("shop").set_many(values)
+        count, size = {"large results": (30, 8000), "small results": (3000, 40)}.get(excess, (0, 0))
+        done = [
+            OperationRecord(number, "shop", encode_key("key-0"), bytes(size), ttl=60.0)
+            for number in range(1, count + 1)
+        ]
+        old._services.replication.remember(old._services.replication.copies[0], done)
+
+    async with worker(folder, **settings) as first, worker(folder, **settings) as second:
+        (path,) = dumps(folder)
+        path.rename(Siblings("shop", folder).folder() / path.name)
+        assert first.id == second.partition_table().rows[0].owner
+        second._services.dumps.find()
+
+        async def is_loaded() -> bool:
+            return not dumps(folder)
+
+        await eventually(is_loaded, within=10.0, what="the load")
+
+        assert values == await second.map("shop").get_many(values)
+        kept = {(one.id, one.result) for one in operations(first).values()}
+        assert {(one.id, one.result) for one in done} <= kept
