@@ -367,11 +367,14 @@ class Dumps:
         now = self._clock.monotonic()
         reach = self._history.reach(now, self._config.tombstone_lifetime)
         for dump in [dump for dump in self._found if now - dump.written_at > reach]:
-            logger.warning(
-                "dumps.outlived path=%s age=%.0f: removed unread, because the cluster kept running without it"
-                " and may have discarded the tombstones of later deletes",
-                *(dump.path, now - dump.written_at),
-            )
+            if (
+                next(dump.blocks(), None) is not None
+            ):  # A host that handed over everything loses nothing.
+                logger.warning(
+                    "dumps.outlived path=%s age=%.0f: removed unread, because the cluster kept running"
+                    " without it and may have discarded the tombstones of later deletes",
+                    *(dump.path, now - dump.written_at),
+                )
             self._found.remove(dump)
             self._remove(dump.path, dump.file)
         return list(self._found)

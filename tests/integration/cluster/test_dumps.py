@@ -1419,3 +1419,21 @@ async def test_a_dump_reaches_its_owners_although_a_block_exceeds_a_frame(
         assert values == await second.map("shop").get_many(values)
         kept = {(one.id, one.result) for one in operations(first).values()}
         assert {(one.id, one.result) for one in done} <= kept
+
+
+@pytest.mark.slow
+async def test_a_host_that_handed_over_everything_reports_no_loss_when_it_returns(
+    folder: Path, ports: list[int], caplog: pytest.LogCaptureFixture
+) -> None:
+    """Its empty dump is outlived like any other, but has nothing to lose."""
+    stays, leaves = await filled([host(folder, ports, index) for index in range(2)])
+    await leaves.drain()
+    assert dumps(folder)
+    stays._services.dumps._history = DeleteHistory(began_at=SystemClock.monotonic() - HOUR)
+
+    environment = replace(system_environment(), clock=Later(HOUR))
+    async with host(folder, ports, 1, environment):
+        assert [] == dumps(folder)
+    await stays.abort()
+
+    assert "dumps.outlived" not in caplog.text
