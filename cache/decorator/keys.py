@@ -97,7 +97,12 @@ class Template:
         self._start = literals[0]
 
     def _checked(self, name: str, form: str | None, arguments: Arguments) -> str:
-        if form or not all(part.isidentifier() for part in name.split(".")):
+        if form:
+            raise ConfigError(
+                f"{self._title}: {{{name}}} cannot have a format or conversion; remove it, name an "
+                "attribute, as in {day.month}, or pass a function as key="
+            )
+        if not all(part.isidentifier() for part in name.split(".")):
             raise ConfigError(
                 f"{self._title}: {{{name}}} is not a parameter or an attribute of one; write "
                 "{user} or {user.id}, or pass a function as key="
