@@ -116,7 +116,10 @@ def remove_index(entry: MutableEntry, name: str) -> bool:
     if name not in indexes:
         return False
     del indexes[name]
-    entry.set(indexes)
+    if indexes:
+        entry.set(indexes)
+    else:
+        entry.delete()
     return True
 
 

@@ -196,6 +196,16 @@ async def test_an_index_is_known_everywhere_and_for_ever(cluster: TestCluster) -
         await listed(cluster, index, lambda: heir.find(home_zip=1))
 
 
+@cluster_test("simulated", size=1, partition_count=8)
+async def test_removing_the_last_index_leaves_no_entry(cluster: TestCluster) -> None:
+    users = users_on(cluster, 0)
+    await run_on(cluster, 0, lambda: users.add_index("city"))
+
+    assert await run_on(cluster, 0, lambda: users.remove_index("city"))
+
+    assert 0 == node_of(cluster, 0).stats().entries
+
+
 @pytest.mark.slow
 @cluster_test("simulated", size=3, partition_count=8)
 async def test_a_find_after_a_write_sees_it(cluster: TestCluster) -> None:
