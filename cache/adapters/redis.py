@@ -143,7 +143,15 @@ class RedisCache(ConnectedCache[V]):
             UnavailableError, ConfigError: the server is unreachable, or rejects the connection.
             ClosedError, WrongLoopError: the cache is closed, or runs on another loop.
         """
-        await self._begun(self._here())
+        state = self._here()
+        try:
+            await self._begun(state)
+        except (CacheError, asyncio.CancelledError):
+            # Nothing closes the cache after a failed `with`. The next call starts with a new state.
+            if self._state is state and not state.is_begun and not state.waiter_count:
+                self._state = None
+                await state.close()
+            raise
 
     def _reopen(self) -> None:
         if self.loop is None:
@@ -152,10 +160,14 @@ class RedisCache(ConnectedCache[V]):
     async def _begun(self, state: LoopState) -> LoopState:
         if state.is_begun:
             return state
-        async with state.beginning:
-            if not state.is_begun:
-                await self._begin(state)
-                state.is_begun = True
+        state.waiter_count += 1
+        try:
+            async with state.beginning:
+                if not state.is_begun:
+                    await self._begin(state)
+                    state.is_begun = True
+        finally:
+            state.waiter_count -= 1
         return state
 
     def _here(self) -> LoopState:

@@ -53,6 +53,7 @@ class LoopState(Scope):
         self.router = make_router()
         self.is_begun = False
         self.beginning = asyncio.Lock()  # Only one caller sends the initial INFO requests.
+        self.waiter_count = 0  # Callers that hold `beginning` or wait for it.
         self.spawn(self._live(), name="life")
 
     async def _live(self) -> None:

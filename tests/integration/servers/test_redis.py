@@ -118,6 +118,28 @@ async def test_where_nobody_listens_nothing_was_applied(scheme: str) -> None:
                 await call("k")
 
 
+async def test_a_failed_async_with_leaves_no_task_and_a_later_call_tries_again() -> None:
+    """`__aexit__` does not run, so nothing else would end the task."""
+    before = asyncio.all_tasks()
+    cache = opened(f"redis://127.0.0.1:{free_port()}")
+
+    with pytest.raises(UnavailableError):
+        async with cache:
+            pass
+
+    assert before == asyncio.all_tasks()
+    async with lazily(cache):
+        with pytest.raises(UnavailableError):
+            await cache.get("k")
+
+
+async def test_a_failed_open_does_not_close_the_cache_for_a_concurrent_call() -> None:
+    async with lazily(opened(f"redis://127.0.0.1:{free_port()}")) as cache:
+        errors = await asyncio.gather(cache.open(), cache.get("k"), return_exceptions=True)
+
+    assert all(isinstance(error, UnavailableError) for error in errors)
+
+
 async def test_a_server_that_is_none_is_noticed() -> None:
     """Another kind of server behind the port."""
 
