@@ -28,5 +28,7 @@ class Transaction:
     parts: dict[int, PartitionCommands] = field(default_factory=dict)
     indivisible: str = ""
     """Name of a command that restricts the transaction to one partition."""
+    needs_hash_tag: bool = False
+    """Whether the commands would not work without `MULTI` either."""
     word_count: int = 0
     size_bytes: int = 0

@@ -180,6 +180,24 @@ async def test_a_transaction_that_cannot_be_atomic_changes_nothing(cluster: Test
         assert 0 == await session.ask("DBSIZE")
 
 
+@cluster_test("simulated", size=1)
+async def test_crossslot_advises_a_pipeline_only_where_it_helps(cluster: TestCluster) -> None:
+    session = Session(cluster, 0)
+    for lines, helps in {
+        "MULTI; INCR a; INCR b; EXEC": True,
+        "MULTI; RENAME a {a}b; INCR b; EXEC": True,
+        "MULTI; COPY a b; EXEC": True,
+        "RENAME a b": False,
+        "MSETNX a 1 b 1": False,
+        "MULTI; RENAME a b; INCR b; EXEC": False,
+        "WATCH b; MULTI; INCR a; EXEC": False,
+    }.items():
+        error = (await session.ask(lines)).text
+
+        assert "hash tag" in error
+        assert helps == ("without MULTI" in error), lines
+
+
 @cluster_test("simulated", size=1, limits=LimitsConfig(value_bytes_max=4096))
 async def test_a_batch_that_fails_in_one_partition_says_that_it_may_be_applied(
     cluster: TestCluster,

@@ -177,6 +177,7 @@ def _add(client: Client, transaction: Transaction, row: RespCommand, words: list
     transaction.commands.append((words, partitions))
     if raws and not _is_repeatable(row, words):
         transaction.indivisible = row.name.upper()
+        transaction.needs_hash_tag |= len(shares) > 1 and row.name != "copy"
 
 
 def _is_repeatable(row: RespCommand, words: list[bytes]) -> bool:
@@ -215,11 +216,12 @@ async def _run(client: Client, transaction: Transaction) -> list[Reply] | None:
             )
         partition = client.map.partition_of(to_key(raw))
         parts.setdefault(partition, PartitionCommands()).keys[raw] = None
-        transaction.indivisible = "WATCH"
+        transaction.indivisible, transaction.needs_hash_tag = "WATCH", True
     if len(parts) > 1 and transaction.indivisible:
+        other_remedy = "" if transaction.needs_hash_tag else ", or use a pipeline without MULTI"
         raise CommandError(
             f"CROSSSLOT not applied: with {transaction.indivisible}, all keys must be in one partition; "
-            "give them one hash tag, as in {user1}:a and {user1}:b, or use a pipeline without MULTI"
+            "give them one hash tag, as in {user1}:a and {user1}:b" + other_remedy
         )
     if (
         client.map.name in client.shared.config.stores
