@@ -7,6 +7,7 @@ from typing import Any, Literal
 
 import pytest
 
+from cache.adapters.info import parse_info
 from cache.cluster import LimitsConfig, NearCache, StoreConfig
 from cache.cluster.resp.client import Client, Shared
 from cache.cluster.resp.commands.transactions import KEYS_MAX
@@ -196,6 +197,20 @@ async def test_crossslot_advises_a_pipeline_only_where_it_helps(cluster: TestClu
 
         assert "hash tag" in error
         assert helps == ("without MULTI" in error), lines
+
+
+@cluster_test("simulated", size=2, limits=LimitsConfig(memory_bytes_max=2**20), partition_count=8)
+async def test_info_counts_hits_misses_and_evictions(cluster: TestCluster) -> None:
+    session = Session(cluster, 0)
+    for key in range(8):
+        await session.ask(f"SELECT {key % 2}; SET {key} 1; GET {key}; MGET {key} absent")
+    before = (await session.ask("INFO stats")).text
+    for key in range(40):
+        await session.ask(f"SET {key} {'x' * 50_000}")
+    after = (await session.ask("INFO stats")).text
+
+    assert b"keyspace_hits:16\r\nkeyspace_misses:8\r\n" in before
+    assert 0 == parse_info(before.decode()).evicted < parse_info(after.decode()).evicted
 
 
 @cluster_test("simulated", size=1, limits=LimitsConfig(value_bytes_max=4096))

@@ -79,12 +79,16 @@ async def _memory(client: Client) -> Fields:
 
 async def _stats(client: Client) -> Fields:
     counts, channels = client.shared.counts, client.shared.channels
+    reads = [one._counts for one in client.shared.maps.values()]  # `stats` would visit every key.
     return {
         "total_connections_received": counts.connections.value,
         "total_commands_processed": counts.commands.value,
         "rejected_connections": counts.rejected_clients.value,
         "client_output_buffer_limit_disconnections": counts.slow_clients.value,
         "total_error_replies": counts.errors.value,
+        "keyspace_hits": sum(one.hits for one in reads),
+        "keyspace_misses": sum(one.misses for one in reads),
+        "evicted_keys": int(client.shared.stats().readings["replication.evicted"]),
         "pubsub_channels": len(channels.names()),
         "pubsub_patterns": channels.pattern_count,
     }
