@@ -53,7 +53,7 @@ COPYING_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     Mutation(
         "copying: what never ends counts as too long on the way, too",
-        "is_mortal",
+        "is_expiring",
         drop("NEVER"),
         "tests/integration/cluster/test_ttl_in_transit.py::test_over_a_narrow_link_entries_without_expiry_are_sent_once",
     ),

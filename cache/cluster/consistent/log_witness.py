@@ -54,7 +54,7 @@ class LogWitness:
         return len(slots) // _SLOT.size
 
     def seal(self) -> None:
-        """Tell all processes that the log file is damaged."""
+        """Notify all processes that the log file is damaged."""
         os.pwrite(self.file, _SEAL, 0)
 
     def is_sealed(self) -> bool:

@@ -282,7 +282,7 @@ class Load:
         self._report(LoadOutcome.NOTHING)
 
     def _report(self, outcome: int, value: bytes = b"") -> None:
-        self._router.tell_owner(self._partition, self._end(outcome, value, 0.0))
+        self._router.notify_owner(self._partition, self._end(outcome, value, 0.0))
 
     def _end(self, outcome: int, value: bytes, ttl: float) -> EndLoad:
         place = (self._map, self._partition, self._key)

@@ -287,7 +287,7 @@ class DistributedLock:
         return ReleaseLock(self._access.name, self._partition, self._key, attempt)
 
     def _send_release(self, attempt: bytes) -> None:
-        self._router.tell_owner(self._partition, self._release(attempt))
+        self._router.notify_owner(self._partition, self._release(attempt))
 
     async def __aenter__(self) -> LockToken:
         """Acquire the lock, and renew it in the background if it was made with `renew=True`."""

@@ -210,7 +210,7 @@ class MembershipService:
     def _check_sender(self, sender: MemberId, source: Address) -> None:
         """Start a push-pull with an unknown sender, at a limited rate.
 
-        Whoever replays a packet chooses its source. It can forward the stream to a member, and keep it open.
+        An attacker who replays a packet chooses its source, and can forward the stream and keep it open.
         """
         now = self._clock.monotonic()
         recent = self._unknown_until = {

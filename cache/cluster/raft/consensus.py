@@ -98,7 +98,7 @@ class Consensus:
         self._applied_bytes = 0
         """Bytes of the entries applied since a snapshot was last requested."""
         self._now = now
-        self._told = self._role_now()
+        self._reported_role = self._role_now()
 
     # -- machine contract ------------------------------------------------------------------------
 
@@ -141,8 +141,8 @@ class Consensus:
         while self._log.stable < self._log.last_index:  # Committing a change appended another.
             self._collect(outputs)
         role = self._role_now()
-        if role != self._told:
-            self._told = role
+        if role != self._reported_role:
+            self._reported_role = role
             outputs.append(role)
         return outputs
 
@@ -321,8 +321,8 @@ class Consensus:
             return  # A term cannot have two leaders, so ignore the message.
         if self._election.leader != message.sender:
             self._follow(message.sender, now)
-        self._election.hear(now)
-        self._following.hear(message)
+        self._election.note_contact(now)
+        self._following.handle(message)
 
     # -- roles -----------------------------------------------------------------------------------
 

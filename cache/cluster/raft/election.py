@@ -76,7 +76,7 @@ class Election:
             self.restart_timer(now)
         self.role, self.leader, self.votes = Role.FOLLOWER, leader, {}
 
-    def hear(self, now: float) -> None:
+    def note_contact(self, now: float) -> None:
         """Record contact with the leader of this term."""
         self.heard_at = now
         self.restart_timer(now)

@@ -28,7 +28,7 @@ class Following:
         self._replica = replica
         self._incoming = Incoming()
 
-    def hear(self, message: Append | Heartbeat | Chunk) -> None:
+    def handle(self, message: Append | Heartbeat | Chunk) -> None:
         """Handle a message from the leader, and reply."""
         match message:
             case Append():

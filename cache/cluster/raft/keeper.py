@@ -53,14 +53,14 @@ class Keeper:
         self._clock = clock
         self._dead_since: dict[str, float] = {}
         self._declined: dict[str, float] = {}
-        self._told: dict[MemberId, bool] = {}
+        self._informed: dict[MemberId, bool] = {}
         """Members that answered the announcement, and whether each accepted this group."""
 
     def forget(self) -> None:
         """Reset all observations, because this replica does not lead."""
         self._dead_since.clear()
         self._declined.clear()
-        self._told.clear()
+        self._informed.clear()
 
     async def step(self) -> bool:
         """Take the next step; return whether nothing remains to do until something changes."""
@@ -83,7 +83,7 @@ class Keeper:
             if self._fate(group.me) is Fate.LEAVING and (staying := self._staying(members)):
                 replica.transfer(min(staying, key=lambda one: status.lag.get(one, 0)))
                 return False
-            all_know = await self._tell_all()
+            all_know = await self._announce()
             is_missing = any(voter.fate is Fate.MISSING for voter in voters)
             return all_know and group.is_established and not is_missing and not plan.add
         try:
@@ -120,26 +120,26 @@ class Keeper:
         leaders need only a majority of the voters.
         """
         group, replica = self._group, self._group.replica
-        self._told.clear()  # A member that restarted has two ids, and must count once.
-        await self._tell_all()
-        is_stored = 1 + sum(self._told.values()) >= self._config.expected_size
+        self._informed.clear()  # A member that restarted has two ids, and must count once.
+        await self._announce()
+        is_stored = 1 + sum(self._informed.values()) >= self._config.expected_size
         if is_stored and replica is not None and not group.is_established:
             with suppress(CacheError):  # The next step tries again.
                 await replica.propose(b"", kind=Kind.KEEP_SESSION, timeout=self._directory.timeout)
 
-    async def _tell_all(self) -> bool:
+    async def _announce(self) -> bool:
         """Announce the group so that no member creates another; return whether all members know it."""
         group = self._group
         live = {member.id: member for member in self._directory.stayers()}
-        self._told = {one: knows for one, knows in self._told.items() if one in live}
+        self._informed = {one: knows for one, knows in self._informed.items() if one in live}
         request = KnowGroup(group.name, group.witness.known, self._has_disk)
-        untold = {one: member for one, member in live.items() if one not in self._told}
-        untold.pop(self._directory.me, None)
-        answers = await self._directory.ask_all(untold.values(), request, GroupView)
+        uninformed = {one: member for one, member in live.items() if one not in self._informed}
+        uninformed.pop(self._directory.me, None)
+        answers = await self._directory.ask_all(uninformed.values(), request, GroupView)
         for one, view in answers.items():
             group.learn(view)  # This records a second group of the same name, if any.
-            self._told[one] = view.uuid == request.uuid
-        return len(answers) == len(untold)
+            self._informed[one] = view.uuid == request.uuid
+        return len(answers) == len(uninformed)
 
     # -- liveness --------------------------------------------------------------------------------
 

@@ -186,7 +186,7 @@ class _Account:
     def evict(
         self, partition: int, written: Collection[tuple[str, bytes]], evicted: Evicted
     ) -> None:
-        """Make room in the pools of a changed partition, and add the victims to `evicted`."""
+        """Evict from the pools of a changed partition, and add the victims to `evicted`."""
         self._protected = written or self._protected
         growth = self.count(partition)
         replica, pools = self._places[partition]

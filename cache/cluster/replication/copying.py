@@ -25,7 +25,7 @@ from cache.cluster.replication.messages import (
 from cache.cluster.replication.operations import in_chunks
 from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.service import ReplicationService
-from cache.cluster.replication.transit import TRANSIT_MAX, mortal
+from cache.cluster.replication.transit import TRANSIT_MAX, expiring_keys
 from cache.cluster.wire.registry import Reply
 from cache.metrics import Metrics
 
@@ -191,7 +191,7 @@ class Copier:
             for _, message, call in sent:
                 if not call.cancel() and not call.cancelled():
                     call.exception()  # Prevents asyncio's warning.
-                late.update(dict.fromkeys(mortal(message)))
+                late.update(dict.fromkeys(expiring_keys(message)))
         return slowest
 
     def _window_to(self, address: Address, ownership: Ownership) -> Window:
@@ -234,7 +234,7 @@ class Copier:
         assert isinstance(answer, Replicated)
         seconds = self._clock.monotonic() - sent_at
         if seconds > round_trip + TRANSIT_MAX:
-            late.update(dict.fromkeys(mortal(message)))
+            late.update(dict.fromkeys(expiring_keys(message)))
         if answer.newer:
             self._on_newer(ownership, answer.newer, answer.operations, sent_at)
         sent.popleft()

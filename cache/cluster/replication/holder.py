@@ -38,7 +38,7 @@ from cache.cluster.replication.operations import Numbers
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.sending import CONFIRM_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
-from cache.cluster.replication.transit import is_mortal, mortal
+from cache.cluster.replication.transit import expiring_keys, is_expiring
 from cache.cluster.transport.failures import exception_to_failure
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import Failure
@@ -52,7 +52,7 @@ from cache.errors import (
 )
 from cache.metrics import Metrics
 
-GROWN_OLD: Final = "{} was stalled, so the times to live in this request may be out of date"
+OUTDATED_TTL: Final = "{} was stalled, so the times to live in this request may be out of date"
 OUT_OF_ORDER: Final = "{} waits for an earlier write that it rejected"
 DAMAGED: Final = "a version is a century ahead of this member's clock, so it is corrupt"
 
@@ -85,7 +85,7 @@ class Holder:
         replication, partition, entries = self._replication, message.partition, message.entries
         self._check_partition(partition)
         if self._awaited or replication.stalled:
-            expires = any(is_mortal(record.value, record.ttl) for record in entries)
+            expires = any(is_expiring(record.value, record.ttl) for record in entries)
             first = entries[0].hlc if entries else -1
             self._check_turn(partition, message.epoch, first, expires=expires)
         self._check_epoch(partition, message.epoch, peer)
@@ -161,7 +161,7 @@ class Holder:
         columns = (message.partitions, message.epochs, message.hlcs, message.values, ttls)
         for place, (partition, epoch, hlc, value, ttl) in enumerate(zip(*columns, strict=True)):
             try:
-                self._check_turn(partition, epoch, hlc, expires=is_mortal(value, ttl))
+                self._check_turn(partition, epoch, hlc, expires=is_expiring(value, ttl))
                 if not self._replication.hlc.observe(hlc, wall):
                     raise RemoteProtocolError(DAMAGED)
             except CacheError as error:
@@ -177,13 +177,13 @@ class Holder:
             raise OverloadedError(OUT_OF_ORDER.format(replication.member))
         if expires and replication.stalled:
             self._awaited[partition, epoch], self._awaits_until = hlc, now + CONFIRM_TIMEOUT
-            raise OverloadedError(GROWN_OLD.format(replication.member))
+            raise OverloadedError(OUTDATED_TTL.format(replication.member))
         self._awaited.pop((partition, epoch), None)
 
     def _on_copy_entries(self, message: CopyEntries, peer: Peer) -> Reply:
         self._check_partition(message.partition)
-        if self._replication.stalled and mortal(message):
-            raise OverloadedError(GROWN_OLD.format(self._replication.member))
+        if self._replication.stalled and expiring_keys(message):
+            raise OverloadedError(OUTDATED_TTL.format(self._replication.member))
         self._check_epoch(message.partition, message.epoch, peer)
         self._raise_fence(message.partition, message.epoch)
         if not self._replication.hlc.observe(max(message.hlcs), self._replication.clock.wall()):

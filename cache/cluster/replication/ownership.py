@@ -158,9 +158,9 @@ class PendingWrite:
     def may_repeat(self) -> bool:
         """Count a slow confirmation; return whether the remaining times to live should be resent."""
         self.repeats += 1
-        return self.repeats <= REPEATS_MAX and bool(self.mortal())
+        return self.repeats <= REPEATS_MAX and bool(self.expiring_keys())
 
-    def mortal(self) -> list[Key]:
+    def expiring_keys(self) -> list[Key]:
         """Return the keys whose new entries are live and have a time to live."""
         return [
             (map_name, key)

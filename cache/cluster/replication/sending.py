@@ -431,7 +431,7 @@ class Sender:
         """Record that `holder` may get a write late, so that the next repair corrects its times to live."""
         if (address := self._replication.address_of(holder)) is not None:
             partition = pending.ownership.partition
-            self._replication.delayed_ttls.note(partition, address, pending.mortal())
+            self._replication.delayed_ttls.note(partition, address, pending.expiring_keys())
 
     def _send_later(self, holder: MemberId, pending: PendingWrite) -> None:
         """Resend a write to `holder` shortly, and hold back all later writes until then.

@@ -76,14 +76,14 @@ class RoundTrips:
         self._last = {address: last for address, last in self._last.items() if address in known}
 
 
-def mortal(message: CopyEntries) -> list[Key]:
+def expiring_keys(message: CopyEntries) -> list[Key]:
     """Return the keys of the live entries that have a time to live."""
     names = chain.from_iterable(map(repeat, message.maps, message.counts))
     ttls = for_each(message.ttls, len(message.keys))
     columns = zip(names, message.keys, message.values, ttls, strict=True)
-    return [(name, key) for name, key, value, ttl in columns if is_mortal(value, ttl)]
+    return [(name, key) for name, key, value, ttl in columns if is_expiring(value, ttl)]
 
 
-def is_mortal(value: bytes | None, ttl: float) -> bool:
+def is_expiring(value: bytes | None, ttl: float) -> bool:
     """Return whether an entry is live and expires. A tombstone that stays too long does no harm."""
     return value is not None and ttl != NEVER

@@ -415,7 +415,7 @@ class Router:
                 elif asyncio.iscoroutine(answer):
                     answer.close()  # Finished, or never started because the caller was cancelled.
 
-    def tell_owner(self, partition: int, request: Any) -> None:  # Any: a map request
+    def notify_owner(self, partition: int, request: Any) -> None:  # Any: a map request
         """Send a request to a partition's owner once, and ignore the response."""
         answer = self._start(self.owner(partition), request, self.config.operation_timeout)
         if isinstance(answer, asyncio.Future):

@@ -12,7 +12,7 @@ from cache.cluster.replication.chunks import OVERHEAD_BYTES, Cutter
 from cache.cluster.replication.entries import Entry, entries_of, entry_of, to_record
 from cache.cluster.replication.messages import CopyEntries
 from cache.cluster.replication.replica import PartitionReplica
-from cache.cluster.replication.transit import mortal
+from cache.cluster.replication.transit import expiring_keys
 from cache.cluster.wire.messages import NEVER
 
 LIFETIME = 60.0
@@ -135,8 +135,8 @@ def test_only_entries_that_live_and_end_may_end_too_late() -> None:
     )
     one_for_all = CopyEntries(1, 2, ["m"], [2], [b"a", b"b"], [b"v", None], [1, 1], [1], [9])
 
-    assert [("n", b"c")] == mortal(each)
-    assert [("m", b"a")] == mortal(one_for_all)
+    assert [("n", b"c")] == expiring_keys(each)
+    assert [("m", b"a")] == expiring_keys(one_for_all)
 
 
 ENTRIES = st.lists(
