@@ -16,7 +16,7 @@ import pytest
 from cache.cluster import ConsistentConfig, ConsistentLog, Node
 from cache.cluster.config import RaftConfig
 from cache.cluster.consistent.state.commands import LogRead, decode_answer, encode
-from cache.cluster.raft.group_replica import GroupReplica
+from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.raft.messages import GroupId
 from cache.cluster.services import Services
 from cache.cluster.transport.base import Transport
@@ -100,10 +100,10 @@ async def collect(member: MemberHandle, count: int) -> list[tuple[int, Any]]:
     return await member.run(consume)
 
 
-async def hosted(member: MemberHandle) -> GroupReplica:
+async def hosted(member: MemberHandle) -> HostedGroup:
     """Return the group on a member, to look inside."""
 
-    async def look(node: Node) -> GroupReplica:
+    async def look(node: Node) -> HostedGroup:
         return node._services.consensus.host.groups[GroupId("main")]
 
     return await member.run(look)

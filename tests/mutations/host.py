@@ -27,7 +27,7 @@ HOST_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     Mutation(
         "calls: a leader answers questions without asking a majority",
-        "GroupReplica.query",
+        "HostedGroup.query",
         instead("read", "replica.status()"),
         _nodes("test_a_deposed_leader_answers_no_question"),
     ),

@@ -19,8 +19,8 @@ from cache.cluster.consistent.group import EVERY_SESSION
 from cache.cluster.consistent.session import GroupCall, Session, SessionKeeper
 from cache.cluster.raft.calls import Outcome
 from cache.cluster.raft.founding import NO_GROUP
-from cache.cluster.raft.group_replica import GroupReplica
 from cache.cluster.raft.host import RaftHost
+from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.raft.messages import (
     CallGroup,
     FindGroup,
@@ -92,7 +92,7 @@ class GroupCaller(SessionKeeper):
             clock=clock,
             scope=scope,
         )
-        self._group: GroupReplica = host.group(name)
+        self._group: HostedGroup = host.group(name)
         self._group.on_given_up = self._lose_current
         self._host = host
         self._rpc = rpc

@@ -23,7 +23,7 @@ from cache.cluster.raft.founding import (
     may_ask,
     new_uuid,
 )
-from cache.cluster.raft.group_replica import GroupReplica
+from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.raft.messages import (
     Enlisted,
     FindGroup,
@@ -41,7 +41,7 @@ logger = logging.getLogger(__name__)
 RESERVED_FOR: Final = 3
 """Duration of a member's reservation, in request timeouts."""
 
-Accept = Callable[[GroupReplica, bytes, str, tuple[ReplicaId, ...]], Awaitable[Reply]]
+Accept = Callable[[HostedGroup, bytes, str, tuple[ReplicaId, ...]], Awaitable[Reply]]
 """Offers a new group to this member."""
 
 
@@ -68,14 +68,14 @@ class Founder:
         self._mistake: Wait | None = None
         """The last misconfiguration that was logged."""
 
-    def is_idle(self, group: GroupReplica) -> bool:
+    def is_idle(self, group: HostedGroup) -> bool:
         """Return whether creating `group` must wait for a membership change, and record the reason."""
         present = [member.id for member in self._directory.stayers()]
         wait = may_ask(self._directory.me, present, self._config.expected_size)
         group.note_delay("" if wait is None else wait.reason)
         return wait is not None
 
-    async def found(self, group: GroupReplica) -> None:
+    async def found(self, group: HostedGroup) -> None:
         """Create `group` if all members agree that it does not exist."""
         present = {member.id: member for member in self._directory.stayers()}
         answers = await self._ask(group)
@@ -108,7 +108,7 @@ class Founder:
                 readings.note(one, view.wall)
         return readings.agreed(list(answers), self._clock.wall())
 
-    async def _ask(self, group: GroupReplica) -> dict[MemberId, GroupView]:
+    async def _ask(self, group: HostedGroup) -> dict[MemberId, GroupView]:
         """Return each member's view of `group`, and learn of the group if it exists.
 
         Members without a vote are included, because they may still use a group whose voters restarted.
@@ -119,7 +119,7 @@ class Founder:
             group.learn(view)
         return {**views, self._directory.me: group.view()}
 
-    async def _reserve(self, group: GroupReplica, uuid: bytes, chosen: list[Member]) -> None:
+    async def _reserve(self, group: HostedGroup, uuid: bytes, chosen: list[Member]) -> None:
         now = self._clock.monotonic()
         self._foundings.add()
         if not group.witness.reserve(uuid, now, self._reserved_for):
@@ -141,7 +141,7 @@ class Founder:
 
     async def _offer_first(
         self,
-        group: GroupReplica,
+        group: HostedGroup,
         uuid: bytes,
         chosen: list[Member],
         replicas: dict[MemberId, ReplicaId],
@@ -157,7 +157,7 @@ class Founder:
         if replicas[self._directory.me] in voters:
             await self._accept(group, uuid, replicas[self._directory.me], voters)
 
-    async def offer_again(self, group: GroupReplica) -> None:
+    async def offer_again(self, group: HostedGroup) -> None:
         """Offer an unborn group to its other voters again, and record their replies in `group.birth`."""
         birth = group.birth
         assert birth is not None, "or the group is not unborn"
@@ -172,7 +172,7 @@ class Founder:
 
     async def _offer(
         self,
-        group: GroupReplica,
+        group: HostedGroup,
         uuid: bytes,
         member: Member,
         replica: ReplicaId,

@@ -22,8 +22,8 @@ from msgspec.structs import replace
 from cache.cluster.ids import MemberId, member_name
 from cache.cluster.raft.directory import replica_member
 from cache.cluster.raft.founding import NO_GROUP
-from cache.cluster.raft.group_replica import GroupReplica
 from cache.cluster.raft.host import RaftHost
+from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.raft.messages import FindGroup, ForgetGroup, GroupView
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.errors import IndeterminateError, RejectedError, RemoteProtocolError
@@ -145,7 +145,7 @@ class GivingUp:
                 group.witness.give_up(message.uuid)
         return group.view()
 
-    def _agrees(self, group: GroupReplica, gone: list[str]) -> bool:
+    def _agrees(self, group: HostedGroup, gone: list[str]) -> bool:
         """Return whether the quorum of the local configuration is lost; True without a local replica."""
         status = group.status()
         if self._host.has_disk and group.replica and (status is None or group.me in gone):

@@ -29,7 +29,7 @@ from cache.cluster.raft.changes import everyone, is_voter
 from cache.cluster.raft.directory import MemberDirectory, replica_member, replica_store
 from cache.cluster.raft.founder import Founder
 from cache.cluster.raft.founding import NO_GROUP, Birth, Reply, group_count, group_names
-from cache.cluster.raft.group_replica import GroupReplica, HostContext
+from cache.cluster.raft.hosted_group import HostContext, HostedGroup
 from cache.cluster.raft.keeper import Keeper
 from cache.cluster.raft.messages import (
     AnyMessage,
@@ -124,7 +124,7 @@ class RaftHost:
             send=self._send,
             wake=self._wake,
         )
-        self.groups = {name: GroupReplica(name, context) for name in group_names(config.groups)}
+        self.groups = {name: HostedGroup(name, context) for name in group_names(config.groups)}
         self._keepers = {
             name: Keeper(group, config, self.directory, clock, has_disk=self.has_disk)
             for name, group in self.groups.items()
@@ -216,7 +216,7 @@ class RaftHost:
 
     # -- requests --------------------------------------------------------------------------------
 
-    def group(self, name: str) -> GroupReplica:
+    def group(self, name: str) -> HostedGroup:
         """Return the group `name`.
 
         Raises:
@@ -310,7 +310,7 @@ class RaftHost:
         return OfferAnswer(await self._accept(group, message.uuid, message.replica, voters))
 
     async def _accept(
-        self, group: GroupReplica, uuid: bytes, replica: str, voters: tuple[ReplicaId, ...]
+        self, group: HostedGroup, uuid: bytes, replica: str, voters: tuple[ReplicaId, ...]
     ) -> Reply:
         """Handle the offer to be an initial voter. The first entry is durable before it is accepted."""
         async with group.changing:
@@ -320,7 +320,7 @@ class RaftHost:
             return reply
 
     async def _begin(
-        self, group: GroupReplica, persisted: Persisted, birth: Birth | None = None
+        self, group: HostedGroup, persisted: Persisted, birth: Birth | None = None
     ) -> None:
         """Store a new log and start its replica. The caller holds `group.changing`."""
         if self._logs is not None:
@@ -330,7 +330,7 @@ class RaftHost:
         group.begin(persisted, self._logs, birth)
         self._wake(group.name)
 
-    async def _end(self, group: GroupReplica, reason: str) -> None:
+    async def _end(self, group: HostedGroup, reason: str) -> None:
         """Stop the replica and remove its log. The caller holds `group.changing`."""
         replica, is_born = group.replica, not group.is_unborn
         group.end(reason)
@@ -341,7 +341,7 @@ class RaftHost:
                 await self._logs.keep_uuid(group.name)
             await self._logs.forget(group.name)
 
-    async def forget(self, group: GroupReplica) -> None:
+    async def forget(self, group: HostedGroup) -> None:
         """Discard `group` permanently. The caller holds `group.changing`."""
         await self._end(group, "an operator gave it up")
         if self._logs is not None:
@@ -413,7 +413,7 @@ class RaftHost:
         else:
             replica.receive(message)
 
-    async def _end_rolled_back(self, group: GroupReplica) -> None:
+    async def _end_rolled_back(self, group: HostedGroup) -> None:
         """Discard a log that lacks entries it acknowledged, as a heartbeat's commit index has shown."""
         logger.error(
             "raft.log_rolled_back group=%s replica=%s: the log lacks entries that it acknowledged, as an"
@@ -423,7 +423,7 @@ class RaftHost:
         async with group.changing:
             await self._end(group, "it lacks entries that it acknowledged")
 
-    async def _begin_as(self, group: GroupReplica, notice: RaftNotice) -> None:
+    async def _begin_as(self, group: HostedGroup, notice: RaftNotice) -> None:
         """Start an empty replica for an initial voter that missed its offer.
 
         1. A founder offers the group to three members.
@@ -522,7 +522,7 @@ class RaftHost:
                 async with asyncio.timeout(pause):
                     await wake.wait()
 
-    async def _step(self, group: GroupReplica) -> float:
+    async def _step(self, group: HostedGroup) -> float:
         """Run one maintenance step for `group`; return the seconds until the next one."""
         soon = self.config.raft.election_timeout_min * (1 + self._rng.random())
         status = group.status()
@@ -550,7 +550,7 @@ class RaftHost:
             await self._end_if_removed(group)
         return soon
 
-    async def _without_replica(self, group: GroupReplica, soon: float) -> float:
+    async def _without_replica(self, group: HostedGroup, soon: float) -> float:
         if group.witness.known != NO_GROUP or not group.is_wanted:
             return math.inf
         if self.founder.is_idle(group) or not self.may_take_part:
@@ -558,13 +558,13 @@ class RaftHost:
         await self.founder.found(group)
         return soon
 
-    async def _give_up_if_hopeless(self, group: GroupReplica) -> None:
+    async def _give_up_if_hopeless(self, group: HostedGroup) -> None:
         async with group.changing:
             if group.birth is not None and group.birth.is_hopeless and group.is_unborn:
                 await self._end(group, "too many initial voters rejected its group")
                 group.witness.give_up()
 
-    async def _end_if_removed(self, group: GroupReplica) -> None:
+    async def _end_if_removed(self, group: HostedGroup) -> None:
         """Remove the local replica if the leader's configuration no longer contains it.
 
         Only a leader has every committed change. A follower may lag, and a member without a running replica

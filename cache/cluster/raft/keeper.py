@@ -15,7 +15,7 @@ from cache.clock import Clock
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.ids import MemberId
 from cache.cluster.raft.directory import MemberDirectory, replica_member, replica_store
-from cache.cluster.raft.group_replica import GroupReplica
+from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.raft.messages import (
     Enlisted,
     EnlistReplica,
@@ -39,7 +39,7 @@ class Keeper:
 
     def __init__(
         self,
-        group: GroupReplica,
+        group: HostedGroup,
         config: ConsistentConfig,
         directory: MemberDirectory,
         clock: Clock,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from cache.cluster.raft.founding import NO_GROUP
-from cache.cluster.raft.group_replica import GroupReplica
 from cache.cluster.raft.host import RaftHost
+from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.raft.status import GroupInfo
 
 
@@ -57,7 +57,7 @@ def info(host: RaftHost) -> dict[str, GroupInfo]:
     return {name: _info(host, group) for name, group in host.groups.items()}
 
 
-def _info(host: RaftHost, group: GroupReplica) -> GroupInfo:
+def _info(host: RaftHost, group: HostedGroup) -> GroupInfo:
     status, replica = group.status(), group.replica
     view = group.view()
     is_created = view.uuid and (group.is_established or not group.leads)

@@ -74,8 +74,8 @@ class LogStorage(Protocol):
         ...
 
 
-class RaftGroup:
-    """One replica of one group, on one event loop.
+class ReplicaRunner:
+    """Runs one replica of one group, on one event loop.
 
     Args:
         persisted: the stored state. An initial voter passes `bootstrap(…)` after storing it, and a joining

@@ -21,7 +21,7 @@ from cache.cluster.consistent.group import Group
 from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.raft.messages import AnyMessage, GroupId, Kind, ReplicaId
 from cache.cluster.raft.outputs import Persist, Role
-from cache.cluster.raft.service import RaftGroup
+from cache.cluster.raft.service import ReplicaRunner
 from cache.cluster.raft.sessions import Applied, AppliedState, Effect
 from cache.cluster.raft.status import bootstrap
 from cache.cluster.scope import Scope
@@ -162,7 +162,7 @@ class Replicas:
         self.scope = Scope("test")
         self.names = names
         self.disks = {name: Disk(bootstrap(names)) for name in names}
-        self.groups: dict[str, RaftGroup] = {}
+        self.groups: dict[str, ReplicaRunner] = {}
         self.machines: dict[str, Watched] = {}
         self.loss = 0.0
         self.cut: set[str] = set()
@@ -173,7 +173,7 @@ class Replicas:
     def start(self, name: str) -> None:
         """Begin from what the disk has."""
         machine = self.machines[name] = Watched()
-        group = self.groups[name] = RaftGroup(
+        group = self.groups[name] = ReplicaRunner(
             GROUP,
             ReplicaId(name),
             config=RaftConfig(snapshot_interval=40, snapshot_trailing=5),

@@ -16,7 +16,7 @@ from cache.cluster.membership.members import Member
 from cache.cluster.raft.directory import MemberDirectory
 from cache.cluster.raft.founder import RESERVED_FOR, Founder
 from cache.cluster.raft.founding import NO_GROUP, Reply
-from cache.cluster.raft.group_replica import GroupReplica, HostContext
+from cache.cluster.raft.hosted_group import HostContext, HostedGroup
 from cache.cluster.raft.messages import (
     Enlisted,
     GroupId,
@@ -90,13 +90,13 @@ async def found(seconds: float) -> Willing:
     )
 
     async def accept(
-        hosted: GroupReplica, uuid: bytes, replica: str, voters: tuple[ReplicaId, ...]
+        hosted: HostedGroup, uuid: bytes, replica: str, voters: tuple[ReplicaId, ...]
     ) -> Reply:
         return hosted.offered(uuid, replica)
 
     counter = Metrics().counter("foundings")
     founder = Founder(config, cast(MemberDirectory, directory), clock, Random(2), accept, counter)
-    await founder.found(GroupReplica(GroupId("main"), around))
+    await founder.found(HostedGroup(GroupId("main"), around))
     return directory
 
 

@@ -8,7 +8,7 @@ from random import Random
 from cache.clock import SystemClock
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.consistent.machine import ConsistentMachine
-from cache.cluster.raft.group_replica import GroupReplica, HostContext
+from cache.cluster.raft.hosted_group import HostContext, HostedGroup
 from cache.cluster.raft.messages import GroupId, ReplicaId
 from cache.cluster.raft.status import bootstrap
 from cache.cluster.scope import Scope
@@ -16,7 +16,7 @@ from cache.cluster.scope import Scope
 OLD, NEW = ReplicaId("a/1"), ReplicaId("b/1")
 
 
-def hosted() -> GroupReplica:
+def hosted() -> HostedGroup:
     around = HostContext(
         has_disk=False,
         member_name="m",
@@ -29,7 +29,7 @@ def hosted() -> GroupReplica:
         send=lambda uuid, to, message: None,
         wake=lambda name: None,
     )
-    return GroupReplica(GroupId("main"), around)
+    return HostedGroup(GroupId("main"), around)
 
 
 async def test_news_of_a_later_leader_ends_the_waiting() -> None:

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from cache.cluster.raft.group_replica import GroupReplica
+from cache.cluster.raft.hosted_group import HostedGroup
 
 
 @pytest.mark.parametrize(("gone", "is_lost"), [("ab", True), ("de", True), ("ad", False)])
@@ -14,4 +14,4 @@ def test_a_joint_configuration_is_lost_with_either_majority(gone: str, is_lost: 
     group = Mock()
     group.status().members = Mock(outgoing=tuple("abc"), voters=tuple("cde"))
 
-    assert is_lost == GroupReplica.is_lost_without(group, gone)
+    assert is_lost == HostedGroup.is_lost_without(group, gone)

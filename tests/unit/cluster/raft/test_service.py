@@ -12,7 +12,7 @@ from cache.clock import Clock
 from cache.cluster.config.raft import RaftConfig
 from cache.cluster.raft.messages import AnyMessage, GroupId, ReplicaId
 from cache.cluster.raft.outputs import Persist, Persisted, Role, RoleChanged
-from cache.cluster.raft.service import RaftGroup
+from cache.cluster.raft.service import ReplicaRunner
 from cache.cluster.raft.sessions import AppliedState, Effect
 from cache.cluster.raft.status import bootstrap
 from cache.cluster.scope import Scope
@@ -55,7 +55,7 @@ class Trio:
     def __init__(self, clock: Clock) -> None:
         self.scope = Scope("test")
         self.disks = {name: SlowDisk(bootstrap(NAMES)) for name in NAMES}
-        self.groups: dict[str, RaftGroup] = {}
+        self.groups: dict[str, ReplicaRunner] = {}
         self.registers: dict[str, Registers] = {}
         self.roles: list[tuple[str, RoleChanged]] = []
         self.cut: set[str] = set()
@@ -66,7 +66,7 @@ class Trio:
 
     def start(self, name: str) -> None:
         self.registers[name] = Registers()
-        self.groups[name] = RaftGroup(
+        self.groups[name] = ReplicaRunner(
             GROUP,
             ReplicaId(name),
             config=RaftConfig(snapshot_interval=5, snapshot_trailing=1, waiting_max=3),
@@ -92,7 +92,7 @@ class Trio:
 
         asyncio.get_running_loop().call_later(0.001, arrive)
 
-    async def leader(self) -> RaftGroup:
+    async def leader(self) -> ReplicaRunner:
         await self.until(lambda: any(map(leads, self.groups.values())))
         return next(filter(leads, self.groups.values()))
 
@@ -109,7 +109,7 @@ class Trio:
         await self.scope.close()
 
 
-def leads(group: RaftGroup) -> bool:
+def leads(group: ReplicaRunner) -> bool:
     """Return whether a replica takes part, and leads."""
     return group.halted is None and group.status().role is Role.LEADER
 

@@ -295,7 +295,7 @@ def test_a_disk_that_lies_gives_back_an_older_state_but_a_whole_one() -> None:
 
 
 async def test_a_store_that_stopped_acknowledges_nothing(tmp_path: Path) -> None:
-    """`RaftGroup` halts on its error; what was acknowledged before is there after the next start."""
+    """`ReplicaRunner` halts on its error; what was acknowledged before is there after the next start."""
     storage = SqliteStorage(tmp_path, IDENTITY, size_bytes_max=64 * 1024)
     await storage.open()
     logs = StoredLogs(storage)

@@ -26,7 +26,7 @@ from cache.cluster.raft.messages import (
     decode_members,
 )
 from cache.cluster.raft.outputs import Persisted, Role, RoleChanged
-from cache.cluster.raft.service import LogStorage, RaftGroup
+from cache.cluster.raft.service import LogStorage, ReplicaRunner
 from cache.cluster.raft.sessions import AppliedState
 from cache.cluster.raft.status import Status
 from cache.cluster.raft.waiters import TopicWaiters
@@ -73,7 +73,7 @@ class HostContext:
     """Wakes a group's maintenance task."""
 
 
-class GroupReplica:
+class HostedGroup:
     """Tracks one group on this node, runs its local replica, and serves calls while that replica leads."""
 
     def __init__(self, name: GroupId, context: HostContext) -> None:
@@ -82,7 +82,7 @@ class GroupReplica:
         self.me = self.new_log()
         """Id of the local replica, or of the next one if there is none."""
         self.witness = Witness()
-        self.replica: RaftGroup | None = None
+        self.replica: ReplicaRunner | None = None
         self.birth: Birth | None = None
         """The first voters, while the group may be unborn."""
         self.leader: ReplicaId | None = None
@@ -128,7 +128,7 @@ class GroupReplica:
         self.birth = birth
         self.leaderless_since = context.clock.monotonic()
         uuid = self.witness.known
-        self.replica = RaftGroup(
+        self.replica = ReplicaRunner(
             self.name,
             self.me,
             config=context.config.raft,
