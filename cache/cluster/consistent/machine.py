@@ -10,7 +10,7 @@ from typing import Final, assert_never
 
 import msgspec
 
-from cache.cluster.consistent.state import grants, logs, maps
+from cache.cluster.consistent.state import grants, logs, maps, shards
 from cache.cluster.consistent.state.budget import StateBudget, topic_of
 from cache.cluster.consistent.state.commands import (
     NAME_BYTES_MAX,
@@ -20,6 +20,7 @@ from cache.cluster.consistent.state.commands import (
     AnyQuery,
     AppendRecords,
     AwaitGrant,
+    ClaimShards,
     Code,
     CommandFailure,
     CommandResult,
@@ -28,6 +29,8 @@ from cache.cluster.consistent.state.commands import (
     CounterExchange,
     CounterGet,
     Destroy,
+    EvictOwner,
+    JoinOwners,
     LatchGet,
     LogRead,
     Look,
@@ -38,11 +41,14 @@ from cache.cluster.consistent.state.commands import (
     MapPage,
     MapPutIfAbsent,
     MapSet,
+    ReadOwners,
+    ReadShards,
     Release,
     Renew,
     StructureKind,
     TakeIds,
     Withdraw,
+    WriteShards,
     decode_command,
     decode_query,
     encode,
@@ -51,9 +57,10 @@ from cache.cluster.consistent.state.counters import Counters, Latches, Sequences
 from cache.cluster.consistent.state.grants import Grants, claim_key
 from cache.cluster.consistent.state.logs import Logs
 from cache.cluster.consistent.state.maps import Maps
+from cache.cluster.consistent.state.shards import Shards
 from cache.errors import StorageMismatchError
 
-VERSION: Final = 1
+VERSION: Final = 2
 """Version of the snapshot format."""
 
 
@@ -64,7 +71,7 @@ class _SnapshotHead(msgspec.Struct, array_like=True):
 
 
 class ConsistentMachine:
-    """The maps, counters, locks, semaphores, latches, id generators, elections and logs of one group."""
+    """The consistent structures of one group, and the shards of durable work."""
 
     def __init__(self) -> None:
         self._budget = StateBudget()
@@ -78,6 +85,7 @@ class ConsistentMachine:
         self._ids = Sequences(self._budget)
         self._grants = Grants(self._budget)
         self._logs = Logs(self._budget)
+        self._shards = Shards(self._budget)
 
     @property
     def used_bytes(self) -> int:
@@ -110,6 +118,8 @@ class ConsistentMachine:
                 return self._ids.take(command)
             case AppendRecords():
                 return self._logs.append(command, index)
+            case JoinOwners() | EvictOwner() | ClaimShards() | WriteShards():
+                return self._shards.apply(command, session, index)
             case Destroy():
                 return self._destroy(command)
             case _:
@@ -131,9 +141,10 @@ class ConsistentMachine:
                 return CommandFailure(Code.MALFORMED)
 
     def session_ended(self, session: int, *, index: int, time: float) -> None:
-        """Release the holds and remove the waiters of `session`."""
+        """Release the holds and the shards of `session`, and remove its waiters."""
         self._grants.advance(time, index)
         self._grants.session_ended(session, index)
+        self._shards.session_ended(session, index)
 
     @property
     def due_at(self) -> float:
@@ -174,6 +185,10 @@ class ConsistentMachine:
                 return self._latches.look(query)
             case LogRead():
                 return self._logs.read(query)
+            case ReadOwners():
+                return self._shards.owners(query)
+            case ReadShards():
+                return self._shards.page(query)
             case _:
                 assert_never(query)
 
@@ -194,6 +209,8 @@ class ConsistentMachine:
                 return topic_of(StructureKind.LATCH, name)
             case LogRead(name=name):
                 return topic_of(StructureKind.LOG, name)
+            case ReadOwners(name=name) | ReadShards(name=name):
+                return topic_of(StructureKind.SHARDS, name)
             case None:
                 return b""
 
@@ -215,6 +232,7 @@ class ConsistentMachine:
                 self._ids.state(),
                 self._grants.state(),
                 self._logs.state(),
+                self._shards.state(),
             )
         )
 
@@ -229,7 +247,7 @@ class ConsistentMachine:
             raise StorageMismatchError(
                 f"the snapshot has format {version}; this release reads {VERSION}"
             )
-        _, in_maps, counters, latches, counts, ids, granted, in_logs = _SNAPSHOTS.decode(data)
+        _, in_maps, counters, latches, counts, ids, granted, in_logs, work = _SNAPSHOTS.decode(data)
         self._mark()
         self._clear()
         self._maps.restore(in_maps)
@@ -239,6 +257,7 @@ class ConsistentMachine:
         self._ids.restore(ids)
         self._grants.restore(granted)
         self._logs.restore(in_logs)
+        self._shards.restore(work)
 
     def _mark(self) -> None:
         for name, entries in self._maps.state():
@@ -252,6 +271,7 @@ class ConsistentMachine:
             for name, _ in numbers.state():
                 self._budget.changed(kind, name)
         self._grants.mark_changed()
+        self._shards.mark_changed()
         for name, *_ in self._logs.state():
             self._budget.changed(StructureKind.LOG, name)
 
@@ -259,5 +279,15 @@ class ConsistentMachine:
 _Numbers = list[tuple[bytes, int]]
 # The fields are in the order of `snapshot`.
 _SNAPSHOTS: Final = msgspec.msgpack.Decoder(
-    tuple[int, maps.State, _Numbers, _Numbers, _Numbers, _Numbers, grants.State, logs.State]
+    tuple[
+        int,
+        maps.State,
+        _Numbers,
+        _Numbers,
+        _Numbers,
+        _Numbers,
+        grants.State,
+        logs.State,
+        shards.State,
+    ]
 )
