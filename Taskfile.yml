@@ -100,6 +100,7 @@ tasks:
     cmds:
       - "{{.PYTHON}} -m pytest tests/integration/durable -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"
       - "{{.PYTHON}} -m tests.simulations.work --seeds {{div (int .SEEDS) 30}}"
+      - "{{.PYTHON}} -m tests.simulations.work --cluster --first 2 --seeds {{div (int .SEEDS) 60}}"
 
   test-faults:
     desc: Short fault campaigns, a crash at every step, membership at scale; arguments after -- go to pytest

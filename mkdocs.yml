@@ -76,6 +76,7 @@ nav:
   - Durable work:
       - Background jobs: jobs.md
       - workflows.md
+      - jobs_on_hosts.md
       - job_guarantees.md
       - From other job runners: from_job_runners.md
   - Run in production:

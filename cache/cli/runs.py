@@ -222,8 +222,7 @@ def _change(
 
     async def change_all() -> int:
         count = 0
-        await app._place.open(app.config, may_create=False)
-        await app.start(worker=False)
+        await app.start(worker=False, create=False)
         try:
             for run_id in run_ids:
                 try:

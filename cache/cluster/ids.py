@@ -10,6 +10,8 @@ from __future__ import annotations
 from random import Random
 from typing import Final, NewType
 
+from cache.errors import ConfigError
+
 MemberId = NewType("MemberId", str)
 """One instance of a member: `name#generation`."""
 
@@ -59,3 +61,18 @@ def parse_address(text: str) -> tuple[str, int]:
 def format_address(host: str, port: int) -> Address:
     """Join host and port; the inverse of `parse_address`."""
     return Address(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
+
+
+def reachable(bound: Address, advertised: Address | None) -> Address:
+    """Return the address at which other members reach a bound address.
+
+    Raises:
+        ConfigError: the address is a wildcard, and no address is advertised.
+    """
+    host, port = parse_address(bound)
+    if advertised is not None:
+        named, known = parse_address(advertised)
+        return format_address(named, known or port)
+    if host in ("0.0.0.0", "::"):  # noqa: S104  (compared, not bound)
+        raise ConfigError(f"bind={bound!r}: set advertise, others cannot reach a wildcard address")
+    return bound

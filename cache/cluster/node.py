@@ -24,7 +24,13 @@ from cache.cluster.discovery.finder import Finder
 from cache.cluster.discovery.standbys import Standbys
 from cache.cluster.environment import Environment, member_name, store_of
 from cache.cluster.feed import COUNT_MAX
-from cache.cluster.ids import Address, MemberId, format_address, new_member_id, parse_address
+from cache.cluster.ids import (
+    Address,
+    MemberId,
+    new_member_id,
+    parse_address,
+    reachable,
+)
 from cache.cluster.inspection import NodeStats
 from cache.cluster.leaving import DrainReceipt
 from cache.cluster.loop_guard import LoopGuard
@@ -48,6 +54,7 @@ from cache.cluster.topics.service import TopicCounts
 from cache.cluster.topics.topic import Topic, TopicPattern
 from cache.cluster.transport.base import Transport
 from cache.cluster.transport.rpc import RpcEndpoint
+from cache.cluster.work_link import WorkLink
 from cache.durations import DEFAULT
 from cache.errors import ClosedError, ConfigError
 from cache.file_locks import HAS_FILE_LOCKS
@@ -267,7 +274,7 @@ class Node:
         self._rpc.guard = self._guard
         self._transport = transport
         bound = await transport.listen(self._on_packet, self._rpc.accept)
-        self._address = _reachable(bound, self.config.advertise)
+        self._address = reachable(bound, self.config.advertise)
         self._rpc.address = self._address
         return transport
 
@@ -313,7 +320,7 @@ class Node:
         """Return whether the host's own member has not been in view for longer than a start takes."""
         now, address = (
             self._environment.clock.monotonic(),
-            _reachable(config.bind, config.advertise),
+            reachable(config.bind, config.advertise),
         )
         if self._state is not _State.SERVING or any(
             one.address == address for one in self.members()
@@ -568,6 +575,16 @@ class Node:
         self._require_serving()
         return self._services.consistent
 
+    @property
+    def work_link(self) -> WorkLink:
+        """The services that `cache.durable.App(node)` uses. They are not part of the API.
+
+        Raises:
+            ClosedError: the node is not running.
+        """
+        self._require_serving()
+        return self._services.work_link
+
     @overload
     def topic(self, name: str, *, reliable: Literal[False] = False) -> Topic: ...
     @overload
@@ -686,21 +703,6 @@ class Node:
             self._guard.check()
         if self._state is not _State.SERVING:
             raise ClosedError(f"node {self._name} is {self._state}; start it (or create a new one)")
-
-
-def _reachable(bound: Address, advertised: Address | None) -> Address:
-    """Return the address at which other members reach a bound address.
-
-    Raises:
-        ConfigError: the address is a wildcard, and no address is advertised.
-    """
-    host, port = parse_address(bound)
-    if advertised is not None:
-        named, known = parse_address(advertised)
-        return format_address(named, known or port)
-    if host in ("0.0.0.0", "::"):  # noqa: S104  (compared, not bound)
-        raise ConfigError(f"bind={bound!r}: set advertise, others cannot reach a wildcard address")
-    return bound
 
 
 def _run_setup(where: str, node: Node) -> None:

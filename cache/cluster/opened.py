@@ -456,7 +456,9 @@ class ClusterCache(OpenedCache[V, Node]):
         """
         taken = config.advertise or config.bind
         node = Node(
-            _elsewhere(config), environment=self._environment, host_member=settings_of_door(config)
+            settings_beside(config),
+            environment=self._environment,
+            host_member=settings_of_door(config),
         )
         await self._start_node(node)
         try:
@@ -509,7 +511,7 @@ def _own_name(config: ClusterConfig) -> str | None:
     return None if config.name is None else f"{config.name.removesuffix(own)}{own}"
 
 
-def _elsewhere(config: ClusterConfig) -> ClusterConfig:
+def settings_beside(config: ClusterConfig) -> ClusterConfig:
     """Return settings for a node on a free port that joins through the configured address."""
     host, _ = parse_address(config.bind)
     taken = config.advertise or config.bind

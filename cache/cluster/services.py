@@ -61,6 +61,7 @@ from cache.cluster.topics.owner import TopicOwner
 from cache.cluster.topics.service import TopicService
 from cache.cluster.transport.base import Transport
 from cache.cluster.transport.rpc import RpcEndpoint
+from cache.cluster.work_link import ShardCalls, WorkLink
 from cache.metrics import Metrics
 
 if TYPE_CHECKING:
@@ -111,6 +112,7 @@ class Services:
     dumps: Dumps
     leaving: Leaving
     inspection: Inspection
+    work_link: WorkLink
 
 
 def build_services(context: NodeContext) -> Services:
@@ -206,6 +208,7 @@ def _build_upper_layers(
     map_owner.serve(TopicOwner(replication, commits, map_owner.changes, metrics).handlers)
     events = ClusterEventSource(membership, partitions, repair)
     _serve_clients(context, partitions, replication)
+    consistent = _consistent(consensus, clock, scope)
     return Services(
         membership=membership,
         partitions=partitions,
@@ -217,7 +220,7 @@ def _build_upper_layers(
         repair=repair,
         map_owner=map_owner,
         consensus=consensus,
-        consistent=_consistent(consensus, clock, scope),
+        consistent=consistent,
         maps=OpenMaps(router, NearReader(router, scope, metrics)),
         router=router,
         topics=topics,
@@ -225,6 +228,7 @@ def _build_upper_layers(
         dumps=dumps,
         leaving=leaving,
         inspection=inspection,
+        work_link=WorkLink(context.environment, ShardCalls(context.rpc), membership, consistent),
     )
 
 

@@ -5,14 +5,20 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-from collections.abc import Callable, Coroutine
+import re
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager
 from types import TracebackType
 from typing import Any, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, overload
 from zoneinfo import ZoneInfo
 
 from cronsim import CronSimError
 
+from cache.clock import Clock
+from cache.cluster.config import ClusterConfig
 from cache.cluster.config.checks import require
+from cache.cluster.discovery.etcd import EtcdPeers
+from cache.cluster.node import Node
 from cache.durable.caller import Caller
 from cache.durable.catalog import Catalog, EntitySpec, Schedule, TaskSpec, Tick
 from cache.durable.check import Difference, differences
@@ -23,9 +29,11 @@ from cache.durable.member import Member
 from cache.durable.places import place_of
 from cache.durable.records import decode_shard
 from cache.durable.reports import Report
+from cache.durable.store import Store
 from cache.durable.tasks import BlockingTask, Run, Task, check_name, check_run_id
 from cache.errors import ConfigError
 from cache.forks import watch
+from cache.interface import Cache
 
 # Any: the application's functions, in this whole module.
 
@@ -66,18 +74,41 @@ class App:
     """The tasks, schedules and entities of an application. Use as `async with app:` in every worker.
 
     Args:
-        url: `cluster://siblings/shop` stores the work in `~/.local/state/cachegrid/shop/work`, and
-            `cluster://siblings/shop?data_dir=/var/lib/jobs` in `/var/lib/jobs/shop/work`. All processes that
-            use one folder share the work. `local://` keeps it in memory, for tests.
+        where: the place of the work.
+
+            * `cluster://siblings/shop`: the folder `~/.local/state/cachegrid/shop/work` of this host, or
+              `/var/lib/jobs/shop/work` with `?data_dir=/var/lib/jobs`.
+            * A `cluster://` URL with `peers` or a port, a cache that was opened with one, or a `Node`: a Raft
+              group of that cluster. A `Node` must run for as long as the app does.
+            * `postgresql://…`: tables of that database.
+            * `local://`: the memory of this process, for tests.
         config: timeouts and limits.
+        name: distinguishes the applications in one place. By default it is the name in a `cluster://` URL, or
+            else "app".
+        memory: accepts a cluster without `data_dir`, which loses the work when most of its members stop.
+        keeper: with PostgreSQL, lists the living workers in etcd instead of a table: `etcd://HOST:PORT`.
+        network: with PostgreSQL, gives `bind`, `advertise`, `port_range` and `tls` for the calls between
+            workers. By default a worker listens on a free port of the address that reaches the database.
 
     Raises:
-        ConfigError: the URL is malformed, or names several hosts.
+        ConfigError: the URL is malformed, or the place cannot store durable work.
     """
 
-    def __init__(self, url: str, config: AppConfig | None = None) -> None:
+    def __init__(
+        self,
+        where: str | Node | Cache[Any],
+        config: AppConfig | None = None,
+        *,
+        name: str | None = None,
+        memory: bool = False,
+        keeper: str | EtcdPeers | None = None,
+        network: ClusterConfig | None = None,
+    ) -> None:
+        if name is not None:
+            is_plain = isinstance(name, str) and re.fullmatch(r"\w[\w.-]{0,63}", name, re.ASCII)
+            require(bool(is_plain), "name", name, "must be 1 to 64 letters, digits, dots or dashes")
         self.config = config or AppConfig()
-        self._place = place_of(url)
+        self._place = place_of(where, name=name, keeper=keeper, network=network, memory=memory)
         self._catalog = Catalog()
         self._caller = Caller(self.config)
         self._is_open = False
@@ -247,15 +278,16 @@ class App:
     ) -> None:
         await self.close()
 
-    async def start(self, *, worker: bool = True) -> None:
-        """Join the other processes, and continue the stored work.
+    async def start(self, *, worker: bool = True, create: bool = True) -> None:
+        """Join the other processes, and continue the stored work. On a cluster, it awaits no quorum.
 
         Args:
             worker: whether this process executes runs. A script that only submits passes False.
+            create: whether to create the folder or the tables if they are missing.
 
         Raises:
-            ConfigError: the app is already running, or its folder cannot be used.
-            StorageError: the journal is damaged, or the disk is full.
+            ConfigError: the app is already running, or its place cannot be used.
+            StorageError: the journal is damaged, the disk is full, or the database cannot be reached.
         """
         if (member := self._caller.member) is not None and member.has_stopped:
             self._is_open = False  # Its event loop has ended without `close`.
@@ -263,16 +295,11 @@ class App:
             raise ConfigError("the app is already running in this process; start it once")
         self._is_open, self._caller.member = True, None
         try:
-            opened = await self._place.open(self.config)
+            opened = await self._place.open(self.config, is_worker=worker, may_create=create)
             member = self._caller.member = Member(
-                opened.member,
-                opened.store,
-                catalog=self._catalog,
-                config=self.config,
-                environment=opened.environment,
-                is_worker=worker,
+                opened, catalog=self._catalog, config=self.config, is_worker=worker
             )
-            await member.start(opened.secret)
+            await member.start()
         except BaseException:
             self._forget_member()
             raise
@@ -305,9 +332,22 @@ class App:
 
     async def report(self) -> Report:
         """Read all stored work. The app need not be running. The cost grows with the number of records."""
-        opened = await self._place.open(self.config, may_create=False)
-        contents = await opened.store.read_all()
-        return Report(map(decode_shard, contents.values()), opened.environment.clock.wall())
+        async with self._inspecting() as (store, clock):
+            contents = await store.read_all()
+        return Report(map(decode_shard, contents.values()), clock.wall())
+
+    @asynccontextmanager
+    async def _inspecting(self) -> AsyncIterator[tuple[Store, Clock]]:
+        """Yield the store of the running app, or else one that no member has joined."""
+        if self._running_loop() is asyncio.get_running_loop():
+            member = self._caller.running()
+            yield member.store, member.clock
+        else:
+            opened = await self._place.open(self.config, is_worker=False, may_create=False)
+            try:
+                yield opened.store, opened.environment.clock
+            finally:
+                await opened.store.close()
 
     async def check(self) -> list[Difference]:
         """Replay the unfinished runs against this code, and return those that it cannot continue.
@@ -324,8 +364,8 @@ class App:
         Raises:
             ConfigError: a process is using the journal.
         """
-        store = (await self._place.open(self.config, may_create=False)).store
-        return await store.salvage() if isinstance(store, HostStore) else []
+        async with self._inspecting() as (store, _):
+            return await store.salvage() if isinstance(store, HostStore) else []
 
 
 def _schedule(when: str, tz: str) -> Schedule:

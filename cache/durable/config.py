@@ -10,6 +10,7 @@ from typing import Final
 from cache.cluster.config.checks import require, require_at_most, require_numbers
 from cache.cluster.config.limits import MIB
 from cache.cluster.transport.inbound import AGE_MAX
+from cache.durable.grants import WEIGHT_MAX
 from cache.durations import parse_ttl
 from cache.errors import ConfigError
 
@@ -42,6 +43,9 @@ class AppConfig:
     bodies_max: int = 100
     """Runs that execute at once in one worker. A run that sleeps or waits for a signal does not count."""
 
+    weight: int = 1
+    """This worker's share of the work, relative to the others: 1 to 100. Workers may differ in it."""
+
     threads_max: int = 16
     """Calls of blocking tasks that execute at once in one worker."""
 
@@ -60,6 +64,9 @@ class AppConfig:
     run_bytes_max: int = 8 * MIB
     """Size of all steps and unread signals of one run."""
 
+    raft_bytes_max: int = 128 * MIB
+    """Size of all records in a Raft group above which new work is refused. Voters keep them in memory."""
+
     keep_finished: float = 90.0
     """Time for which a finished run without a key is remembered. It outlasts every retry of `submit`."""
 
@@ -71,7 +78,7 @@ class AppConfig:
 
     def __post_init__(self) -> None:
         require_numbers(self)
-        require_at_most(self, payload_bytes_max=32 * MIB, operation_timeout=3600)
+        require_at_most(self, payload_bytes_max=32 * MIB, operation_timeout=3600, weight=WEIGHT_MAX)
         least = AGE_MAX + 2 * self.operation_timeout
         rule = f"must be at least {least:g} s, or a delayed retry of a call could take effect twice"
         for name in ("keep_finished", "keep_keyed", "keep_failed"):

@@ -11,13 +11,10 @@ from typing import Any, Final
 
 import msgspec
 
-from cache.cluster.client.messages import Called, CallShard
-from cache.cluster.config import ClusterConfig
-from cache.cluster.environment import Environment
-from cache.cluster.ids import Address, MemberId
+from cache.cluster.client.messages import Called
+from cache.cluster.ids import Address
 from cache.cluster.scope import Scope
-from cache.cluster.transport.base import Transport
-from cache.cluster.transport.rpc import Peer, RpcEndpoint
+from cache.cluster.wire.registry import Reply
 from cache.durable.catalog import Catalog
 from cache.durable.config import AppConfig
 from cache.durable.messages import ANSWERS, REQUESTS, Answer, Request
@@ -26,18 +23,20 @@ from cache.durable.owner.gates import Gate
 from cache.durable.owner.owner import Owner
 from cache.durable.owner.shard import Workplace
 from cache.durable.owner.threads import Threads
+from cache.durable.places import Opened
 from cache.durable.records import decode_shard
-from cache.durable.store import Store, shard_of
+from cache.durable.store import shard_of
 from cache.errors import (
     CacheError,
     ClosedError,
     IndeterminateError,
+    NoQuorumError,
     NotOwnerError,
     OperationTimeoutError,
     RejectedError,
+    StorageMismatchError,
     UnavailableError,
 )
-from cache.metrics import Metrics
 
 logger = logging.getLogger(__name__)
 
@@ -60,20 +59,18 @@ class Member:
 
     def __init__(
         self,
-        name: str,
-        store: Store,
+        opened: Opened,
         *,
         catalog: Catalog,
         config: AppConfig,
-        environment: Environment,
         is_worker: bool,
     ) -> None:
+        name, store, environment, self._network = opened
         self.store = store
         self.config = config
         self.loop = asyncio.get_running_loop()
         self.clock = environment.clock
         self.rng = environment.seed(f"durable/{name}")
-        self._environment = environment
         self._is_worker = is_worker
         self._is_leaving = False
         self._scope = Scope(name)
@@ -92,10 +89,8 @@ class Member:
         self._fenced: dict[int, int] = {}
         """The lost token of each shard. It is never served again, even if the keeper lists it."""
         self._address = ALONE
-        self._rpc: RpcEndpoint | None = None
-        self._transport: Transport | None = None
-        self._called: dict[Address, int] = {}
-        """The members that were called, each with one of its shards."""
+        self._calls: dict[asyncio.Future[Reply], tuple[int, Address]] = {}
+        """The calls to other members that are under way, each with its shard and that shard's owner."""
         self._problem = ""
         """The reason why shards cannot be read; empty if there is none."""
         self._idle = asyncio.Event()
@@ -110,17 +105,19 @@ class Member:
 
     # -- start and stop --------------------------------------------------------------------------
 
-    async def start(self, secret: str | None) -> None:
-        """Join, and read the first shards. Without a secret, the member has no network.
+    async def start(self) -> None:
+        """Join, and read the first shards.
 
         Raises:
             StorageError: the store cannot be read or written.
         """
         try:
             self._spawn(self._workplace.committer.run(), "commit")
-            if secret is not None:
-                await self._listen(secret)
-            await self.store.join(self._address, is_worker=self._is_worker)
+            if self._network is not None:
+                self._address = await self._network.listen(self._on_call)
+            await self.store.join(
+                self._address, is_worker=self._is_worker, weight=self.config.weight
+            )
             await self._reconcile()
             self._spawn(self._watch_keeper(), "watch")
             self._spawn(self._follow(), "follow")
@@ -130,22 +127,6 @@ class Member:
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
         Context().run(self._scope.spawn, work, name=name)
-
-    async def _listen(self, secret: str) -> None:
-        environment, config = self._environment, ClusterConfig.local(secret=secret)
-        self._transport = environment.transport(config.bind)
-        self._rpc = RpcEndpoint(
-            transport=self._transport,
-            config=config,
-            member=MemberId(self._workplace.member),
-            clock=environment.clock,
-            rng=environment.seed("rpc"),
-            metrics=Metrics(),
-            scope=self._scope,
-        )
-        self._rpc.register(CallShard, self._on_call)
-        self._address = await self._transport.listen(lambda *_: None, self._rpc.accept)
-        self._rpc.address = self._address
 
     async def close(self) -> None:
         """Start no further run, let the running ones finish within `leave_timeout`, and stop."""
@@ -177,9 +158,8 @@ class Member:
         self._workplace.bodies.limit = 0
         # The steps run from the last to the first. Each runs even if another fails or is cancelled.
         async with AsyncExitStack() as steps:
-            if self._rpc is not None and self._transport is not None:
-                steps.push_async_callback(self._transport.close)
-                steps.push_async_callback(self._rpc.close)
+            if self._network is not None:
+                steps.push_async_callback(self._network.close)
             steps.push_async_callback(self.store.close)
             steps.push_async_callback(self._scope.close)
             while self._owners:
@@ -193,10 +173,9 @@ class Member:
             self._drop_lost()
             self._workplace.attention.set()
             # A call to a paused member would otherwise wait until its deadline.
-            for address, shard in list(self._called.items()):
-                if self._rpc is not None and self.store.owner(shard) != address:
-                    del self._called[address]
-                    self._rpc.disconnect(address)
+            for call, (shard, address) in self._calls.items():
+                if self.store.owner(shard) != address and not call.done():
+                    call.set_exception(IndeterminateError(f"shard {shard} has left {address}"))
 
     async def _follow(self) -> None:
         attention = self._workplace.attention
@@ -239,14 +218,27 @@ class Member:
             for number, token in self.store.owned().items()
             if number not in self._owners and self._fenced.get(number) != token
         }
-        for number, stored in (await self.store.read(gained) if gained else {}).items():
-            self._owners[number] = Owner(
-                number, gained[number], decode_shard(stored), self._workplace
-            )
+        if gained:
+            await self._take_over(gained)
+            self._workplace.attention.set()
+
+    async def _take_over(self, tokens: dict[int, int]) -> None:
+        """Read shards and serve them. One that cannot be decoded does not hold up the others."""
+        unreadable: dict[int, Exception] = {}
+        for number, stored in (await self.store.read(tokens)).items():
+            try:
+                records = decode_shard(stored)
+            except (msgspec.DecodeError, ValueError) as error:
+                unreadable[number] = error
+                continue
+            self._owners[number] = Owner(number, tokens[number], records, self._workplace)
             if stored:
                 await asyncio.sleep(0)
-        if gained:
-            self._workplace.attention.set()
+        if unreadable:
+            raise StorageMismatchError(
+                f"shards {sorted(unreadable)} have records that this version cannot read"
+                f" ({unreadable.popitem()[1]}); run the version that wrote them"
+            )
 
     async def _retire(self, numbers: list[int]) -> None:
         """Stop serving shards, and wait until their last changes are stored."""
@@ -284,6 +276,8 @@ class Member:
                 break
         if may_be_applied:
             raise OperationTimeoutError(f"{request.target}: no confirmation in time ({problem})")
+        if isinstance(self.store.problem, NoQuorumError):
+            raise NoQuorumError(f"{request.target}: {self.store.problem}")
         if isinstance(problem, NotOwnerError):
             raise UnavailableError(f"{request.target}: no worker served it in time ({problem})")
         raise problem
@@ -295,17 +289,20 @@ class Member:
 
     async def _ask_once(self, number: int, request: Request, deadline: float) -> Answer:
         address = self.store.owner(number)
-        if self._rpc is None or address in (None, self._address):
+        if self._network is None or address in (None, self._address):
             return await self._serve(number, request, deadline)
         assert address is not None
-        self._called[address] = number
-        call = CallShard(msgspec.msgpack.encode(request))
-        reply = await self._rpc.call(address, call, timeout=deadline - self.loop.time())
+        encoded, timeout = msgspec.msgpack.encode(request), deadline - self.loop.time()
+        self._calls[call := self._network.call(address, encoded, timeout)] = number, address
+        try:
+            reply = await call
+        finally:
+            del self._calls[call]
         assert isinstance(reply, Called)
         return ANSWERS.decode(reply.result)
 
-    async def _on_call(self, call: CallShard, _: Peer) -> Called:
-        request = REQUESTS.decode(call.request)
+    async def _on_call(self, encoded: bytes) -> Called:
+        request = REQUESTS.decode(encoded)
         deadline = self.loop.time() + self.config.operation_timeout
         answer = await self._serve(shard_of(request.target), request, deadline)
         return Called(msgspec.msgpack.encode(answer))
@@ -313,9 +310,11 @@ class Member:
     async def _serve(self, number: int, request: Request, deadline: float) -> Answer:
         if (owner := self._owners.get(number)) is None:
             self.store.hurry()
-            raise NotOwnerError(self._problem or f"shard {number} is moving")
+            raise NotOwnerError(
+                self._problem or str(self.store.problem or f"shard {number} is moving")
+            )
         try:
             async with asyncio.timeout_at(deadline):
                 return await owner.serve(request)
         except TimeoutError:
-            raise OperationTimeoutError("the disk is slow or full, or an entity is busy") from None
+            raise OperationTimeoutError("the store is slow or full, or an entity is busy") from None

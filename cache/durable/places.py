@@ -4,29 +4,55 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from importlib.util import find_spec
 from pathlib import Path
+from typing import Any, Final, NamedTuple, Protocol
 
+from cache.cluster.config import ClusterConfig
+from cache.cluster.config.checks import port_choices
+from cache.cluster.discovery.etcd import EtcdPeers
+from cache.cluster.discovery.hosts import settings_of_door, source_for
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.environment import Environment
-from cache.cluster.opened import ClusterCache
+from cache.cluster.ids import format_address
+from cache.cluster.node import Node
+from cache.cluster.opened import ClusterCache, settings_beside
 from cache.cluster.system import system_environment
 from cache.durable.config import AppConfig
 from cache.durable.host.store import HostStore
+from cache.durable.network import Network, OwnNetwork
+from cache.durable.raft import RaftStore
 from cache.durable.store import MemoryStore, Store
 from cache.errors import ConfigError
 from cache.opening import open_cache
 
+# Any: the values of a cache, which only lends its node.
 
-@dataclass(frozen=True, slots=True)
-class Opened:
-    """A store that one member can join."""
+DEFAULT_NAME: Final = "app"
+
+
+class Opened(NamedTuple):
+    """A store that one member can join. Its receiver closes the store and the network."""
 
     member: str
     store: Store
     environment: Environment
-    secret: str | None
-    """Authenticates the members to each other; None if there is only one."""
+    network: Network | None
+    """None if there is only one member."""
+
+
+class Place(Protocol):
+    """The storage of one application."""
+
+    async def open(self, config: AppConfig, *, is_worker: bool, may_create: bool = True) -> Opened:
+        """Return a store for a new member.
+
+        Raises:
+            ConfigError: the place cannot be used, or is missing and must not be created.
+            StorageError: it cannot be reached.
+        """
+        ...
 
 
 @dataclass(slots=True)
@@ -37,8 +63,8 @@ class InMemory:
     environment: Environment = field(default_factory=system_environment)
     _count: int = 0
 
-    async def open(self, config: AppConfig, *, may_create: bool = True) -> Opened:
-        """Return the store."""
+    async def open(self, config: AppConfig, *, is_worker: bool, may_create: bool = True) -> Opened:
+        """See `Place.open`."""
         self._count += 1
         return Opened(f"local-{self._count}", self.store, self.environment, None)
 
@@ -51,49 +77,169 @@ class OnHost:
     simulated: Callable[[], Environment] | None = None
     """Replaces the clock and the network, for tests."""
 
-    async def open(self, config: AppConfig, *, may_create: bool = True) -> Opened:
-        """Return a store for a new member.
-
-        Raises:
-            ConfigError: the folder cannot be used, or is missing and must not be created.
-        """
+    async def open(self, config: AppConfig, *, is_worker: bool, may_create: bool = True) -> Opened:
+        """See `Place.open`."""
         if not may_create and not self.folder.is_dir():
             raise ConfigError(
                 f"{self.folder} does not exist; use the same URL, user and XDG_STATE_HOME as the workers"
             )
         environment = system_environment() if self.simulated is None else self.simulated()
-        process = os.getpid() if self.simulated is None else 0
-        member = f"{process}-{environment.seed('member').getrandbits(48):012x}"
+        member = _member_name(environment, os.getpid() if self.simulated is None else 0)
         store = HostStore(
             self.folder, member, clock=environment.clock, session_ttl=config.session_ttl
         )
         if self.simulated is None:
             environment = system_environment(paths=store)
-        return Opened(member, store, environment, await store.prepare())
+        settings = ClusterConfig.local(secret=await store.prepare())
+        return Opened(member, store, environment, OwnNetwork("", member, environment, settings))
 
 
-def place_of(url: str) -> InMemory | OnHost:
-    """Return the place that a URL names. Options that concern only a cache are accepted and ignored.
+@dataclass(slots=True)
+class OnCluster:
+    """A Raft group of a cluster."""
+
+    source: Node | ClusterCache[Any] | ClusterConfig
+    """The application's node, the cache that has it, or the settings of a node that only the app uses."""
+    name: str
+
+    async def open(self, config: AppConfig, *, is_worker: bool, may_create: bool = True) -> Opened:
+        """See `Place.open`."""
+        source, close = self.source, None
+        if is_worker:
+            _refuse_stranded_work(source if isinstance(source, ClusterConfig) else source.config)
+        if isinstance(source, ClusterCache) and source.loop is None and not is_worker:
+            source = source.config  # The workers of this host may have its port and its folder.
+        if isinstance(source, ClusterConfig):
+            source = ClusterCache(_own_settings(source, is_worker=is_worker), self.name)
+            close = source.close
+        if isinstance(source, ClusterCache):
+            await source.open()
+            source = source.node
+        link = source.work_link
+        member = f"{source.id}/{link.next_number()}"
+        store = RaftStore(source, self.name, member, config, close)
+        return Opened(member, store, link.environment, Network(self.name, link.calls))
+
+
+def _own_settings(config: ClusterConfig, *, is_worker: bool) -> ClusterConfig:
+    """Return the settings of a node that the app starts. It leaves the cache to others where it can."""
+    if isinstance(config.discovery, Siblings):
+        return config.with_changes(data=False, resp_bind=None)
+    if is_worker:
+        return config
+    visitor = config if config.bind.endswith(":0") else settings_beside(config)
+    return settings_of_door(visitor).with_changes(
+        consistent=replace(config.consistent, votes=False)
+    )
+
+
+def _refuse_stranded_work(config: ClusterConfig) -> None:
+    """Raise `ConfigError` if this host has stored work from before it had peers."""
+    if isinstance(config.discovery, Siblings) and (folder := _host_folder(config)).is_dir():
+        raise ConfigError(
+            f"{folder} has work from before this host had peers, which the cluster does not take over; let"
+            " it finish without peers, then move that folder away"
+        )
+
+
+@dataclass(slots=True)
+class InPostgres:
+    """Tables of a PostgreSQL database."""
+
+    url: str = field(repr=False)
+    name: str
+    etcd: EtcdPeers | None
+    network: ClusterConfig | None
+
+    async def open(self, config: AppConfig, *, is_worker: bool, may_create: bool = True) -> Opened:
+        """See `Place.open`."""
+        from cache.durable.postgres.store import PostgresStore  # noqa: PLC0415  # psycopg is an extra.
+
+        given = self.network or ClusterConfig()
+        environment = system_environment(tls=given.tls, ports=port_choices(given.port_range))
+        member = _member_name(environment, os.getpid())
+        store = PostgresStore(self.url, self.name, member, config, environment.clock)
+        try:
+            secret, server = await store.prepare(self.etcd, may_create=may_create)
+            settings = given.with_changes(secret=given.secret or secret)
+            if given.bind == ClusterConfig().bind and server and (own := source_for(server)):
+                settings = settings.with_changes(bind=format_address(own, 0))
+            return Opened(
+                member, store, environment, OwnNetwork(self.name, member, environment, settings)
+            )
+        except BaseException:
+            await store.close()
+            raise
+
+
+def _member_name(environment: Environment, process: int) -> str:
+    return f"{process}-{environment.seed('member').getrandbits(48):012x}"
+
+
+def place_of(
+    where: object,
+    *,
+    name: str | None = None,
+    keeper: str | EtcdPeers | None = None,
+    network: ClusterConfig | None = None,
+    memory: bool = False,
+) -> Place:
+    """Return the place that the arguments of `App` name. A URL may have options that concern only a cache.
 
     Raises:
-        ConfigError: the URL is malformed, or names a place that cannot store durable work.
+        ConfigError: the URL is malformed, or the place cannot store durable work.
     """
-    if not isinstance(url, str):
-        raise ConfigError(
-            f"App takes a URL such as 'cluster://siblings/shop', not {type(url).__name__}"
-        )
-    scheme = url.partition("://")[0].lower()
-    cache = open_cache(url) if scheme in ("local", "cluster") else None
+    scheme = where.partition("://")[0].lower() if isinstance(where, str) else None
+    if isinstance(where, str) and scheme in ("postgresql", "postgres"):
+        return _in_postgres(where, name or DEFAULT_NAME, keeper, network)
+    if keeper is not None or network is not None:
+        raise ConfigError("keeper= and network= apply only to a postgresql:// URL; leave them out")
+    source: object = open_cache(str(where)) if scheme in ("local", "cluster") else where
     if scheme == "local":
         return InMemory()
-    config = cache.config if isinstance(cache, ClusterCache) else None
-    if config is None or not isinstance(config.discovery, Siblings) or config.peers:
+    if not isinstance(source, (Node, ClusterCache)):
+        given = type(where).__name__ if scheme is None else "this URL"
         raise ConfigError(
-            "durable work is stored on one host: write cluster://siblings/APP without peers, or local:// for"
-            " tests"
+            f"{given} cannot store durable work; write cluster://siblings/APP, another cluster:// URL,"
+            " postgresql://…, or local:// for tests, or pass a Node"
         )
+    config = source.config
+    is_siblings = isinstance(config.discovery, Siblings)
+    if is_siblings and not config.peers:
+        return OnHost(_host_folder(config, name))
+    may_vote = config.data if config.consistent.votes is None else config.consistent.votes
+    if config.data_dir is None and (may_vote or is_siblings) and not memory:
+        raise ConfigError(
+            "without data_dir, a cluster loses its work when most of its members stop; add"
+            " data_dir=/var/lib/… to its settings, or pass memory=True to accept that"
+        )
+    own_name = config.discovery.app if isinstance(config.discovery, Siblings) else None
+    name = name or own_name or (source.name if isinstance(source, ClusterCache) else DEFAULT_NAME)
+    return OnCluster(source if scheme is None else config, name)
+
+
+def _in_postgres(
+    url: str, name: str, keeper: str | EtcdPeers | None, network: ClusterConfig | None
+) -> InPostgres:
+    if find_spec("psycopg") is None:
+        raise ConfigError("postgresql:// needs psycopg 3; install cachegrid[postgresql]")
+    from cache.durable.postgres.connection import describe  # noqa: PLC0415  # psycopg is an extra.
+
+    describe(url)
+    if isinstance(keeper, str) and keeper.startswith("etcd://"):
+        servers = keeper.removeprefix("etcd://").split(",")
+        keeper = EtcdPeers(endpoints=tuple(f"http://{server}" for server in servers))
+    if not isinstance(keeper, EtcdPeers | None):
+        raise ConfigError(
+            "keeper: write etcd://HOST:PORT,HOST:PORT, or pass EtcdPeers for TLS or a password"
+        )
+    return InPostgres(url, name, keeper, network)
+
+
+def _host_folder(config: ClusterConfig, name: str | None = None) -> Path:
+    assert isinstance(config.discovery, Siblings)
     root = _state_folder() if config.data_dir is None else Path(config.data_dir)
-    return OnHost(root / config.discovery.app / "work")
+    return root / (name or config.discovery.app) / "work"
 
 
 def _state_folder() -> Path:

@@ -14,6 +14,7 @@ from xxhash import xxh3_64_intdigest
 
 from cache.cluster.ids import Address
 from cache.durable.errors import FencedError
+from cache.errors import CacheError
 
 SHARD_COUNT: Final = 256
 
@@ -49,8 +50,13 @@ class ShardWrite(NamedTuple):
 class Keeper(Protocol):
     """Decides which member owns which shard. Its view may be late; `Records` alone provides safety."""
 
-    async def join(self, address: Address, *, is_worker: bool) -> None:
-        """Offer to own shards. A member that is no worker gets some only while no worker lives."""
+    @property
+    def problem(self) -> CacheError | None:
+        """The reason why the view cannot be updated, if there is one."""
+        ...
+
+    async def join(self, address: Address, *, is_worker: bool, weight: int = 1) -> None:
+        """Offer to own a share of the shards. A member that is no worker gets some only while none lives."""
         ...
 
     def owned(self) -> Mapping[int, int]:
@@ -90,7 +96,11 @@ class Keeper(Protocol):
 
 
 class Records(Protocol):
-    """Stores the records of all shards. Every method may raise `StorageError`."""
+    """Stores the records of all shards. Every async method may raise a `CacheError`."""
+
+    def check_space(self) -> None:
+        """Raise `OverloadedError` if no new work should be added. Writes go on, so that work can end."""
+        ...
 
     async def read(self, tokens: Mapping[int, int]) -> Contents:
         """Return the records of the shards that still have these tokens.
@@ -111,7 +121,10 @@ class Records(Protocol):
         ...
 
     async def read_all(self) -> Contents:
-        """Return the records of all shards, for reports. They may include writes that are not durable yet."""
+        """Return the records of all shards, for reports. It needs no `join`.
+
+        Writes during the call may be included in part, even before they are durable.
+        """
         ...
 
 
@@ -121,6 +134,8 @@ class Store(Keeper, Records, Protocol):
 
 class MemoryStore:
     """A `Store` for one member, which owns all shards. It forgets everything when the process ends."""
+
+    problem = None
 
     def __init__(self) -> None:
         self._contents: Contents = {shard: {} for shard in range(SHARD_COUNT)}
@@ -133,7 +148,7 @@ class MemoryStore:
         self._token += 1
         self._changed.set()
 
-    async def join(self, address: Address, *, is_worker: bool) -> None:
+    async def join(self, address: Address, *, is_worker: bool, weight: int = 1) -> None:
         """See `Keeper.join`."""
         self._address, self._changed = address, asyncio.Event()
         self.renew()
@@ -166,6 +181,9 @@ class MemoryStore:
 
     async def close(self) -> None:
         """Keep the records for the next start."""
+
+    def check_space(self) -> None:
+        """Do nothing, because only `AppConfig` limits the work."""
 
     async def read(self, tokens: Mapping[int, int]) -> Contents:
         """See `Records.read`."""

@@ -198,7 +198,7 @@ class Task(BaseTask[P, R]):
     """An async function whose calls can be recorded. `App.task` creates it.
 
     Consistency: at least once, with an idempotent effect if the body uses `call_id`.
-    An ack means: the call is flushed to the host's disk.
+    An ack means: the call is flushed to the host's disk, to those of a majority, or by PostgreSQL.
     Under pause: a paused worker's body may run on beside its successor. It records nothing, and `token` can
     keep it out of a database.
     Tested by: `tests/unit/durable`, `tests/integration/durable`.

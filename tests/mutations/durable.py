@@ -8,9 +8,10 @@ from tests.mutations.catalogue import Mutation
 from tests.mutations.faults import after, assign, instead, never, returns, skip
 
 UNIT: Final = "tests/unit/durable"
+SHARDS: Final = "tests/unit/cluster/consistent/test_shards.py"
 
 DURABLE_MUTATIONS: Final[tuple[Mutation, ...]] = (
-    Mutation("durable: no token check", "grants:judge", returns("[]"), f"{UNIT}/test_journal.py"),
+    Mutation("durable: no token check", "entries:judge", returns("[]"), f"{UNIT}/test_journal.py"),
     Mutation(
         "durable: a write is acknowledged without a flush",
         "Journal.commit",
@@ -70,5 +71,28 @@ DURABLE_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "Execution.check",
         never("is_halted"),
         f"{UNIT}/test_workflows.py",
+    ),
+    Mutation(
+        "durable: Raft checks no token",
+        "shards:_write",
+        instead(
+            "grants application", "grants = {one[0]: (one[1], command.member) for one in writes}"
+        ),
+        SHARDS,
+    ),
+    Mutation(
+        "durable: an evicted member keeps its tokens", "shards:_remove", never("owner"), SHARDS
+    ),
+    Mutation(
+        "durable: a worker without its store keeps its shards",
+        "ClaimingStore._lapse",
+        skip("update"),
+        f"{UNIT}/test_cluster.py",
+    ),
+    Mutation(
+        "durable: a dead member keeps its shards until its session ends",
+        "RaftStore._evictions",
+        returns("[]"),
+        f"{UNIT}/test_cluster.py",
     ),
 )

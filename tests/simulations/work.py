@@ -1,7 +1,8 @@
 """Durable work under random faults: `python -m tests.simulations.work --seeds 100`.
 
-Simulated workers share a real journal. They are killed, paused, replaced and all restarted at once, and
-their disk fills up. The judge is a ledger outside them, into which every body writes.
+Simulated workers share a real journal, or with `--cluster` a Raft group. They are killed, paused, replaced
+and all restarted at once. The journal's disk fills up. The cluster is split, its clocks jump, and its disks
+lose what was not flushed. The judge is a ledger outside the workers, into which every body writes.
 """
 
 from __future__ import annotations
@@ -32,9 +33,15 @@ from cache.durable import (
     token,
 )
 from cache.durable.host.files import LogFile
-from cache.errors import ClosedError, IndeterminateError, RejectedError, StorageError
+from cache.errors import (
+    ClosedError,
+    IndeterminateError,
+    RejectedError,
+    StorageError,
+    UnavailableError,
+)
 from cache.testing.sim.world import ProcessKilledError
-from tests.unit.durable.worlds import Host, Worker, simulate_host
+from tests.unit.durable.worlds import Cluster, Host, Worker, simulate_cluster, simulate_host
 
 CONFIG = AppConfig(
     session_ttl=1.0, operation_timeout=3.0, leave_timeout=0.5, crashes_max=100, bodies_max=4
@@ -110,7 +117,9 @@ class Shop:
 
 
 class Campaign:
-    def __init__(self, host: Host[Shop], ledger: Ledger) -> None:
+    KINDS: tuple[str, ...] = ("kill", "kill", "pause", "pause", "leave", "join", "restart", "other")
+
+    def __init__(self, host: Host[Shop] | Cluster[Shop], ledger: Ledger) -> None:
         self.host, self.ledger, self.rng = host, ledger, host.world.rng
         self.up: list[Worker[Shop]] = []
         self.ends_at = host.world.now + FAULT_SECONDS
@@ -124,22 +133,29 @@ class Campaign:
             while self.host.world.now < self.ends_at:
                 await asyncio.sleep(self.rng.uniform(0.1, 1.5))
                 group.create_task(self.fault(self.rng))
-        judge = await self.host.start()
+        judge = await self.judge()
         await judge.run(asyncio.wait_for(check(judge.code, self.ledger), 120))
+
+    async def judge(self) -> Worker[Shop]:
+        return await self.host.start()
 
     async def start(self) -> None:
         worker = self.host.create()
         with suppress(StorageError):
-            await worker.run(worker.code.app.start())
+            await worker.start()
             self.up.append(worker)
 
+    async def disturb(self, rng: Random) -> None:
+        """Cause a fault that is not one of a process."""
+        full = OSError(errno.ENOSPC, "No space left on device")
+        if not isinstance(LogFile.append, mock.Mock):
+            with mock.patch.object(LogFile, "append", side_effect=full):
+                await asyncio.sleep(rng.uniform(0.1, 2))
+
     async def fault(self, rng: Random) -> None:
-        kind = rng.choice(("kill", "kill", "pause", "pause", "leave", "join", "restart", "full"))
-        if kind == "full":
-            full = OSError(errno.ENOSPC, "No space left on device")
-            if not isinstance(LogFile.append, mock.Mock):
-                with mock.patch.object(LogFile, "append", side_effect=full):
-                    await asyncio.sleep(rng.uniform(0.1, 2))
+        kind = rng.choice(self.KINDS)
+        if kind == "other":
+            await self.disturb(rng)
             return
         count = {"join": 0, "restart": len(self.up)}.get(kind, min(1, len(self.up)))
         victims = [self.up.pop(rng.randrange(len(self.up))) for _ in range(count)]
@@ -176,6 +192,36 @@ class Campaign:
                 pass
 
 
+class ClusterCampaign(Campaign):
+    KINDS = (*Campaign.KINDS, "other", "other", "other")
+    host: Cluster[Shop]
+
+    async def judge(self) -> Worker[Shop]:
+        await asyncio.sleep(5)  # A member that has just started may not have met the others.
+        return (await self.host.start_all())[0]
+
+    async def start(self) -> None:
+        if len(self.host.running) < len(self.host.hosts):
+            worker = self.host.create()
+            try:
+                await worker.start()
+                self.up.append(worker)
+            except UnavailableError:  # Its peers are paused or cut off.
+                worker.kill()
+
+    async def disturb(self, rng: Random) -> None:
+        network, hosts = self.host.world.network, rng.sample(self.host.hosts, len(self.host.hosts))
+        kind = rng.choice(("split", "split", "cut", "clock"))
+        if kind == "clock" and self.up:
+            rng.choice(self.up).process.clock.skew = rng.uniform(-3, 3)
+        elif kind == "cut":
+            network.cut(hosts[0], hosts[1])
+        else:
+            network.partition([hosts[: (size := rng.choice((1, 2)))], hosts[size:]])
+        await asyncio.sleep(rng.uniform(0.2, 5))
+        network.heal()
+
+
 async def check(shop: Shop, ledger: Ledger) -> None:
     orders = {one.id for one in (await shop.app.report()).runs(task="order")}
     assert ledger.submitted, "nothing was acknowledged"
@@ -206,31 +252,34 @@ async def check(shop: Shop, ledger: Ledger) -> None:
     assert {1} == {len(one) for one in ledger.singletons.values()}, "two singletons had one token"
 
 
-def run_seed(seed: int) -> None:
+def run_seed(seed: int, *, on_cluster: bool = False) -> None:
     ledger = Ledger()
-    with tempfile.TemporaryDirectory() as folder:
-        try:
-            simulate_host(
-                Path(folder),
-                partial(Shop, ledger),
-                lambda host: Campaign(host, ledger).run(),
-                seed=seed,
+    load = partial(Shop, ledger)
+    try:
+        if on_cluster:
+            simulate_cluster(
+                load, lambda one: ClusterCampaign(one, ledger).run(), size=4, seed=seed
             )
-        except BaseException as error:
-            error.add_note(
-                f"replay with: python -m tests.simulations.work --seeds 1 --first {seed}"
-            )
-            raise
+        else:
+            with tempfile.TemporaryDirectory() as folder:
+                simulate_host(
+                    Path(folder), load, lambda one: Campaign(one, ledger).run(), seed=seed
+                )
+    except BaseException as error:
+        options = f"--seeds 1 --first {seed}{' --cluster' * on_cluster}"
+        error.add_note(f"replay with: python -m tests.simulations.work {options}")
+        raise
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=100)
     parser.add_argument("--first", type=int, default=0)
+    parser.add_argument("--cluster", action="store_true", help="store the work with Raft")
     arguments = parser.parse_args()
     logging.disable()
     for seed in range(arguments.first, arguments.first + arguments.seeds):
-        run_seed(seed)
+        run_seed(seed, on_cluster=arguments.cluster)
     print(f"durable work: {arguments.seeds} passed, 0 failed")
 
 

@@ -46,9 +46,11 @@ PURE: Final = (
     "cache.adapters.info",
     "cache.adapters.scripts",
     "cache.codec",
-    "cache.durable.host.grants",
+    "cache.durable.grants",
+    "cache.durable.host.entries",
     "cache.durable.messages",
     "cache.durable.owner.gates",
+    "cache.durable.postgres.statements",
     "cache.durable.records",
     "cache.durations",
     "cache.globs",
@@ -178,7 +180,16 @@ SLEEPING_TESTS: Final[Mapping[str, str]] = {
     "tests.simulations": "loads and faults are paced by pauses, which are virtual in the simulator",
 }
 
-HEAVY_LIBRARIES: Final = ("aiohttp", "click", "dns", "hiredis", "redis", "rich", "uvloop")
+HEAVY_LIBRARIES: Final = (
+    "aiohttp",
+    "click",
+    "dns",
+    "hiredis",
+    "psycopg",
+    "redis",
+    "rich",
+    "uvloop",
+)
 """Not loaded by `import cache.cluster`: an application pays for them when it uses them."""
 
 

@@ -50,6 +50,7 @@ class Called(WireMessage, frozen=True, tag=81):
 class CallShard(WireMessage, frozen=True, tag=220):
     """A request of `cache.durable` to the owner of a shard. Answered by `Called`."""
 
+    application: str
     request: bytes
 
 

@@ -87,6 +87,17 @@ class EtcdPeers(Discovery):
         """Return the state for one node, without contacting etcd."""
         return EtcdPresence(self)
 
+    def gateway(self) -> EtcdGateway:
+        """Return a client of these servers, without contacting them."""
+        name, password = self.username, self.password
+        return EtcdGateway(
+            self.endpoints,
+            user=None if name is None or password is None else (name, password),
+            ca=self.ca,
+            certificate=self.certificate,
+            key=self.key,
+        )
+
 
 class EtcdPresence(Presence):
     """One node that is registered in etcd."""
@@ -95,14 +106,7 @@ class EtcdPresence(Presence):
         self._settings = settings
         self._bad: dict[str, str] = {}
         """Keys of the last response whose values are not addresses, with the reason."""
-        name, password = settings.username, settings.password
-        self._gateway = EtcdGateway(
-            settings.endpoints,
-            user=None if name is None or password is None else (name, password),
-            ca=settings.ca,
-            certificate=settings.certificate,
-            key=settings.key,
-        )
+        self._gateway = settings.gateway()
         self._folder = ""
         self._lease_seconds = settings.lease
         self._own: Address | None = None

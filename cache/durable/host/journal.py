@@ -23,6 +23,8 @@ from typing import Final
 
 import msgspec
 
+from cache.durable.grants import Claim, Grant
+from cache.durable.host.entries import EncodedWrite, JournalEntry, judge
 from cache.durable.host.files import (
     DRAFT,
     BaseFile,
@@ -33,7 +35,6 @@ from cache.durable.host.files import (
     publish,
     refuse,
 )
-from cache.durable.host.grants import Claim, EncodedWrite, Grant, JournalEntry, judge
 from cache.durable.store import SHARD_COUNT, Changes, Contents, apply_changes
 from cache.errors import CorruptStorageError, StorageError, StorageFailedError
 from cache.folders import sync_folder

@@ -19,13 +19,14 @@ from typing import Final
 
 from cache.cluster.discovery.private import read_private, write_private
 from cache.cluster.ids import Address
+from cache.durable.grants import Offer, Rank
+from cache.durable.host.entries import Heartbeat
 from cache.durable.host.files import DRAFT, publish
-from cache.durable.host.grants import Heartbeat, Rank
 from cache.file_locks import lock_file
 
 SUFFIX: Final = ".member"
-_HEAD: Final = struct.Struct(">QB")
-"""The count and the rank of a heartbeat. The address follows. It never changes, so no read tears it."""
+_HEAD: Final = struct.Struct(">QBB")
+"""The count, rank and weight of a heartbeat. The address follows. It never changes, so no read tears it."""
 
 
 class MemberFiles:
@@ -49,7 +50,8 @@ class MemberFiles:
 
     def beat(self, heartbeat: Heartbeat) -> None:
         """Publish this member's heartbeat. Create its file if that is missing."""
-        data = _HEAD.pack(heartbeat.count, heartbeat.rank) + heartbeat.address.encode()
+        offer = heartbeat.offer
+        data = _HEAD.pack(heartbeat.count, offer.rank, offer.weight) + offer.address.encode()
         if self._file is not None and os.fstat(self._file).st_nlink:
             os.pwrite(self._file, data, 0)
             return
@@ -77,9 +79,9 @@ class MemberFiles:
                         self._remove(member)
                     else:
                         data = file.read()
-                        count, rank = _HEAD.unpack_from(data)
+                        count, rank, weight = _HEAD.unpack_from(data)
                         address = Address(data[_HEAD.size :].decode())
-                        found[member] = Heartbeat(address, Rank(rank), count)
+                        found[member] = Heartbeat(Offer(address, Rank(rank), weight), count)
         return found
 
     def close(self) -> None:

@@ -1,13 +1,11 @@
 """`HostStore`: ownership and records for the processes of one host, in one folder.
 
-Every member polls the folder. It computes the same plan from the living members, and claims its shards whose
-owners are dead or silent. A living owner passes a shard on when nothing runs in it. The journal decides
-between competing claims.
+Every member polls the folder. It lives while it locks its file and writes a heartbeat into it. The journal
+holds the grants and the records.
 """
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import logging
 import os
@@ -23,12 +21,12 @@ from cache.cluster.consistent.shared_log import MOUNTS, NOT_LOCAL, file_system
 from cache.cluster.discovery.private import make_private_folder
 from cache.cluster.discovery.siblings import SOCKET_PATH_BYTES_MAX
 from cache.cluster.ids import Address
-from cache.cluster.scope import Scope
-from cache.durable.errors import FencedError
+from cache.durable.claiming import ClaimingStore, View
+from cache.durable.grants import Claim, Grant, Offer
 from cache.durable.host import journal
-from cache.durable.host.grants import NOBODY, Claim, Grant, Heartbeat, Rank, Silences, plan
+from cache.durable.host.entries import Heartbeat, Silences
 from cache.durable.host.presence import MemberFiles
-from cache.durable.store import SHARD_COUNT, Contents, ShardWrite
+from cache.durable.store import Contents, ShardWrite
 from cache.errors import ConfigError, StorageError, StorageFailedError, StorageFullError
 from cache.folders import sync_folder
 from cache.forks import watch
@@ -41,13 +39,10 @@ R = TypeVar("R")
 POLL_INTERVAL: Final = 0.2
 """Seconds between two looks at the folder. A death is noticed within this time."""
 
-POLL_INTERVAL_MIN: Final = 0.01
-"""Seconds between two looks while calls find the view outdated."""
-
 MEMBERS: Final = "members"
 
 
-class HostStore:
+class HostStore(ClaimingStore):
     """A `Store` in a private folder on a local disk. It also provides the `StreamPaths` of its members.
 
     Args:
@@ -56,27 +51,18 @@ class HostStore:
     """
 
     def __init__(self, folder: Path, member: str, *, clock: Clock, session_ttl: float) -> None:
+        super().__init__(
+            member, clock=clock, interval=min(POLL_INTERVAL, session_ttl / 5), lease=None
+        )
         self._folder = folder
-        self._member = member
-        self._clock = clock
-        self._interval = min(POLL_INTERVAL, session_ttl / 5)
         self._journal = journal.Journal(folder, member)
         self._files = MemberFiles(folder / MEMBERS, member)
         self._silences = Silences(session_ttl)
-        self._scope = Scope(f"store.{member}")
-        self._heartbeat = Heartbeat(Address(""), Rank.LEAVING, 0)
-        self._looked_at = clock.monotonic()
-        self._members: dict[str, Heartbeat] = {}
-        self._grants: dict[int, Grant] = {}
-        self._ranks: dict[str, Rank] = {}
-        self._plan: list[str] = []
+        self._beat_count = 0
+        self._observed_at = clock.monotonic()
         self._is_compacting = False
-        self._threads: object = None
-        """Held while this member runs, so that a write need not start a thread."""
-        self._changed = asyncio.Event()
-        self._hurried = asyncio.Event()
-        self._looking = asyncio.Lock()
-        """Guards the view, so that an older look cannot replace a newer one."""
+        self._threads: object = thread_pool("disk")
+        """Held until `close`, so that a write need not start a thread."""
         watch(self, HostStore._forked)
 
     async def prepare(self) -> str:
@@ -116,107 +102,16 @@ class HostStore:
 
     # -- ownership -------------------------------------------------------------------------------
 
-    async def join(self, address: Address, *, is_worker: bool) -> None:
-        """See `Keeper.join`."""
-        self._heartbeat = Heartbeat(address, Rank.WORKER if is_worker else Rank.CALLER, 0)
-        self._threads = thread_pool("disk")
-        await self._look()
-        self._scope.spawn(self._poll(), name="poll")
-
-    def owned(self) -> Mapping[int, int]:
-        """See `Keeper.owned`."""
-        grants = self._grants.items()
-        return {shard: grant.token for shard, grant in grants if grant.member == self._member}
-
-    def owner(self, shard: int) -> Address | None:
-        """See `Keeper.owner`."""
-        heartbeat = self._members.get(self._grants.get(shard, NOBODY).member)
-        return None if heartbeat is None else heartbeat.address
-
-    def unwanted(self) -> Collection[int]:
-        """See `Keeper.unwanted`."""
-        return [shard for shard in self.owned() if self._plan[shard] != self._member]
-
-    async def changed(self) -> None:
-        """See `Keeper.changed`."""
-        await self._changed.wait()
-        self._changed.clear()
-
-    def hurry(self) -> None:
-        """See `Keeper.hurry`."""
-        self._hurried.set()
-
-    async def give(self, tokens: Mapping[int, int]) -> None:
-        """See `Keeper.give`. If the plan has changed back, this member gets the shard with a new token."""
-        await self._run(self._journal.commit, [self._claim(*one) for one in tokens.items()], [])
-        await self._look()
-
-    def leave(self) -> None:
-        """See `Keeper.leave`."""
-        self._heartbeat = msgspec.structs.replace(self._heartbeat, rank=Rank.LEAVING)
-        self.hurry()
-
-    async def close(self) -> None:
-        """See `Keeper.close`."""
-        try:
-            await self._scope.close()
-            with suppress(StorageError):
-                await self._run(self._journal.maintain)
-        finally:
-            self._threads = None
-            self._files.close()
-            await in_thread(self._journal.close)
-
-    def _claim(self, shard: int, seen: int) -> Claim:
-        # The clock keeps tokens rising even if the folder was lost.
-        token = max(seen + 1, int(self._clock.wall() * 1e6))
-        return shard, seen, Grant(token, self._plan[shard])
-
-    async def _poll(self) -> None:
-        problem = ""
-        while True:
-            await asyncio.sleep(POLL_INTERVAL_MIN)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._interval - POLL_INTERVAL_MIN):
-                    await self._hurried.wait()
-            self._hurried.clear()
-            try:
-                await self._look()
-                problem = ""
-            except StorageError as error:
-                if problem != (problem := str(error)):
-                    logger.error("durable.store_failed %s", error)
-
-    async def _look(self) -> None:
-        """Update the view, and claim the shards that this member should have and no other one serves."""
-        async with self._looking:
-            # Only time in which this member ran counts as silence. The whole host may have been paused.
-            before, self._looked_at = self._looked_at, self._clock.monotonic()
-            await self._observe(min(self._looked_at - before, 2 * self._interval))
-            claims = [
-                self._claim(shard, grant.token)
-                for shard, member in enumerate(self._plan)
-                if member == self._member
-                and (grant := self._grants.get(shard, NOBODY)).member not in self._members
-            ]
-            if claims:
-                await self._run(self._journal.commit, claims, [])
-                await self._observe(0.0)
-
-    async def _observe(self, elapsed: float) -> None:
-        self._heartbeat = msgspec.structs.replace(self._heartbeat, count=self._heartbeat.count + 1)
-        ended, grants, living = await self._run(self._exchange, self._heartbeat)
-        members = self._silences.responsive(living, elapsed) | {self._member: self._heartbeat}
-        ranks = {member: heartbeat.rank for member, heartbeat in members.items()}
-        has_changed = grants != self._grants or ranks != self._ranks
-        if ranks != self._ranks:
-            self._plan = plan(ranks)
-        self._grants, self._members, self._ranks = grants, members, ranks
-        if has_changed:
-            self._changed.set()
+    async def _observe(self, offer: Offer) -> View:
+        # Only time in which this member ran counts as silence. The whole host may have been paused.
+        before, self._observed_at = self._observed_at, self._clock.monotonic()
+        elapsed = min(self._observed_at - before, 2 * self._interval)
+        self._beat_count += 1
+        ended, grants, living = await self._run(self._exchange, Heartbeat(offer, self._beat_count))
         if ended is not None and not self._is_compacting:
             self._is_compacting = True
             self._scope.spawn_if_open(self._compact(ended), name="compact")
+        return View(grants, self._silences.responsive(living, elapsed))
 
     def _exchange(
         self, heartbeat: Heartbeat
@@ -235,29 +130,28 @@ class HostStore:
         finally:
             self._is_compacting = False
 
+    async def _claim(self, claims: Sequence[Claim]) -> None:
+        await self._run(self._journal.commit, list(claims), [])
+
+    async def _release(self) -> None:
+        try:
+            if self._has_joined:
+                with suppress(StorageError):
+                    await self._run(self._journal.maintain)
+        finally:
+            self._threads = None
+            self._files.close()
+            await in_thread(self._journal.close)
+
     # -- records ---------------------------------------------------------------------------------
 
-    async def read(self, tokens: Mapping[int, int]) -> Contents:
-        """See `Records.read`."""
-        grants, contents = await self._run(journal.load, self._folder, list(tokens))
-        # If a token has changed, the records may include those of a later owner.
-        return {
-            shard: records
-            for shard, records in contents.items()
-            if grants.get(shard, NOBODY).token == tokens[shard]
-        }
+    async def _load(self, shards: Collection[int]) -> tuple[Mapping[int, Grant], Contents]:
+        return await self._run(journal.load, self._folder, shards)
 
-    async def write(self, writes: Sequence[ShardWrite]) -> None:
-        """See `Records.write`."""
+    async def _write(self, writes: Sequence[ShardWrite]) -> Collection[int]:
         encode = msgspec.msgpack.encode
         encoded = [(shard, token, msgspec.Raw(encode(changes))) for shard, token, changes in writes]
-        if fenced := await self._run(self._journal.commit, [], encoded):
-            self.hurry()
-            raise FencedError(fenced)
-
-    async def read_all(self) -> Contents:
-        """See `Records.read_all`. It needs no `join`."""
-        return (await self._run(journal.load, self._folder, range(SHARD_COUNT)))[1]
+        return await self._run(self._journal.commit, [], encoded)
 
     async def salvage(self) -> list[str]:
         """Rewrite the journal without its damaged parts; return what was skipped.
@@ -277,7 +171,7 @@ class HostStore:
 
     def of(self, address: Address) -> str | None:
         """Return the socket of the member at `address`, if it has one."""
-        found = (member for member, beat in self._members.items() if beat.address == address)
+        found = (name for name, offer in self._view.members.items() if offer.address == address)
         return next(map(self._socket_of, found), None)
 
     def _socket_of(self, member: str) -> str | None:

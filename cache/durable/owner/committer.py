@@ -74,6 +74,10 @@ class Committer:
         if self._pending_bytes > PENDING_BYTES_MAX:
             raise OverloadedError(f"{self._pending_bytes:,} bytes wait for the disk; slow down")
 
+    def check_space(self) -> None:
+        """Raise `OverloadedError` if the store is too full for new work."""
+        self._records.check_space()
+
     def put(self, ownership: Ownership, key: bytes, value: bytes | None) -> None:
         """Add a change to the next write."""
         self._batch(ownership).changes[key] = value

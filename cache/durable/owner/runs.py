@@ -181,7 +181,7 @@ class Runs:
 
         Raises:
             KeyConflictError: its key belongs to another call.
-            OverloadedError: too many runs are unfinished.
+            OverloadedError: too many runs are unfinished, or the store is full.
         """
         if (run := self._runs.get(request.target)) is not None:
             if run.record.digest != digest_of(request.task, request.arguments):
@@ -195,6 +195,7 @@ class Runs:
             raise OverloadedError(
                 f"{lane} has waiting_max={limit:,} unfinished runs; submit later, or raise the limit"
             )
+        self._workplace.committer.check_space()
         return True
 
     def add(self, request: Submit) -> None:
@@ -238,6 +239,8 @@ class Runs:
         if run.record.state in (RunState.DONE, RunState.CANCELLED):
             return False
         run.check_room(len(request.value))
+        if request.name not in run.record.signals:  # An awaited signal lets work end.
+            self._workplace.committer.check_space()
         run.add_signal(SignalRecord(request.name, request.value))
         if run.execution is not None:
             run.execution.notice_signal()

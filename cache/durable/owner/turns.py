@@ -102,6 +102,8 @@ class Turns:
 
     def _apply(self, turn: Turn, state: bytes) -> bool:
         """Apply the effects of a turn, all or none; return whether it had any."""
+        if len(state) > len(self._states.get(turn.entity, b"")):
+            self._shard.workplace.committer.check_space()
         new: dict[str, Submit] = {}
         for submit in turn.submits:
             if self._runs.check_submit(submit) and new.setdefault(submit.target, submit) != submit:

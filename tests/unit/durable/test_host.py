@@ -216,7 +216,7 @@ async def test_a_full_disk_holds_bodies_and_calls_until_there_is_room(
     await wait(0.1)
 
     with mock.patch.object(LogFile, "append", side_effect=OSError(errno.ENOSPC, "No space left")):
-        with pytest.raises(IndeterminateError, match="the disk is slow or full"):
+        with pytest.raises(IndeterminateError, match="the store is slow or full"):
             await one.run(one.code.counter.add(1))
         with pytest.raises(UnavailableError, match=r"the journal in .*: No space left"):
             await one.run(one.code.counter.add(10))

@@ -12,9 +12,9 @@ from unittest import mock
 import msgspec
 import pytest
 
+from cache.durable.grants import Grant
 from cache.durable.host import files, journal
 from cache.durable.host.files import LogFile
-from cache.durable.host.grants import Grant
 from cache.durable.host.journal import Journal, compact, load, salvage
 from cache.errors import CorruptStorageError, StorageFailedError
 

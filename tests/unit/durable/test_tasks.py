@@ -469,14 +469,6 @@ def test_bad_options_are_refused(options: dict[str, Any], text: str) -> None:
         app.task(**options)(lambda: None)
 
 
-@pytest.mark.parametrize(
-    "url", ["redis://localhost", "cluster://127.0.0.1:7400/a", "cluster://siblings/a?peers=a:1"]
-)
-def test_a_url_without_a_durable_store_is_refused(url: str) -> None:
-    with pytest.raises(ConfigError, match="durable work is stored on one host"):
-        App(url)
-
-
 def test_results_must_outlast_retries() -> None:
     with pytest.raises(ConfigError, match="keep_finished=60: must be at least 70 s"):
         AppConfig(keep_finished=60)

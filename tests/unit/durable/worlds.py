@@ -1,20 +1,23 @@
-"""Scenarios in virtual time: one worker in memory, or several that share a real folder."""
+"""Scenarios in virtual time: one worker in memory, several that share a real folder, or a cluster."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Generic, Protocol, TypeVar
 from unittest import mock
 
+from cache.cluster import ClusterConfig, Node
+from cache.cluster.ids import Address
 from cache.durable import App
 from cache.durable.host import files, journal
 from cache.durable.host import store as host_store
 from cache.durable.host.store import HostStore
-from cache.durable.places import InMemory, OnHost
+from cache.durable.places import InMemory, OnHost, place_of
+from cache.durable.store import SHARD_COUNT
 from cache.testing import WorkSimulator
 from cache.testing.sim.loop import SimLoop
 from cache.testing.sim.world import SimProcess, World
@@ -67,8 +70,17 @@ C = TypeVar("C", bound=HasApp)
 class Worker(Generic[C]):
     """A simulated process with its own copy of the application's code."""
 
-    def __init__(self, process: SimProcess, code: C) -> None:
-        self.process, self.code = process, code
+    def __init__(self, process: SimProcess, code: C, node: Node | None = None) -> None:
+        self.process, self.code, self.node = process, code, node
+
+    async def start(self, *, worker: bool = True) -> None:
+        if self.node is not None:
+            await self.run(self.node.start())
+        await self.run(self.code.app.start(worker=worker))
+
+    def owned(self) -> Mapping[int, int]:
+        member = self.code.app._caller.member
+        return {} if member is None else member.store.owned()
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> Awaitable[T]:
         return self.process.run(coroutine)
@@ -83,11 +95,13 @@ class Worker(Generic[C]):
     def kill(self) -> None:
         """End the process. The system would close its files."""
         self.process.kill()
-        if self.code.app._caller.member is not None:
+        if self.node is None and self.code.app._caller.member is not None:
             self.store._forked()
 
     async def close(self) -> None:
         await self.run(self.code.app.close())
+        if self.node is not None:
+            await self.run(self.node.close())
         self.kill()
 
 
@@ -106,7 +120,7 @@ class Host(Generic[C]):
 
     async def start(self, *, worker: bool = True) -> Worker[C]:
         one = self.create()
-        await one.run(one.code.app.start(worker=worker))
+        await one.start(worker=worker)
         return one
 
     def owner(self, shard: int) -> Worker[C]:
@@ -114,6 +128,86 @@ class Host(Generic[C]):
         member = journal.load(self.folder, ())[0][shard].member
         running = (one for one in self.workers if one.code.app._caller.member is not None)
         return next(one for one in running if one.store._member == member)
+
+
+class Cluster(Generic[C]):
+    """Workers on separate hosts, each with a node and a simulated disk."""
+
+    def __init__(self, world: World, load: Callable[[], C], size: int, **settings: Any) -> None:
+        self.world, self.load, self.settings = world, load, settings
+        self.hosts = [f"127.9.0.{number + 1}" for number in range(size)]
+        self.workers: list[Worker[C]] = []
+
+    @property
+    def running(self) -> list[Worker[C]]:
+        return [one for one in self.workers if not one.process.loop.lane.dead]
+
+    def create(self) -> Worker[C]:
+        """Return a worker on the first host that has none."""
+        host = min(set(self.hosts) - {one.process.host for one in self.running})
+        self.world.disk(host, "/data").crash(power_loss=True)
+        process, code = self.world.process(f"w{len(self.workers)}", host), self.load()
+        peers = tuple(Address(f"{one}:7400") for one in self.hosts)
+        config = ClusterConfig.local(
+            bind=f"{host}:7400", peers=peers, data_dir="/data", partition_count=8, **self.settings
+        )
+        node = Node(config, environment=process.environment())
+        code.app._place = place_of(node)
+        self.workers.append(Worker(process, code, node))
+        return self.workers[-1]
+
+    async def start(self, *, worker: bool = True) -> Worker[C]:
+        one = self.create()
+        await one.start(worker=worker)
+        return one
+
+    async def start_all(self) -> list[Worker[C]]:
+        """Start a worker on each free host, and wait until all have their share."""
+        for _ in range(len(self.hosts) - len(self.running)):
+            await self.start()
+        await self.until(self.is_settled)
+        return self.running
+
+    def is_settled(self) -> bool:
+        """Return whether each shard is served once, every worker has some, and no idle one has to move."""
+        served: list[int] = []
+        for worker in self.running:
+            member = worker.code.app._caller.member
+            if member is None or not member._owners:
+                return False
+            unwanted = (member._owners.get(shard) for shard in member.store.unwanted())
+            if any(owner is None or owner.shard.is_idle for owner in unwanted):
+                return False
+            served += member._owners
+        return list(range(SHARD_COUNT)) == sorted(served)
+
+    async def until(self, condition: Callable[[], object], limit: float = 60.0) -> float:
+        """Wait for a condition; return the seconds that it took."""
+        began_at = self.world.now
+        while not condition():
+            assert self.world.now < began_at + limit, "the condition did not come true"
+            await wait(0.02)
+        return self.world.now - began_at
+
+    def owner(self, shard: int) -> Worker[C]:
+        """Return the worker that has the latest token of a shard."""
+        return max(self.running, key=lambda one: one.owned().get(shard, 0))
+
+    def isolate(self, worker: Worker[C]) -> None:
+        host = worker.process.host
+        self.world.network.partition([[host], [one for one in self.hosts if one != host]])
+
+
+def simulate_cluster(
+    load: Callable[[], C],
+    scenario: Callable[[Cluster[C]], Coroutine[Any, Any, T]],
+    *,
+    size: int = 3,
+    seed: int = 0,
+    **settings: Any,
+) -> T:
+    world = World(seed)
+    return world.run(scenario(Cluster(world, load, size, **settings)), limit=100_000)
 
 
 @contextmanager

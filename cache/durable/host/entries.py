@@ -1,29 +1,12 @@
-"""The entries of the journal, and the rules by which every process derives the same owners. Pure."""
+"""The entries of the journal and the heartbeats of processes, with the rules for judging both. Pure."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from enum import IntEnum
-from typing import Final
 
 import msgspec
-from xxhash import xxh3_64_intdigest
 
-from cache.cluster.ids import Address
-from cache.durable.store import SHARD_COUNT
-
-
-class Grant(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The ownership of one shard."""
-
-    token: int
-    member: str
-
-
-NOBODY: Final = Grant(0, "")
-
-Claim = tuple[int, int, Grant]
-"""A shard, the token that the writer last saw for it, and its next grant."""
+from cache.durable.grants import NOBODY, Claim, Grant, Offer
 
 EncodedWrite = tuple[int, int, msgspec.Raw]
 """A `ShardWrite` whose changes only the shard's next owner decodes."""
@@ -55,33 +38,11 @@ def judge(entry: JournalEntry, grants: dict[int, Grant]) -> list[int]:
     return [shard for shard, token, _ in entry.writes if token < grants.get(shard, NOBODY).token]
 
 
-class Rank(IntEnum):
-    """The fitness of a member to own shards. The members of the highest rank share all of them."""
-
-    LEAVING = 0
-    CALLER = 1
-    WORKER = 2
-
-
 class Heartbeat(msgspec.Struct, frozen=True):
-    """The state that a living process publishes."""
+    """The contents of a living process's file."""
 
-    address: Address
-    rank: Rank
+    offer: Offer
     count: int
-
-
-def plan(ranks: Mapping[str, Rank]) -> list[str]:
-    """Return the member that should own each shard. A join or a leave moves only that member's share.
-
-    Source: rendezvous hashing (Thaler and Ravishankar, 1998).
-    """
-    best = max(ranks.values())
-    fit = sorted(member for member, rank in ranks.items() if rank == best)
-    return [
-        max((xxh3_64_intdigest(member.encode(), shard), member) for member in fit)[1]
-        for shard in range(SHARD_COUNT)
-    ]
 
 
 class Silences:
@@ -92,10 +53,10 @@ class Silences:
         self._seen: dict[str, tuple[int, float]] = {}
         """The last count of each member, and the seconds since it changed."""
 
-    def responsive(self, beats: Mapping[str, Heartbeat], elapsed: float) -> dict[str, Heartbeat]:
+    def responsive(self, beats: Mapping[str, Heartbeat], elapsed: float) -> dict[str, Offer]:
         """Return the members that are not silent, `elapsed` seconds after the last call."""
         before, self._seen = self._seen, {}
         for member, beat in beats.items():
             count, silence = before.get(member, (-1, 0.0))
             self._seen[member] = beat.count, (silence + elapsed if count == beat.count else 0.0)
-        return {member: beat for member, beat in beats.items() if self._seen[member][1] < self._ttl}
+        return {name: beat.offer for name, beat in beats.items() if self._seen[name][1] < self._ttl}

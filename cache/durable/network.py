@@ -1,0 +1,75 @@
+"""The two ways in which the members of an application reach each other."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+
+from cache.cluster.client.messages import CallShard
+from cache.cluster.config import ClusterConfig
+from cache.cluster.environment import Environment
+from cache.cluster.ids import Address, MemberId, reachable
+from cache.cluster.scope import Scope
+from cache.cluster.transport.rpc import RpcEndpoint
+from cache.cluster.wire.registry import Reply
+from cache.cluster.work_link import ShardCalls, ShardHandler
+from cache.metrics import Metrics
+
+
+class Network:
+    """Carries the calls of the application `name` over the connections of a node."""
+
+    def __init__(self, name: str, calls: ShardCalls) -> None:
+        self._name = name
+        self._calls = calls
+        self._handler: ShardHandler | None = None
+
+    async def listen(self, handler: ShardHandler) -> Address:
+        """Pass the requests of other members to `handler`; return the address that they call."""
+        self._calls.serve(self._name, handler)
+        self._handler = handler
+        assert self._calls.rpc.address is not None
+        return self._calls.rpc.address
+
+    def call(self, to: Address, request: bytes, timeout: float) -> asyncio.Future[Reply]:
+        """Send a request to another member, see `RpcEndpoint.call`."""
+        return self._calls.rpc.call(to, CallShard(self._name, request), timeout=timeout)
+
+    async def close(self) -> None:
+        """Refuse further requests. Idempotent."""
+        if self._handler is not None:
+            self._calls.withdraw(self._name, self._handler)
+
+
+class OwnNetwork(Network):
+    """A network without a node. It uses the address, the secret and the limits of `config`."""
+
+    def __init__(
+        self, name: str, member: str, environment: Environment, config: ClusterConfig
+    ) -> None:
+        self._advertise = config.advertise
+        self._scope = Scope(f"network.{member}")
+        self._transport = environment.transport(config.bind)
+        self._rpc = RpcEndpoint(
+            transport=self._transport,
+            config=config,
+            member=MemberId(member),
+            clock=environment.clock,
+            rng=environment.seed("rpc"),
+            metrics=Metrics(),
+            scope=self._scope,
+        )
+        super().__init__(name, ShardCalls(self._rpc))
+
+    async def listen(self, handler: ShardHandler) -> Address:
+        """See `Network.listen`."""
+        bound = await self._transport.listen(lambda *_: None, self._rpc.accept)
+        self._rpc.address = reachable(bound, self._advertise)
+        return await super().listen(handler)
+
+    async def close(self) -> None:
+        """Close all connections. Idempotent."""
+        async with AsyncExitStack() as steps:
+            steps.push_async_callback(self._transport.close)
+            steps.push_async_callback(self._rpc.close)
+            steps.push_async_callback(self._scope.close)

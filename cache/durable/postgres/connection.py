@@ -1,0 +1,117 @@
+"""`Database`: one connection to PostgreSQL that reopens itself, and whose calls end in time."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+import psycopg
+from psycopg.conninfo import conninfo_to_dict
+
+from cache.errors import ConfigError, StorageFailedError, StorageFullError
+
+Row = tuple[Any, ...]  # Any: the columns of a statement
+
+
+def describe(url: str) -> str:
+    """Return the host and the database of a URL, without its password.
+
+    Raises:
+        ConfigError: the URL is malformed.
+    """
+    try:
+        parts = conninfo_to_dict(url)
+    except psycopg.Error:  # Its message may quote the password.
+        raise ConfigError(
+            "the PostgreSQL URL is malformed; write postgresql://USER:PASSWORD@HOST:PORT/DATABASE, with"
+            " special characters percent-encoded"
+        ) from None
+    return f"PostgreSQL at {parts.get('host', 'localhost')}/{parts.get('dbname', '')}"
+
+
+class Database:
+    """Runs one statement at a time, each in its own transaction.
+
+    No transaction stays open between two messages, so a paused process holds no lock.
+
+    Args:
+        timeout: seconds for connecting, and for each statement.
+    """
+
+    def __init__(self, url: str, timeout: float) -> None:
+        self._url = url
+        self._timeout = timeout
+        self._connection: psycopg.AsyncConnection[Row] | None = None
+        self._using = asyncio.Lock()
+
+    @property
+    def server_address(self) -> str:
+        """The IP address of the connected server; empty for a Unix socket."""
+        assert self._connection is not None
+        return self._connection.info.hostaddr
+
+    async def run(self, statement: str, values: Mapping[str, object] | None = None) -> list[Row]:
+        """Run a statement, and return its rows.
+
+        Raises:
+            StorageError: it failed, or took too long. It may have taken effect, or may still do so.
+        """
+        async with self._using:
+            try:
+                return await self._run(self._connection or await self._open(), statement, values)
+            except (psycopg.Error, TimeoutError) as error:
+                if self._connection is not None and self._connection.closed:
+                    await self.close()
+                is_full = isinstance(error, psycopg.errors.DiskFull)
+                kind = StorageFullError if is_full else StorageFailedError
+                problem = " ".join(str(error).split()) or f"no response in {self._timeout:g} s"
+                raise kind(f"{describe(self._url)}: {problem}") from error
+
+    async def _open(self) -> psycopg.AsyncConnection[Row]:
+        async with asyncio.timeout(self._timeout):
+            self._connection = await psycopg.AsyncConnection.connect(
+                self._url, autocommit=True, fallback_application_name="cachegrid"
+            )
+        return self._connection
+
+    async def _run(
+        self,
+        connection: psycopg.AsyncConnection[Row],
+        statement: str,
+        values: Mapping[str, object] | None,
+    ) -> list[Row]:
+        # A cancellation is not enough, because psycopg then waits for the server to confirm it.
+        timer = asyncio.get_running_loop().call_later(self._timeout, _sever, connection)
+        try:
+            cursor = await connection.execute(statement, values, binary=values is not None)
+            return [] if cursor.description is None else await cursor.fetchall()
+        except psycopg.OperationalError:
+            if asyncio.get_running_loop().time() >= timer.when():
+                raise TimeoutError from None
+            raise
+        finally:
+            timer.cancel()
+            if (
+                (task := asyncio.current_task()) is not None
+                and task.cancelling()
+                and connection.closed
+            ):
+                raise asyncio.CancelledError  # The error of the connection has replaced it.
+
+    async def close(self) -> None:
+        """Close the connection. The next statement opens another one."""
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            await connection.close()
+
+
+def _sever(connection: psycopg.AsyncConnection[Row]) -> None:
+    with (
+        suppress(OSError, psycopg.Error),
+        socket.socket(fileno=os.dup(connection.fileno())) as copy,
+    ):
+        copy.shutdown(socket.SHUT_RDWR)

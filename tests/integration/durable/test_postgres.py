@@ -1,0 +1,127 @@
+"""Failures that only PostgreSQL and etcd have."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import uuid
+from pathlib import Path
+
+import pytest
+
+from cache.cluster.ids import Address
+from cache.durable import App, AppConfig, Entities
+from cache.durable.postgres.store import PostgresStore
+from cache.durable.store import ShardWrite
+from cache.errors import ConfigError, IndeterminateError, RejectedError, StorageFailedError
+from tests.integration.durable.test_stores import Counter
+from tests.integration.etcd_server import etcd_server
+from tests.integration.postgres_server import Postgres
+from tests.integration.waiting import eventually
+from tests.ports import free_port
+
+pytestmark = pytest.mark.slow
+
+CONFIG = AppConfig(session_ttl=2, operation_timeout=2)
+
+
+def load(url: str, keeper: str | None = None) -> tuple[App, Entities[Counter]]:
+    app = App(url, CONFIG, name=uuid.uuid4().hex, keeper=keeper)
+    return app, app.entity(Counter)
+
+
+async def add_once(counters: Entities[Counter], key: str) -> int:
+    """Repeat an increment under one key until it is acknowledged."""
+    async with asyncio.timeout(60):
+        while True:
+            try:
+                return await counters.options(key=key)["a"].add(1)
+            except (RejectedError, IndeterminateError):
+                continue
+
+
+async def has_stopped_serving(app: App) -> None:
+    async def is_so() -> bool:
+        return not app._caller.running().store.owned()
+
+    await eventually(is_so, within=60, what="the end of the lease")
+
+
+async def test_work_continues_after_a_crash_of_the_server(postgres: Postgres) -> None:
+    app, counters = load(postgres.url)
+    async with app:
+        assert 1 == await add_once(counters, "before")
+
+        await asyncio.to_thread(postgres.kill)
+        try:
+            await has_stopped_serving(app)
+            with pytest.raises(RejectedError, match=r"PostgreSQL at 127\.0\.0\.1/postgres: "):
+                await counters["a"].add(10)
+        finally:
+            await asyncio.to_thread(postgres.start)
+
+        assert 2 == await add_once(counters, "after")
+
+
+async def test_a_silent_server_hangs_neither_a_call_nor_the_shutdown(postgres: Postgres) -> None:
+    app, counters = load(postgres.url)
+    async with app:
+        assert 1 == await add_once(counters, "before")
+        with postgres.paused():
+            with pytest.raises((IndeterminateError, RejectedError)):
+                await counters.options(key="during")["a"].add(1)
+            await app.close()
+    async with app:
+        assert 2 == await add_once(counters, "during")
+
+
+async def test_a_write_that_its_sender_gave_up_cannot_overwrite_a_later_one(
+    postgres: Postgres,
+) -> None:
+    store = (await load(postgres.url)[0]._place.open(AppConfig(), is_worker=True)).store
+    assert isinstance(store, PostgresStore)
+    try:
+        await store.join(Address("127.0.0.1:1"), is_worker=True)
+        token, store._numbers = store.owned()[0], itertools.count(2, -1)
+
+        await store._write([ShardWrite(0, token, {b"key": b"later"})])
+        await store._write([ShardWrite(0, token, {b"key": b"earlier"})])
+
+        assert {0: {b"key": b"later"}} == await store.read({0: token})
+    finally:
+        await store.close()
+
+
+async def test_a_worker_stops_serving_without_etcd_and_returns_with_it(
+    postgres: Postgres, tmp_path: Path
+) -> None:
+    async with etcd_server(tmp_path) as etcd:
+        app, counters = load(postgres.url, etcd.url.replace("http", "etcd"))
+        async with app:
+            assert 1 == await add_once(counters, "before")
+            await etcd.kill()
+            await has_stopped_serving(app)
+            await etcd.start()
+            assert 2 == await add_once(counters, "after")
+
+
+async def test_workers_with_different_keepers_are_refused(postgres: Postgres) -> None:
+    name = uuid.uuid4().hex
+    async with App(postgres.url, name=name):
+        with pytest.raises(
+            ConfigError, match=r"is postgresql, not etcd\. To change it, stop all workers"
+        ):
+            await App(postgres.url, name=name, keeper="etcd://127.0.0.1:1").start()
+
+
+async def test_a_report_creates_no_application(postgres: Postgres) -> None:
+    for _ in range(2):
+        with pytest.raises(ConfigError, match="the database has no app named 'typo'"):
+            await App(postgres.url, name="typo").report()
+
+
+async def test_an_unreachable_server_fails_the_start_without_showing_the_password() -> None:
+    with pytest.raises(StorageFailedError, match=r"PostgreSQL at 127\.0\.0\.1/shop: ") as raised:
+        await App(f"postgresql://ada:hunter2@127.0.0.1:{free_port()}/shop").start()
+
+    assert "hunter2" not in str(raised.value)

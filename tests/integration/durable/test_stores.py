@@ -1,0 +1,218 @@
+"""The contract of `Keeper` and `Records`, on every store."""
+
+from __future__ import annotations
+
+import itertools
+import uuid
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from cache.cluster import ClusterConfig, Node
+from cache.cluster.config import ConsistentConfig, RaftConfig
+from cache.cluster.ids import Address
+from cache.durable import App, AppConfig, Entity, signal
+from cache.durable.errors import FencedError
+from cache.durable.store import SHARD_COUNT, ShardWrite, Store
+from tests.integration.etcd_server import etcd_server
+from tests.integration.waiting import eventually
+
+pytestmark = pytest.mark.slow
+
+CONFIG = AppConfig(session_ttl=30, operation_timeout=15)
+"""A loaded machine must not end a lease."""
+
+shared_only = pytest.mark.parametrize(
+    "place", ["files", "raft", "postgresql", "etcd"], indirect=True
+)
+
+
+class Place:
+    """Creates the apps and the stores of one application."""
+
+    def __init__(self, create: Callable[[], App], stack: AsyncExitStack) -> None:
+        self.create, self._stack = create, stack
+        self._ports = itertools.count(1)
+
+    async def open(self) -> Store:
+        opened = await self.create()._place.open(CONFIG, is_worker=True)
+        self._stack.push_async_callback(opened.store.close)
+        return opened.store
+
+    async def join(self, *, is_worker: bool = True, weight: int = 1) -> Store:
+        store = await self.open()
+        await store.join(
+            Address(f"127.0.0.1:{next(self._ports)}"), is_worker=is_worker, weight=weight
+        )
+        return store
+
+    async def first(self) -> Store:
+        await owns_all(store := await self.join())
+        return store
+
+
+@pytest.fixture(params=["memory", "files", "raft", "postgresql", "etcd"])
+async def place(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Place]:
+    name, kind = uuid.uuid4().hex, request.param
+    async with AsyncExitStack() as stack:
+        nodes: list[Node] = []
+        for number in range(3 if kind == "raft" else 0):
+            config = ClusterConfig.local(
+                peers=tuple(node.address for node in nodes),
+                data_dir=str(tmp_path / str(number)),
+                partition_count=8,
+                leave_timeout=0.1,
+                consistent=ConsistentConfig(raft=RaftConfig(election_timeout_max=1.0)),
+            )
+            nodes.append(await stack.enter_async_context(Node(config)))
+        turns, memory, keeper = itertools.cycle(nodes), App("local://")._place, None
+        url = f"cluster://siblings/shop?data_dir={tmp_path}"
+        if kind in ("postgresql", "etcd"):
+            url = request.getfixturevalue("postgres").url
+        if kind == "etcd":
+            keeper = (await stack.enter_async_context(etcd_server(tmp_path))).url.replace(
+                "http", "etcd"
+            )
+
+        def create() -> App:
+            app = App(next(turns, url), CONFIG, name=name, keeper=keeper)
+            app._place = memory if kind == "memory" else app._place
+            return app
+
+        yield Place(create, stack)
+
+
+async def owns_all(store: Store) -> None:
+    async def is_so() -> bool:
+        return len(store.owned()) == SHARD_COUNT
+
+    await eventually(is_so, within=60, what="a member that owns all shards")
+
+
+async def give_unwanted(giver: Store, taker: Store) -> dict[int, int]:
+    """Pass on the shards that `taker` should have; return their earlier tokens."""
+
+    async def has_unwanted() -> bool:
+        return bool(giver.unwanted())
+
+    await eventually(has_unwanted, within=60, what="a plan with the new member")
+    tokens = {shard: giver.owned()[shard] for shard in giver.unwanted()}
+    await giver.give(tokens)
+
+    async def has_them() -> bool:
+        return taker.owned().keys() == tokens.keys()
+
+    await eventually(has_them, within=60, what="the given shards at their new owner")
+    return tokens
+
+
+async def test_records_are_stored_replaced_and_deleted(place: Place) -> None:
+    store = await place.first()
+    tokens, long_key = (
+        {shard: store.owned()[shard] for shard in (0, 7, 255)},
+        Random(0).randbytes(9000),
+    )
+    large = {bytes([number]): bytes([number]) * 700_000 for number in range(5)}
+
+    await store.write([ShardWrite(0, tokens[0], {b"a": b"1", b"b": b"2", b"\0\xff": b""})])
+    await store.write(
+        [
+            ShardWrite(0, tokens[0], {b"a": None, b"b": b"3", b"never": None, long_key: b"4"}),
+            ShardWrite(7, tokens[7], dict(large)),
+            ShardWrite(255, tokens[255], {}),
+        ]
+    )
+
+    expected = {0: {b"b": b"3", b"\0\xff": b"", long_key: b"4"}, 7: large, 255: {}}
+    assert expected == await store.read(tokens)
+    assert {shard: {} for shard in range(SHARD_COUNT)} | expected == await (
+        await place.open()
+    ).read_all()
+
+
+async def test_a_successor_has_the_records_and_higher_tokens(place: Place) -> None:
+    old = await place.first()
+    tokens = dict(old.owned())
+    await old.write([ShardWrite(3, tokens[3], {b"key": b"value"})])
+
+    await old.close()
+    new = await place.first()
+
+    assert all(token > tokens[shard] for shard, token in new.owned().items())
+    assert {3: {b"key": b"value"}} == await new.read({3: new.owned()[3], 4: tokens[4]})
+
+
+@shared_only
+async def test_one_outdated_token_voids_a_whole_write(place: Place) -> None:
+    old = await place.first()
+    given = await give_unwanted(old, await place.join())
+    lost, kept = min(given), min(old.owned())
+
+    with pytest.raises(FencedError) as raised:
+        await old.write(
+            [
+                ShardWrite(kept, old.owned()[kept], {b"a": b""}),
+                ShardWrite(lost, given[lost], {b"b": b""}),
+            ]
+        )
+
+    assert [lost] == list(raised.value.shards)
+    assert not any((await old.read_all()).values())
+    await old.write([ShardWrite(kept, old.owned()[kept], {b"a": b""})])
+
+
+@shared_only
+async def test_a_gift_with_an_outdated_token_changes_nothing(place: Place) -> None:
+    old = await place.first()
+    given = await give_unwanted(old, new := await place.join())
+    tokens = dict(new.owned())
+
+    await old.give(given)
+
+    await new.write([ShardWrite(shard, token, {}) for shard, token in tokens.items()])
+
+
+@shared_only
+async def test_weights_divide_the_shards_and_a_caller_gets_none(place: Place) -> None:
+    light = await place.first()
+    caller = await place.join(is_worker=False)
+
+    given = await give_unwanted(light, await place.join(weight=3))
+
+    # The names are random. The share of 3 in 4 is 192 shards, with a standard deviation of 7.
+    assert 150 < len(given) < 234
+    assert ({}, SHARD_COUNT - len(given)) == (caller.owned(), len(light.owned()))
+
+
+class Counter(Entity):
+    value: int = 0
+
+    async def add(self, by: int) -> int:
+        self.value += by
+        return self.value
+
+
+async def test_another_process_continues_a_workflow(place: Place) -> None:
+    def load() -> App:
+        app = place.create()
+        counter = app.entity(Counter)["a"]
+
+        @app.task
+        async def flow() -> list[int]:
+            return [await counter.add(1), await counter.add(await signal("by", int))]
+
+        flows.append(flow)
+        return app
+
+    flows: list[Any] = []
+    async with load():
+        await flows[0].options(key="k").submit()
+
+    assert {"flow": {"waiting": 1}} == (await load().report()).counts()
+    async with load() as app:
+        await app.run("k").send("by", 10)
+        assert [1, 11] == await app.run("k").result()

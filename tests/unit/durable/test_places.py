@@ -1,0 +1,67 @@
+"""The arguments of `App` that choose where the work is stored."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import cache
+from cache.cluster import ClusterConfig, Node
+from cache.durable import App
+from cache.durable.places import OnCluster, OnHost
+from cache.errors import ConfigError
+
+
+@pytest.mark.parametrize(
+    ("where", "options", "problem"),
+    [
+        (
+            "redis://localhost",
+            {},
+            "this URL cannot store durable work; write cluster://siblings/APP",
+        ),
+        (7, {}, "int cannot store durable work"),
+        ("cluster://127.0.0.1:7400/a", {}, "without data_dir, a cluster loses its work"),
+        ("cluster://siblings/a?peers=a:1", {}, "without data_dir, a cluster loses its work"),
+        (
+            "local://",
+            {"keeper": "etcd://a:1"},
+            "keeper= and network= apply only to a postgresql:// URL",
+        ),
+        ("postgresql://a/b", {"keeper": "a:1"}, "keeper: write etcd://HOST:PORT"),
+        ("postgresql://ada:hunter2%@a/b", {}, "the PostgreSQL URL is malformed"),
+        ("local://", {"name": "../up"}, "must be 1 to 64 letters"),
+    ],
+)
+def test_a_place_that_cannot_store_work_is_refused(where: Any, options: Any, problem: str) -> None:
+    with pytest.raises(ConfigError, match=problem) as raised:
+        App(where, **options)
+
+    assert "hunter2" not in str(raised.value)
+
+
+def test_a_cluster_without_disks_needs_consent_unless_this_member_has_no_vote() -> None:
+    places = [App(Node(), memory=True)._place, App(Node(ClusterConfig.local(data=False)))._place]
+
+    assert [OnCluster] * 2 == [type(place) for place in places]
+
+
+def test_a_cache_and_its_url_name_the_same_application() -> None:
+    url = "cluster://siblings/shop/users?peers=a:1&data_dir=/d"
+
+    places = [App(url)._place, App(cache.open(url))._place]
+
+    assert ["shop"] * 2 == [place.name for place in places if isinstance(place, OnCluster)]
+    assert (
+        OnHost(Path("/d/shop/work"))
+        == App(cache.open("cluster://siblings/shop?data_dir=/d"))._place
+    )
+
+
+async def test_peers_do_not_strand_the_work_of_a_single_host(tmp_path: Path) -> None:
+    (tmp_path / "shop" / "work").mkdir(parents=True)
+
+    with pytest.raises(ConfigError, match="has work from before this host had peers"):
+        await App(f"cluster://siblings/shop?data_dir={tmp_path}&peers=127.0.0.1:1").start()
