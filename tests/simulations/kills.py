@@ -1,7 +1,7 @@
 """Orders on four real workers, one of which is killed every two seconds.
 
 `python -m tests.simulations.kills --seconds 3600`. Every fifth kill takes all workers. The ledger must show
-each step of each order, and the stock must count each order once.
+each step of each order, and the stock must count each order once. `--store` chooses the place of the work.
 """
 
 from __future__ import annotations
@@ -12,31 +12,39 @@ import os
 import sys
 import tempfile
 from collections import defaultdict
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from random import Random
 
 from cache.errors import IndeterminateError, RejectedError
 from tests.integration.durable.shop import Shop
+from tests.integration.postgres_server import postgres_server
+from tests.ports import free_port
 
 ROOT = Path(__file__).resolve().parents[2]
-CALLERS = 4
+CALLERS = WORKERS = 4
 
 
 class Workers:
-    def __init__(self, folder: Path) -> None:
+    """Worker processes. Each running one has another of `urls`."""
+
+    def __init__(self, folder: Path, urls: Sequence[str]) -> None:
         self._folder = folder
+        self._free = list(urls)
+        self._urls: dict[asyncio.subprocess.Process, str] = {}
         self.processes: list[asyncio.subprocess.Process] = []
 
     async def start(self) -> None:
+        url = self._free.pop()
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "tests.integration.durable.shop"),
             cwd=ROOT,
-            env={**os.environ, "SHOP_FOLDER": str(self._folder)},
+            env={**os.environ, "SHOP_FOLDER": str(self._folder), "SHOP_URL": url},
             stdout=asyncio.subprocess.PIPE,
         )
         self.processes.append(process)
+        self._urls[process] = url
         assert process.stdout is not None
         assert b"ready\n" == await process.stdout.readline()
 
@@ -47,12 +55,22 @@ class Workers:
                 process.kill()
         for process in victims:
             await process.communicate()
+            self._free.append(self._urls.pop(process))
+
+
+def raft_urls(folder: Path) -> list[str]:
+    """Return the URLs of four members with separate ports and folders."""
+    addresses = [f"127.0.0.1:{free_port()}" for _ in range(WORKERS)]
+    options = f"preset=local&partitions=8&peers={','.join(addresses)}"
+    return [f"cluster://{one}/shop?{options}&data_dir={folder / one[-5:]}" for one in addresses]
 
 
 @asynccontextmanager
-async def running(folder: Path, count: int) -> AsyncIterator[tuple[Shop, Workers]]:
+async def running(
+    folder: Path, count: int, urls: Sequence[str] = ("",) * WORKERS
+) -> AsyncIterator[tuple[Shop, Workers]]:
     """Start worker processes, and a member in this process that only calls."""
-    shop, workers = Shop(folder), Workers(folder)
+    shop, workers = Shop(folder, urls[0]), Workers(folder, urls)
     try:
         for _ in range(count):
             await workers.start()
@@ -63,7 +81,9 @@ async def running(folder: Path, count: int) -> AsyncIterator[tuple[Shop, Workers
         await shop.app.close()
 
 
-async def run_kills(folder: Path, *, kills: int, interval: float = 2.0) -> tuple[int, int]:
+async def run_kills(
+    folder: Path, *, kills: int, interval: float = 2.0, urls: Sequence[str] = ("",) * WORKERS
+) -> tuple[int, int]:
     """Return the number of orders, and that of repeated effects."""
     rng, done = Random(0), asyncio.Event()
     results: dict[str, list[str]] = {}
@@ -77,18 +97,19 @@ async def run_kills(folder: Path, *, kills: int, interval: float = 2.0) -> tuple
                     await run.send("approved", True)
                     results[key] = await run.result()
 
-    async with running(folder, 4) as (shop, workers):
+    async with running(folder, WORKERS, urls) as (shop, workers):
         async with asyncio.TaskGroup() as group:
             for caller in range(CALLERS):
                 group.create_task(place_orders(caller))
             for number in range(kills):
                 kill_at = asyncio.get_running_loop().time() + interval
-                while len(workers.processes) < 4:
+                while len(workers.processes) < WORKERS:
                     await workers.start()
                 await asyncio.sleep(kill_at - asyncio.get_running_loop().time())
-                await workers.kill(rng.sample(workers.processes, 4 if number % 5 == 4 else 1))
+                await workers.kill(rng.sample(workers.processes, WORKERS if number % 5 == 4 else 1))
             done.set()
-            await workers.start()
+            while len(workers.processes) < WORKERS:
+                await workers.start()
         assert 2 * len(results) == await shop.stock.take(0)
     return len(results), check_ledger(folder, results)
 
@@ -112,9 +133,16 @@ def check_ledger(folder: Path, results: dict[str, list[str]]) -> int:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=int, default=600)
-    kills = parser.parse_args().seconds // 2
-    with tempfile.TemporaryDirectory() as folder:
-        orders, repeats = asyncio.run(run_kills(Path(folder), kills=kills))
+    parser.add_argument("--store", choices=("folder", "raft", "postgresql"), default="folder")
+    arguments = parser.parse_args()
+    kills, urls = arguments.seconds // 2, [""] * WORKERS
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        if arguments.store == "raft":
+            urls = raft_urls(folder)
+        elif arguments.store == "postgresql":
+            urls = [stack.enter_context(postgres_server()).url] * WORKERS
+        orders, repeats = asyncio.run(run_kills(folder, kills=kills, urls=urls))
     print(f"{kills} kills, {orders} orders, {repeats} repeated effects: the ledger is clean")
 
 

@@ -1,6 +1,7 @@
 """A worker process with an order workflow: `python -m tests.integration.durable.shop`.
 
-`SHOP_FOLDER` holds the app's files and a ledger, to which each effect is appended.
+`SHOP_FOLDER` holds a ledger, to which each effect is appended. It also holds the work, unless `SHOP_URL`
+names another place.
 """
 
 from __future__ import annotations
@@ -24,9 +25,10 @@ class Stock(Entity):
 
 
 class Shop:
-    def __init__(self, folder: Path) -> None:
-        url = f"cluster://siblings/shop?data_dir={folder}"
-        app = self.app = App(url, AppConfig(crashes_max=100))
+    def __init__(self, folder: Path, url: str = "") -> None:
+        url = url or f"cluster://siblings/shop?data_dir={folder}"
+        name = folder.name if url.startswith("postgresql") else None
+        app = self.app = App(url, AppConfig(crashes_max=100), name=name)
         stock = self.stock = app.entity(Stock)["book"]
 
         @app.task
@@ -48,7 +50,7 @@ class Shop:
         self.order = order
 
 
-app = Shop(FOLDER).app
+app = Shop(FOLDER, os.environ.get("SHOP_URL", "")).app
 
 
 async def main() -> None:

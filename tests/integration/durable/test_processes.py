@@ -18,13 +18,26 @@ from cache.cli.commands import cli
 from cache.durable import App, SyncApp, TaskFailedError, http, shell
 from cache.durable import signal as wait_for_signal
 from cache.errors import ConfigError, CorruptStorageError
-from tests.simulations.kills import ROOT, run_kills, running
+from tests.simulations.kills import ROOT, WORKERS, raft_urls, run_kills, running
 
 pytestmark = pytest.mark.processes
 
 
 async def test_orders_survive_kills_of_one_and_of_all_workers(tmp_path: Path) -> None:
     orders, _ = await run_kills(tmp_path, kills=5, interval=0.5)
+
+    assert orders >= 4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", ["raft", "postgresql"])
+async def test_orders_survive_kills_on_a_shared_store(
+    store: str, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    is_raft = store == "raft"
+    urls = raft_urls(tmp_path) if is_raft else [request.getfixturevalue("postgres").url] * WORKERS
+
+    orders, _ = await run_kills(tmp_path, kills=5, interval=0.5, urls=urls)
 
     assert orders >= 4
 
