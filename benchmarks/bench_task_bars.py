@@ -7,18 +7,34 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import os
 import statistics
 import sys
 import tempfile
 import time
+import timeit
+from collections.abc import Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
+
+import msgspec
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from benchmarks.support import print_table, resident_bytes
+from cache.cluster.consistent.machine import ConsistentMachine
+from cache.cluster.consistent.state.commands import (
+    ClaimShards,
+    Command,
+    JoinOwners,
+    WriteShards,
+    encode,
+)
+from cache.cluster.raft.sessions import AppliedState
 from cache.durable import App, AppConfig
-from tests.simulations.kills import running
+from tests.integration.postgres_server import PROGRAMS, postgres_server
+from tests.simulations.kills import WORKERS, raft_urls, running
 
 SUBMITS: Final = 1000
 KILLS: Final = 7
@@ -56,16 +72,18 @@ async def idle_cost(url: str, timers: int) -> tuple[float, float]:
         return statistics.median(shares), (resident_bytes("self") - before) / timers
 
 
-async def takeover_seconds(folder: Path) -> float:
+async def takeover_seconds(folder: Path, urls: Sequence[str]) -> float:
     """Return the longest time from killing the worker of a waiting run until another has finished it."""
     times = []
-    async with running(folder, 2) as (shop, workers):
+    async with running(folder, WORKERS, urls) as (shop, workers):
         for _ in range(KILLS):
             await asyncio.sleep(1)  # The shards spread over the workers.
             run = await shop.order.submit([])
-            while (status := await run.status()).why != "signal":  # noqa: ASYNC110
+            while (await run.status()).why != "signal":  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
-            owner = int(str(status.member).partition("-")[0])
+            owner = int(
+                (folder / "ledger").read_text().split()[-2]
+            )  # The process of the last step.
             started = time.perf_counter()
             await workers.kill([one for one in workers.processes if one.pid == owner])
             await run.send("approved", value=True)
@@ -75,13 +93,36 @@ async def takeover_seconds(folder: Path) -> float:
     return max(times)
 
 
+def snapshot_milliseconds() -> float:
+    """Return the time for which a snapshot of 300,000 records of 100 bytes stops the event loop."""
+    machine = ConsistentMachine()
+    commands: list[Command] = [JoinOwners(b"app", "a", b"")]
+    for shard in range(250):
+        records = {os.urandom(25): os.urandom(100) for _ in range(1200)}
+        data = msgspec.msgpack.encode([(shard, 1, records)])
+        commands.append(ClaimShards(b"app", [(shard, 0, 1, "a")]))
+        commands.append(WriteShards(b"app", "a", shard + 1, 0, data, is_last=True))
+    for index, command in enumerate(commands, 1):
+        machine.apply(encode(command), index=index, time=0.0, session=1)
+    assert len(machine.snapshot()) > 300_000 * 125
+    return 1000 * min(timeit.repeat(AppliedState(machine).snapshot, number=1))
+
+
 async def main(timers: int, folder: Path) -> None:
     url = f"cluster://siblings/bench?data_dir={folder}"
     rows = [
         ("submit, median, in memory", f"{await submit_milliseconds('local://'):.2f} ms", "1.5 ms"),
         ("submit, median, on the disk", f"{await submit_milliseconds(url):.2f} ms", ""),
-        (f"SIGKILL to result, worst of {KILLS}", f"{await takeover_seconds(folder):.2f} s", "1 s"),
+        ("snapshot of a Raft group with 300,000 records", f"{snapshot_milliseconds():.0f} ms", ""),
     ]
+    with ExitStack() as stack:
+        stores = {"folder": [""] * WORKERS, "Raft": raft_urls(folder)}
+        if PROGRAMS is not None:
+            stores["PostgreSQL"] = [stack.enter_context(postgres_server()).url] * WORKERS
+        for name, urls in stores.items():
+            (folder / name).mkdir()
+            seconds = await takeover_seconds(folder / name, urls)
+            rows.append((f"SIGKILL to result, {name}, worst of {KILLS}", f"{seconds:.2f} s", "1 s"))
     share, size = await idle_cost(url, timers)
     rows.append((f"idle with {timers:,} timers", f"{share:.2f} % of a core", "1 %"))
     rows.append(("memory per timer", f"{size:,.0f} bytes", ""))

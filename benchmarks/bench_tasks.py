@@ -29,11 +29,11 @@ ROOT: Final = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
 from benchmarks.support import print_table, redis_server  # noqa: E402
+from tests.integration.postgres_server import PROGRAMS, postgres_server  # noqa: E402
 from tests.ports import free_port  # noqa: E402
 
 CALLERS: Final = 20
 TIMEOUT: Final = 300.0
-POSTGRES: Final = max(Path("/usr/lib/postgresql").glob("*/bin/postgres"), default=None)
 
 
 class Case(NamedTuple):
@@ -51,6 +51,12 @@ CASES: Final = {
     "cachegrid, three workers": Case("cachegrid", "folder", 10_000, workers=3),
     "cachegrid, one process": Case("cachegrid", "folder", 10_000, workers=0),
     "cachegrid, one process, 10 steps": Case("cachegrid", "folder", 2000, workers=0, steps=10),
+    "cachegrid, Raft in memory": Case("cachegrid", "raft in memory", 10_000, workers=3),
+    "cachegrid, Raft in memory, 10 steps": Case(
+        "cachegrid", "raft in memory", 2000, workers=3, steps=10
+    ),
+    "cachegrid, Raft on disks": Case("cachegrid", "raft", 5000, workers=3),
+    "cachegrid on PostgreSQL": Case("cachegrid", "postgres", 5000),
     "taskiq": Case("taskiq", "redis", 2000),
     "arq": Case("arq", "redis", 1000),
     "Celery": Case("celery", "redis", 1000),
@@ -78,13 +84,10 @@ def _text(path: Path) -> str:
 
 
 @asynccontextmanager
-async def running(
-    command: list[str], *, user: str | None = None, stop: int = signal.SIGKILL
-) -> AsyncIterator[None]:
+async def running(command: list[str]) -> AsyncIterator[None]:
     process = await asyncio.create_subprocess_exec(
         *command,
         cwd="/",
-        user=user,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
         start_new_session=True,
@@ -93,7 +96,7 @@ async def running(
         yield
     finally:
         with suppress(ProcessLookupError):
-            os.killpg(process.pid, stop)
+            os.killpg(process.pid, signal.SIGKILL)
         await process.wait()
 
 
@@ -103,19 +106,11 @@ async def start_server(kind: str, folder: Path, stack: AsyncExitStack) -> str:
         return f"cluster://siblings/bench?data_dir={folder}"
     if kind == "redis":
         return f"redis://127.0.0.1:{await stack.enter_async_context(redis_server('free'))}"
-    assert POSTGRES is not None
-    user, port, data = "nobody" if os.geteuid() == 0 else None, str(free_port()), str(folder / "pg")
-    if user is not None:
-        shutil.chown(folder, user)
-    init = [str(POSTGRES.with_name("initdb")), "-D", data, "-U", "bench", "-E", "UTF8", "--no-sync"]
-    await asyncio.to_thread(
-        subprocess.run, init, cwd="/", user=user, check=True, capture_output=True
-    )
-    server = [str(POSTGRES), "-D", data, "-p", port, "-h", "127.0.0.1", "-k", ""]
-    await stack.enter_async_context(running(server, user=user, stop=signal.SIGQUIT))
-    ready = [str(POSTGRES.with_name("pg_isready")), "-q", "-h", "127.0.0.1", "-p", port]
-    await until(lambda: subprocess.call(ready) == 0)
-    return f"postgresql://bench@127.0.0.1:{port}/postgres"
+    if kind.startswith("raft"):
+        peers = ",".join(f"127.0.0.1:{free_port()}" for _ in range(3))
+        disk = f"&data_dir={folder}/{{port}}" if kind == "raft" else ""
+        return f"cluster://127.0.0.1:{{port}}/bench?partitions=8&peers={peers}{disk}"
+    return stack.enter_context(postgres_server()).url
 
 
 async def until(condition: Callable[[], bool]) -> None:
@@ -150,9 +145,8 @@ async def measure(case: Case, folder: Path) -> tuple[float, float]:
         submit = await stack.enter_async_context(module.submitting())
         for arguments in module.WORKERS:
             await stack.enter_async_context(running([sys.executable, *arguments]))
-        if case.server == "folder":
-            members = folder / "bench" / "work" / "members"
-            await until(lambda: len(list(members.glob("*.member"))) > case.workers)
+        if case.library == "cachegrid":
+            await until(module.has_all_workers)
         await run_tasks(submit, case.tasks // 5, done)
         used, started = processor_seconds(os.getpid()), time.perf_counter()
         await run_tasks(submit, case.tasks, done)
@@ -161,8 +155,8 @@ async def measure(case: Case, folder: Path) -> tuple[float, float]:
 
 
 def is_installed(case: Case) -> bool:
-    servers = {"folder": True, "redis": shutil.which("redis-server"), "postgres": POSTGRES}
-    return bool(servers[case.server]) and (
+    servers = {"redis": shutil.which("redis-server"), "postgres": PROGRAMS}
+    return bool(servers.get(case.server, True)) and (
         case.library == "cachegrid" or importlib.util.find_spec(case.library) is not None
     )
 
