@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import inspect
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -80,9 +80,14 @@ class Schedule:
     when: str
     zone: ZoneInfo
 
-    def after(self, instant: float) -> CronSim:
-        """Return an iterator over the ticks after a wall time."""
-        return CronSim(self.when, datetime.fromtimestamp(instant, self.zone))
+    def after(self, instant: float) -> Iterator[datetime]:
+        """Yield the ticks after a wall time. A fixed time ticks once on a day that skips or repeats it."""
+        start = datetime.fromtimestamp(instant - 60, self.zone)
+        seconds = sorted(CronSim(self.when, start).seconds)
+        # cronsim applies that rule only to five fields, and may begin in the past in a repeated hour.
+        for minute in CronSim(" ".join(self.when.split()[-5:]), start):
+            ticks = (minute.replace(second=second) for second in seconds)
+            yield from (tick for tick in ticks if tick.timestamp() > instant)
 
 
 class EntitySpec:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 from datetime import UTC, datetime
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 
 from cache.durable import App, Tick, sleep, token
+from cache.durable.catalog import Schedule
 from cache.errors import ConfigError
 from tests.unit.durable.worlds import crash, elapsed, simulate, simulate_crashes, wait
 
@@ -90,9 +92,10 @@ def test_failed_ticks_that_are_retried_execute_one_at_a_time() -> None:
 @pytest.mark.parametrize(
     "day", [datetime(2024, 3, 30, tzinfo=UTC), datetime(2024, 10, 26, tzinfo=UTC)]
 )
-def test_a_skipped_or_repeated_local_time_ticks_once(day: datetime) -> None:
+@pytest.mark.parametrize("when", ["30 2 * * *", "15 30 2 * * *"])
+def test_a_skipped_or_repeated_local_time_ticks_once(day: datetime, when: str) -> None:
     app, ticks = App("local://"), list[tuple[int, int]]()
-    app.cron("30 2 * * *", tz="Europe/Berlin", name="nightly")(
+    app.cron(when, tz="Europe/Berlin", name="nightly")(
         lambda tick: ticks.append((tick.at.toordinal() - day.toordinal(), tick.missed))
     )
 
@@ -106,6 +109,24 @@ def test_a_skipped_or_repeated_local_time_ticks_once(day: datetime) -> None:
     simulate(app, scenario)
 
     assert [(0, 0), (1, 0), (2, 0)] == ticks
+
+
+@pytest.mark.parametrize(
+    ("when", "expected"),
+    [
+        ("30 2 * * *", ["28 02:30:00+0100", "29 02:30:00+0100"]),
+        ("*/20 * * * * *", ["27 02:10:40+0100", "27 02:11:00+0100"]),
+    ],
+)
+def test_a_schedule_that_begins_in_a_repeated_hour_has_no_tick_in_the_past(
+    when: str, expected: list[str]
+) -> None:
+    zone = ZoneInfo("Europe/Berlin")
+    start = datetime(2024, 10, 27, 2, 10, 20, tzinfo=zone, fold=1)
+
+    ticks = Schedule(when, zone).after(start.timestamp())
+
+    assert expected == [f"{next(ticks):%d %T%z}" for _ in expected]
 
 
 @pytest.mark.parametrize(
