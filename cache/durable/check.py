@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection
 from dataclasses import dataclass
 from random import Random
 
@@ -36,7 +36,7 @@ class Difference:
 class _NoSeat:
     """A `Seat` for executions that only replay, and so never park."""
 
-    def park(self, waits: Sequence[Wait]) -> None:
+    def park(self, waits: Collection[Wait], latest: float) -> None:
         pass
 
     async def resume(self) -> None:

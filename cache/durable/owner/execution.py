@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeVar
 
 from cache.durable.catalog import TaskSpec
@@ -63,8 +63,8 @@ class Wait:
 class Seat(Protocol):
     """The slot of an execution."""
 
-    def park(self, waits: Sequence[Wait]) -> None:
-        """Record that the run waits, and free its slot."""
+    def park(self, waits: Collection[Wait], latest: float) -> None:
+        """Record that the run waits, at most until the wall time `latest`, and free its slot."""
         ...
 
     async def resume(self) -> None:
@@ -176,8 +176,7 @@ class Execution:
             self.on_replayed()
         else:
             self._is_parked = True
-            latest = min(self.deadlines, default=math.inf)
-            self._seat.park([replace(one, until=min(one.until, latest)) for one in self._waits])
+            self._seat.park(self._waits, min(self.deadlines, default=math.inf))
 
     async def wait(self, wait: Wait, event: Awaitable[T]) -> T:
         """Await something that may take long, without holding a slot."""

@@ -12,7 +12,7 @@ import asyncio
 import copy
 import logging
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial
 
@@ -85,12 +85,12 @@ class _Seat:
         if self.slot is not None:
             self.slot.release()
 
-    def park(self, waits: Sequence[Wait]) -> None:
+    def park(self, waits: Collection[Wait], latest: float) -> None:
         """See `Seat.park`. A cancelled run does not park, because no later owner would resume it."""
         if self.is_detached:
             return
         first, record = min(waits, key=lambda wait: wait.until), self._run.record
-        record.state, record.why, record.due = RunState.WAITING, first.why, first.until
+        record.state, record.why, record.due = RunState.WAITING, first.why, min(first.until, latest)
         record.signals = tuple(dict.fromkeys(one.signal for one in waits if one.signal is not None))
         self._run.save()
         self.free()
