@@ -38,12 +38,13 @@ class CrashLoopError(Fatal):
 class _Seat:
     """The slot of one execution. It keeps the run's state in step with that slot."""
 
-    def __init__(self, run: StoredRun, queue: Gate | None) -> None:
+    def __init__(self, run: StoredRun, queue: Gate | None, threads: Gate | None) -> None:
         self.slot: Slot | None = None
         self.is_detached = False
         """Whether the run's state no longer depends on this execution."""
         self._run = run
         self._queue = queue
+        self._threads = threads
         self._is_taken = False
         self._on_late: Callable[[], None] | None = None
 
@@ -60,7 +61,12 @@ class _Seat:
         """Wait for a slot."""
         record, workplace = self._run.record, self._run.shard.workplace
         is_suspect = record.crashes >= max(1, workplace.config.crashes_max - 1)
-        gates = (self._queue, workplace.suspects if is_suspect else None, workplace.bodies)
+        gates = (
+            self._queue,
+            workplace.suspects if is_suspect else None,
+            self._threads,
+            workplace.bodies,
+        )
         self.free()
         self._run.shard.cancel_timer(self)
         self.slot = Slot([gate for gate in gates if gate is not None], on_granted)
@@ -317,7 +323,9 @@ class Runs:
         elif record.task in catalog.schedules:
             # The schedule awaits only its latest tick, but `retry` can continue any earlier one.
             queue = self._queues.setdefault(f"{record.task}:", Gate(1))  # No queue has a colon.
-        run.seat = _Seat(run, queue)
+        # In a queue, an async run could pass a blocking one that waits at this gate.
+        threads = None if spec.is_async or record.queue else self._workplace.threads.gate
+        run.seat = _Seat(run, queue, threads)
         run.seat.is_detached = record.needs_cleanup
         run.seat.request(partial(self._start, run, spec, run.seat))
 

@@ -10,6 +10,8 @@ from contextlib import suppress
 from contextvars import Context
 from typing import Any, TypeVar
 
+from cache.durable.owner.gates import Gate
+
 R = TypeVar("R")
 
 
@@ -21,6 +23,8 @@ class Threads:
     """
 
     def __init__(self, limit: int) -> None:
+        self.gate = Gate(limit)
+        """Admits runs of blocking tasks. The others wait here, without the slots that async tasks need."""
         self._room = asyncio.Semaphore(limit)
 
     async def reserve(self) -> None:
@@ -34,8 +38,9 @@ class Threads:
         def run() -> R:
             try:
                 return context.run(function)
-            except StopIteration as error:  # A future cannot carry it.
-                raise RuntimeError("the task raised StopIteration") from error
+            except (StopIteration, GeneratorExit, KeyboardInterrupt) as error:
+                # These would end the awaiting coroutine or its event loop, instead of failing the run.
+                raise RuntimeError(f"the task raised {type(error).__name__}") from error
             finally:
                 with suppress(RuntimeError):  # The loop is closed.
                     loop.call_soon_threadsafe(self._room.release)

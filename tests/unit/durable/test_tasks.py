@@ -518,6 +518,42 @@ def test_the_wait_for_a_thread_does_not_count_toward_the_timeout() -> None:
     assert 5 == simulate(app, scenario)
 
 
+def test_blocking_runs_that_wait_for_a_thread_hold_no_slot() -> None:
+    app = App("local://", AppConfig(bodies_max=2, threads_max=1))
+    blocking = app.task(lambda: None, name="blocking")
+
+    @app.task
+    async def quick() -> None: ...
+
+    async def scenario() -> object:
+        async with app._caller.running()._workplace.threads._room:
+            runs: list[Any] = [await one.submit() for one in (blocking, blocking, quick)]
+            await wait(1)
+            states = [(await run.status()).state for run in runs]
+        await runs[1].result()
+        return states
+
+    assert ["running", "waiting", "done"] == simulate(app, scenario)
+
+
+@pytest.mark.parametrize("kind", [StopIteration, KeyboardInterrupt, GeneratorExit])
+def test_no_exception_of_a_thread_stops_the_worker_or_hangs_the_run(
+    kind: type[BaseException],
+) -> None:
+    app = App("local://")
+
+    @app.task(retries=0)
+    def broken() -> None:
+        raise kind
+
+    async def scenario() -> object:
+        run = await broken.submit()
+        await wait(1)
+        return (await run.status()).error
+
+    assert f"RuntimeError: the task raised {kind.__name__}" == simulate(app, scenario)
+
+
 @pytest.mark.parametrize("method", ["read", "write"])
 def test_a_worker_outlasts_an_unexpected_error_of_its_store(method: str) -> None:
     app = App("local://")
