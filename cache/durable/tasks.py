@@ -6,6 +6,7 @@ import asyncio
 import copy
 import functools
 from collections.abc import Callable, Coroutine
+from types import GenericAlias
 from typing import Any, Final, Generic, ParamSpec, Self, TypeVar
 
 import msgspec
@@ -74,7 +75,8 @@ class Run(Generic[R]):
         """
         check_name("name", name)
         limit = self._caller.config.payload_bytes_max
-        encoded = Codec(type(value)).encode(value, f"signal {name}", limit)
+        kind = GenericAlias(list, type(value[0])) if type(value) is list and value else type(value)
+        encoded = Codec(kind).encode(value, f"signal {name}", limit)
         return await self._change(
             f"send {name}", encoded, functools.partial(Send, self.id, name=name, value=encoded)
         )

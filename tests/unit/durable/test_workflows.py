@@ -458,6 +458,25 @@ def test_a_signal_of_the_wrong_type_fails_the_run_until_a_retry() -> None:
     assert simulate(app, scenario) is False
 
 
+def test_a_signal_can_be_a_list_of_dataclasses() -> None:
+    app = App("local://")
+
+    @dataclass
+    class Item:
+        name: str
+
+    @app.task
+    async def flow() -> list[str]:
+        return [item.name for item in await signal("items", list[Item])]
+
+    async def scenario() -> list[str]:
+        run = await flow.submit()
+        await run.send("items", [Item("book"), Item("pen")])
+        return await run.result()
+
+    assert ["book", "pen"] == simulate(app, scenario)
+
+
 def shop(calls: list[str], change: str = "") -> tuple[App, Any]:
     app = App("local://")
 
