@@ -205,7 +205,8 @@ class Branch(Frame):
         if asyncio.current_task() is not self._task:
             raise UsageError(
                 f"{name} is a step of run {run.record.id}, but runs in another asyncio task, where a replay"
-                " cannot find it; use cache.durable.gather instead of asyncio's gather, tasks or wait_for"
+                " cannot find it; use cache.durable.gather instead of asyncio's gather, tasks or wait_for,"
+                " and make steps outside to_thread"
             )
         execution.check()
         if not execution.is_cancelled:

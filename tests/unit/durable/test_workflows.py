@@ -645,10 +645,11 @@ async def _timed_out(step: Any) -> None:
         (_too_many, "has steps_max=5 steps"),
         (lambda step: gather(step(600), step(600)), "exceed run_bytes_max=1,000"),
         (lambda step: asyncio.gather(step(0)), "use cache.durable.gather instead"),
+        (lambda step: asyncio.create_task(step(0)), "make steps outside to_thread"),
         (lambda step: gather(restart()), "restart ends a whole run"),
         (_timed_out, "follows a step that asyncio.timeout interrupted"),
     ],
-    ids=["steps", "bytes", "asyncio.gather", "restart", "asyncio.timeout"],
+    ids=["steps", "bytes", "asyncio.gather", "another task", "restart", "asyncio.timeout"],
 )
 def test_a_misuse_fails_the_run_at_once_with_the_remedy(
     body: Callable[[Any], Awaitable[object]], text: str
