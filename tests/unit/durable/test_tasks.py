@@ -31,7 +31,7 @@ from cache.durable import (
 )
 from cache.durable.store import MemoryStore
 from cache.errors import CacheError, ClosedError, CodecError, ConfigError, OverloadedError
-from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, wait
+from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, simulate_crashes, wait
 
 
 class Size(enum.Enum):
@@ -63,6 +63,20 @@ def test_equal_calls_are_two_runs_and_one_key_is_one() -> None:
 
     assert ["A", "A", "B", "B"] == simulate(app, scenario)
     assert ["a", "a", "b"] == calls
+
+
+def test_a_submit_that_the_library_repeats_is_one_run() -> None:
+    app = App("local://")
+
+    @app.task
+    async def job() -> None: ...
+
+    async def scenario() -> bool:
+        run = await job.submit()
+        await run.result()
+        return [run.id] == [one.id for one in (await app.report()).runs()]
+
+    assert {True} == set(simulate_crashes(app, scenario))
 
 
 async def test_a_task_stays_a_function() -> None:
@@ -348,6 +362,25 @@ def test_a_full_queue_makes_submit_wait_and_then_raise() -> None:
         return accepted, round(elapsed())
 
     assert (3, 13) == simulate(app, scenario)
+
+
+def test_a_rejected_submit_never_runs() -> None:
+    app, calls = App("local://", AppConfig(waiting_max=1)), list[str]()
+
+    @app.task(queue="q")
+    async def job(name: str) -> None:
+        calls.append(name)
+
+    async def scenario() -> None:
+        await job.options(delay=60).submit("accepted")
+        with pytest.raises(OverloadedError):
+            await job.submit("rejected")
+        await crash(app)
+        await wait(120)
+
+    simulate(app, scenario)
+
+    assert ["accepted"] == calls
 
 
 def test_three_crashes_fail_a_run_and_spare_its_neighbour() -> None:

@@ -126,6 +126,52 @@ def test_a_step_is_retried_by_its_own_policy_and_its_error_is_replayed() -> None
     assert ["o/1"] * 3 + [(51, "ACME declined with 51")] * 2 == seen
 
 
+def test_a_step_records_the_time_the_worker_and_the_error_of_each_attempt() -> None:
+    app, errors = App("local://"), [KeyError("gone")]
+
+    @app.task
+    async def flaky() -> None:
+        await wait(2)
+        if errors:
+            raise errors.pop()
+
+    @app.task
+    async def flow() -> None:
+        await flaky()
+
+    async def scenario() -> object:
+        run = await flow.submit()
+        await run.result()
+        (step,), member = (await app.report()).steps(run.id), (await run.status()).member
+        assert {member} == {one.member for one in step.attempts}
+        return [(round(one.ended - one.started), one.error) for one in step.attempts]
+
+    assert [(2, "KeyError: 'gone'"), (2, None)] == simulate(app, scenario)
+
+
+def test_a_worker_that_leaves_keeps_the_steps_of_its_bodies() -> None:
+    app, calls = App("local://", AppConfig(leave_timeout=1)), list[str]()
+
+    @app.task
+    async def work(seconds: int) -> None:
+        calls.append(call_id())
+        await wait(seconds)
+
+    @app.task
+    async def flow() -> None:
+        await gather(work(0), work(5))
+
+    async def scenario() -> None:
+        run = await flow.options(key="f").submit()
+        await app.close()
+        await app.start()
+        await run.result()
+
+    simulate(app, scenario)
+
+    assert ["f/1/0/1", "f/1/1/1", "f/1/1/1"] == calls
+
+
 def test_a_new_attempt_keeps_successes_and_repeats_failures() -> None:
     app, calls, broken = App("local://"), list[str](), ["b", "d"]
 
