@@ -205,3 +205,17 @@ def test_a_member_that_is_no_worker_closes_as_soon_as_its_turn_has_ended() -> No
         return elapsed()
 
     assert 1 == simulate(app, scenario)
+
+
+def test_a_key_repeats_the_result_of_a_call_that_changed_nothing() -> None:
+    app = App("local://")
+    counters = app.entity(Counter)
+    keyed = counters.options(key="request-9")["a"]
+
+    async def scenario() -> object:
+        await counters["a"].increment(1)
+        await keyed.history()
+        await counters["a"].increment(2)
+        return await keyed.history()
+
+    assert [Change(1)] == simulate(app, scenario)

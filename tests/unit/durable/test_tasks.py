@@ -604,3 +604,62 @@ def test_a_worker_outlasts_an_unexpected_error_of_its_store(method: str) -> None
         return await (await job.submit()).result()
 
     assert "done" == simulate(app, scenario)
+
+
+def test_an_attempt_that_ends_resets_the_count_of_crashes() -> None:
+    app = App("local://", AppConfig(crashes_max=2))
+
+    @app.task(retries=1)
+    async def job() -> None:
+        await wait(10)
+        raise KeyError("its own")
+
+    async def scenario() -> None:
+        run = await job.submit()
+        for seconds in (5, 15):
+            await wait(seconds)
+            await crash(app)
+        with pytest.raises(TaskFailedError, match="its own"):
+            await run.result()
+
+    simulate(app, scenario)
+
+
+def test_a_key_outlasts_a_long_outage_so_that_a_step_can_repeat_its_submit() -> None:
+    app, calls = App("local://"), list[int]()
+
+    @app.task
+    async def job() -> None:
+        calls.append(1)
+
+    async def scenario() -> None:
+        await (await job.options(key="k").submit()).result()
+        await app.close()
+        await wait(2 * 86_400)
+        await app.start()
+        await wait(1)
+        await (await job.options(key="k").submit()).result()
+
+    simulate(app, scenario)
+
+    assert [1] == calls
+
+
+def test_a_queue_keeps_the_order_of_runs_that_different_owners_accepted() -> None:
+    app, ends = App("local://", AppConfig(crashes_max=9)), list[int]()
+
+    @app.task(queue="q", concurrency=1)
+    async def job(number: int) -> None:
+        await wait(1)
+        ends.append(number)
+
+    async def scenario() -> None:
+        for numbers in ((0, 1, 2), (3,)):
+            for number in numbers:
+                await job.submit(number)
+            await crash(app)
+        await wait(10)
+
+    simulate(app, scenario)
+
+    assert [0, 1, 2, 3] == ends

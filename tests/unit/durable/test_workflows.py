@@ -17,6 +17,7 @@ from cache.durable import (
     Entity,
     Fatal,
     TaskFailedError,
+    TooLargeError,
     UsageError,
     call_id,
     gather,
@@ -958,3 +959,77 @@ def test_a_timeout_ends_a_wait_that_another_worker_took_over() -> None:
         return (await run.status()).state
 
     assert "failed" == simulate(app, scenario)
+
+
+def test_restart_takes_the_current_version() -> None:
+    old, new = App("local://"), App("local://")
+
+    async def flow(versions: list[int]) -> list[int]:
+        await sleep(10)
+        return [*versions, version()] if versions else await restart([version()])
+
+    first = old.task(flow)
+    new.task(flow, version=2)
+
+    async def scenario() -> object:
+        run = await first.submit([])
+        await deploy(old, new)
+        return await new.run(run.id).result()
+
+    assert [1, 2] == simulate(old, scenario)
+
+
+def test_a_later_run_with_the_same_key_submits_runs_of_its_own() -> None:
+    app = App("local://")
+
+    @app.task
+    async def child() -> None: ...
+
+    @app.task
+    async def parent() -> str:
+        return (await child.options(delay="7d").submit()).id
+
+    async def scenario() -> bool:
+        first = await (await parent.options(key="k").submit()).result()
+        await wait(2 * 86_400)
+        return first != await (await parent.options(key="k").submit()).result()
+
+    assert simulate(app, scenario)
+
+
+def test_a_new_attempt_of_a_step_repeats_its_failed_inner_step() -> None:
+    app, errors = App("local://"), [KeyError()]
+
+    @app.task(retries=0)
+    async def inner() -> str:
+        if errors:
+            raise errors.pop()
+        return "done"
+
+    @app.task(retries=1)
+    async def outer() -> str:
+        return await inner()
+
+    @app.task(retries=0)
+    async def flow() -> str:
+        return await outer()
+
+    async def scenario() -> str:
+        return await (await flow.submit()).result()
+
+    assert "done" == simulate(app, scenario)
+
+
+def test_unread_signals_count_toward_the_size_of_a_run() -> None:
+    app = App("local://", AppConfig(run_bytes_max=1000))
+
+    @app.task
+    async def flow() -> None: ...
+
+    async def scenario() -> None:
+        run = await flow.options(delay=60).submit()
+        await run.send("data", bytes(600))
+        with pytest.raises(TooLargeError, match="run_bytes_max=1,000"):
+            await run.send("data", bytes(600))
+
+    simulate(app, scenario)
