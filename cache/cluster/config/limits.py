@@ -25,7 +25,8 @@ class LimitsConfig:
     """Largest encoded value; a longer one raises at the caller."""
 
     frame_bytes_max: int = 80 * MIB
-    """Largest stream frame accepted or sent; must hold the largest value and its envelope."""
+    """Largest stream frame accepted or sent; must hold the largest value and its envelope. All members
+    need the same value, or they reject each other."""
 
     in_flight_max: int = 4096
     """Requests outstanding to one peer; one more raises `OverloadedError`."""

@@ -270,6 +270,8 @@ def find_mismatch(own: Hello, peer: Hello) -> str | None:
     if has_counts and peer.partition_count != own.partition_count:
         remedy = "" if peer.member else "; create a new client"
         return _differs("partition count", peer.partition_count, own.partition_count) + remedy
+    if len({own.frame_bytes_max, peer.frame_bytes_max} - {0}) > 1:
+        return _differs("limits.frame_bytes_max", peer.frame_bytes_max, own.frame_bytes_max)
     return None
 
 

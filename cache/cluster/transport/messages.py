@@ -24,6 +24,8 @@ class Hello(WireMessage, frozen=True, tag=1):
     """Address of a member. The acceptor is to relay the rest of the stream to it."""
     relay: str = ""
     """Address that the caller dialled for `tunnel_to`. A member at any other address rejects the hello."""
+    frame_bytes_max: int = 0
+    """The sender's limit, or 0 from a client. Members must agree, because each replicates to the others."""
 
 
 class Proof(WireMessage, frozen=True, tag=2):

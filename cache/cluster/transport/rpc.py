@@ -336,7 +336,9 @@ class RpcEndpoint:
             address=self.address or "",
             nonce=self._rng.randbytes(NONCE_BYTES),
         )
-        return Handshake(role, msgspec.structs.replace(hello, **route), self._key)
+        limit = self._config.limits.frame_bytes_max if self._member else 0
+        hello = msgspec.structs.replace(hello, frame_bytes_max=limit, **route)
+        return Handshake(role, hello, self._key)
 
     def _forget_inbound(self, connection: InboundConnection) -> None:
         for held in (self._inbound, self._newcomers, self._clients, self._relayed):

@@ -6,7 +6,7 @@ import struct
 
 import pytest
 
-from cache.cluster import ClusterConfig, Node
+from cache.cluster import ClusterConfig, LimitsConfig, Node
 from cache.errors import JoinRefusedError
 from cache.testing import TestCluster, cluster_test
 
@@ -20,8 +20,15 @@ SECRET = "correct horse battery"
         ({"secret": None}, "secret"),
         ({"cluster_name": "other"}, "other"),
         ({"partition_count": 271}, "271"),
+        ({"limits": LimitsConfig(frame_bytes_max=99_000_000)}, "frame_bytes_max differs"),
     ],
-    ids=["wrong secret", "no secret", "wrong cluster name", "wrong partition count"],
+    ids=[
+        "wrong secret",
+        "no secret",
+        "wrong cluster name",
+        "wrong partition count",
+        "other frames",
+    ],
 )
 async def test_a_stranger_is_refused_with_a_reason(
     overrides: dict[str, object], reason: str

@@ -410,7 +410,7 @@ async def test_values_pass_encrypted(endpoints: Endpoints, tls: TlsConfig) -> No
 @pytest.mark.parametrize("turn", range(2))
 async def test_a_request_over_the_frame_limit_is_refused(endpoints: Endpoints, turn: int) -> None:
     """Values and message together count as one frame; also of a message looked at before."""
-    caller, server = await endpoints.member(SMALL_FRAMES), await endpoints.member()
+    caller, server = await endpoints.member(SMALL_FRAMES), await endpoints.member(SMALL_FRAMES)
     kept = Kept(server)
     request = SetMany("m", [1] * 3, [b"k"] * 3, [LARGE] * 3, -1.0, 7)
     for _ in range(turn):
@@ -424,7 +424,7 @@ async def test_a_request_over_the_frame_limit_is_refused(endpoints: Endpoints, t
 
 async def test_a_reply_over_the_frame_limit_fails_its_call_alone(endpoints: Endpoints) -> None:
     """The caller gets an error, and the next call succeeds."""
-    caller, server = await endpoints.member(), await endpoints.member(SMALL_FRAMES)
+    caller, server = await endpoints.member(SMALL_FRAMES), await endpoints.member(SMALL_FRAMES)
     kept = Kept(server)
     kept.values = [LARGE, LARGE, LARGE]
 
