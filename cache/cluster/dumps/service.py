@@ -31,6 +31,7 @@ import msgspec
 
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
+from cache.cluster.config.maps import INTENTS, QUEUE
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.dumps.awaited import AwaitedDumps
 from cache.cluster.dumps.file import (
@@ -67,6 +68,7 @@ from cache.cluster.replication.evictions import evictions_of, victims_of
 from cache.cluster.replication.messages import EntryRecord, Offer, OperationRecord
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.replica import PartitionReplica
+from cache.cluster.replication.sending import FRAME_RESERVE_BYTES
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import NEVER
@@ -120,16 +122,34 @@ class _Dump:
     evicted: list[Evicted] = field(default_factory=list)
     """Collected by `blocks`. They apply last, because a watermark would stop the dump's own old entries."""
 
-    def blocks(self) -> Iterator[Block]:
-        """Yield the blocks of the dump from its beginning."""
+    def blocks(self, frame_bytes_max: int) -> Iterator[Block]:
+        """Yield the blocks of the dump from its beginning, without values that fit into no frame."""
         self.evicted.clear()
         for record in _read(self.path, self.file):
             if isinstance(record, Block):
+                _discard_large(record, frame_bytes_max - FRAME_RESERVE_BYTES)
                 yield record
             elif isinstance(record, Evicted):
                 self.evicted.append(record)
             elif isinstance(record, End):
                 self.shares = [Share(record.whole), *record.shares]
+
+
+def _discard_large(block: Block, bytes_max: int) -> None:
+    """Expire the entries that cannot be replicated, because their partition would get no backup.
+
+    Writes that wait for a store stay, because nothing else has them.
+    """
+    if max(map(len, block.keys)) + max(map(len, filter(None, block.values)), default=0) > bytes_max:
+        block.ttls[:] = for_each(block.ttls, len(block.keys))
+        for index, name in enumerate(_names(block)):
+            size = len(block.keys[index]) + len(block.values[index] or b"")
+            if size > bytes_max and not name.startswith((QUEUE, INTENTS)):
+                block.values[index], block.ttls[index] = b"", 0.0
+                logger.warning(
+                    "dumps.too_large map=%r bytes=%d: discarded, see limits.frame_bytes_max",
+                    *(name, size),
+                )
 
 
 def _read(path: Path, file: BinaryIO) -> Iterator[Record]:
@@ -323,7 +343,7 @@ class Dumps:
         loaded = 0
         for dump in self._valid_dumps():
             count = 0
-            for block in dump.blocks():
+            for block in dump.blocks(self._config.limits.frame_bytes_max):
                 count += self._put(block, dump.written_at)
                 await asyncio.sleep(0)
             for evicted in dump.evicted:
@@ -524,7 +544,7 @@ class Dumps:
     async def _bring_one(self, dump: _Dump) -> int:
         count = size = 0
         some: list[Block] = []
-        for block in dump.blocks():
+        for block in dump.blocks(self._config.limits.frame_bytes_max):
             some.append(block)
             size += sum(map(len, block.keys)) + sum(map(len, filter(None, block.values)))
             if size >= BROUGHT_BYTES or len(some) >= BROUGHT_COUNT:

@@ -1258,7 +1258,8 @@ async def test_a_worker_that_is_closed_while_it_waits_for_room_evicts_nothing(fo
 
     await eventually(is_waiting, within=15.0, what="the wait for members")
     dump = node._services.dumps._found[0]
-    await node._services.dumps._bring_block(next(dump.blocks()), dump.written_at)
+    block = next(dump.blocks(node.config.limits.frame_bytes_max))
+    await node._services.dumps._bring_block(block, dump.written_at)
     await node.close()
     await asyncio.gather(starting, return_exceptions=True)
 
@@ -1437,3 +1438,22 @@ async def test_a_host_that_handed_over_everything_reports_no_loss_when_it_return
     await stays.abort()
 
     assert "dumps.outlived" not in caplog.text
+
+
+@pytest.mark.parametrize("joins", [False, True], ids=["forms", "joins"])
+async def test_a_dumped_value_that_fits_no_frame_is_discarded(
+    folder: Path, caplog: pytest.LogCaptureFixture, joins: bool
+) -> None:
+    """The limit was lowered. The value could never be replicated, and so neither could its partition."""
+    async with worker(folder, partition_count=1) as first:
+        await first.map("shop").set_many({"large": b"x" * 400_000, "small": 1})
+    limits = LimitsConfig(value_bytes_max=65_536, frame_bytes_max=262_144)
+    settings: Any = {"partition_count": 1, "limits": limits}  # Any: field values
+
+    async with AsyncExitStack() as stack:
+        if joins:
+            await stack.enter_async_context(worker(folder, data=False, **settings))
+        shop = (await stack.enter_async_context(worker(folder, **settings))).map("shop")
+
+        assert ["small"] == list(await shop.get_many(["large", "small"]))
+        assert "dumps.too_large" in caplog.text
