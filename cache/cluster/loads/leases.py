@@ -95,6 +95,12 @@ class Leases:
         if key in self.granted:
             self.finish(key)
 
+    def follow(self, key: LeaseKey, old: Version, new: Version) -> None:
+        """Keep the lease of a key valid although a new time to live gave its entry a new version."""
+        lease = self.granted.get(key)
+        if lease is not None and lease.version == old:
+            lease.version = new
+
     def outdate_map(self, partition: int, map_name: str, starts: tuple[bytes, ...]) -> None:
         """End a map's leases in one partition whose keys begin with one of `starts`, for a clear."""
         for key in [k for k in self.granted if k[0] == partition and k[1] == map_name]:

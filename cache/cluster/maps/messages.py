@@ -251,3 +251,8 @@ class PipelineReplies(WireMessage, frozen=True, tag=97):
 def is_removal(request: object) -> bool:
     """Return whether a request deletes its key."""
     return type(request) is Modify and request.name in (Modification.DELETE, Modification.POP)
+
+
+def is_touch(request: object) -> bool:
+    """Return whether a request changes only the time to live of its key."""
+    return type(request) is Modify and request.name in (Modification.TOUCH, Modification.PERSIST)

@@ -34,6 +34,7 @@ from cache.cluster.maps.messages import (
     TimeToLive,
     Value,
     is_removal,
+    is_touch,
 )
 from cache.cluster.near.owner import NearOwner
 from cache.cluster.owner.answers import (
@@ -282,9 +283,14 @@ class MapOwner:
             return reply
         self._stores.check_memory(message.map, ownership, message.key, entry)
         changes = self._stores.changes(message.map, message.key, entry)
+        touched = ownership.replica.entry(message.map, message.key) if is_touch(message) else None
         pending = self._commits.commit(ownership, changes, records, merging=is_loaded(entry))
         if self._leases.granted:
-            self._leases.outdate((message.partition, message.map, message.key))
+            place = (message.partition, message.map, message.key)
+            if touched is None:
+                self._leases.outdate(place)
+            else:
+                self._leases.follow(place, touched.version, entry.version)
         return reply if pending is None else after(reply, pending)
 
     def _on_modify(self, message: Modify, peer: Peer | None) -> Answer:

@@ -154,6 +154,22 @@ async def test_a_value_loaded_anew_while_its_owner_changes_replaces_the_old_one(
         assert 2 == len(loads.started)
 
 
+@cluster_test("simulated", size=2, partition_count=1)
+async def test_a_new_time_to_live_does_not_outdate_a_reload(cluster: TestCluster) -> None:
+    """A touch leaves the old value, so the reloaded one is still newer. `LocalCache` does the same."""
+    users = cluster.member(0).map("users")
+    await users.set(KEY, "old")
+    loads = Loads("new", released=False)
+    caller = _get(cluster, 0, loads, min_ttl=math.inf)
+    await _begun(cluster, loads)
+
+    assert await users.touch(KEY, 500)
+    assert await cluster.member(1).map("users").persist(KEY)
+    loads.released.set()
+
+    assert ["new", "new"] == [await caller, await users.get(KEY)]
+
+
 @cluster_test("simulated", size=3, partition_count=8, replica_count=1)
 async def test_a_silent_owner_holds_up_no_load_for_long(cluster: TestCluster) -> None:
     """The source of the values is fine: its callers get one, which the next caller may load again."""
