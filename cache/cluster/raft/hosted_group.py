@@ -268,7 +268,9 @@ class HostedGroup:
 
     def mark_present(self, replica: ReplicaId) -> None:
         """Record that the log of `replica` exists."""
-        self.gone.pop(replica, None)
+        if replica in self.gone:
+            del self.gone[replica]
+            self._context.wake(self.name)  # The voters may have a quorum for a change again.
 
     def prune_gone(self, members: Container[str]) -> None:
         """Stop tracking the lost logs that are not among `members`."""

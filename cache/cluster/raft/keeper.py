@@ -84,8 +84,9 @@ class Keeper:
                 replica.transfer(min(staying, key=lambda one: status.lag.get(one, 0)))
                 return False
             all_know = await self._announce()
-            is_missing = any(voter.fate is Fate.MISSING for voter in voters)
-            return all_know and group.is_established and not is_missing and not plan.add
+            # No event marks the end of `DECLINED_FOR` or of `replace_after`.
+            is_waiting = bool(self._declined) or any(one.fate is Fate.MISSING for one in voters)
+            return all_know and group.is_established and not is_waiting and not plan.add
         try:
             await replica.change_members(*wanted, timeout=self._directory.timeout)
         except CacheError as error:

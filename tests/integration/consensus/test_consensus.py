@@ -513,6 +513,49 @@ async def test_members_that_lost_their_logs_create_no_second_group(cluster: Test
             await cluster.member(0).run(lambda node: node.consistent.counter("c").add(1))
 
 
+@pytest.mark.slow
+@consensus_test("simulated", size=3, data_dir="kept")
+async def test_a_member_that_stores_its_new_log_too_slowly_is_asked_again(
+    cluster: TestCluster,
+) -> None:
+    """The members do not change afterwards, so only time can make the leader try again."""
+    await voters_of(cluster, 3)
+    broken = (await leader_of(cluster) + 1) % 3
+    await add_many([Counter(cluster, broken)], 10)
+    await cluster.wait_for_equal_states()
+    await cluster.kill(broken)
+    cluster.rot(broken, "entry 7")
+    cluster.disk(broken, latency=(1.2, 1.2))
+
+    await cluster.restart(broken)
+    await cluster.sleep(4.0)
+    cluster.mend_disk(broken)
+
+    assert 3 == len(await cluster.wait_for_voters(3))
+
+
+@pytest.mark.slow
+@consensus_test("simulated", size=3, data_dir="kept")
+async def test_a_lost_log_is_replaced_when_a_halted_one_returns(cluster: TestCluster) -> None:
+    """The leader can change nothing while it takes both for lost."""
+    await voters_of(cluster, 3)
+    leader = await leader_of(cluster)
+    halted, emptied = (leader + 1) % 3, (leader + 2) % 3
+    cluster.disk(halted, full=True)
+    await Counter(cluster, leader).add()
+    await cluster.sleep(1.0)
+    cluster.mend_disk(halted)
+    await cluster.kill(halted)
+    await cluster.sleep(5.0)
+    await cluster.kill(emptied)
+
+    await cluster.restart(emptied, keep_disk=False)
+    await cluster.sleep(0.06)  # One heartbeat finds the log lost, and the leader still leads.
+    await cluster.restart(halted)
+
+    assert 3 == len(await cluster.wait_for_voters(3))
+
+
 async def shrink(cluster: TestCluster) -> None:
     """Write ten entries, scale down to the first member, and restore its settings."""
     await add_many([Counter(cluster, 0)], 10)
