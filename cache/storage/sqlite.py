@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import logging
 import os
 import sqlite3
@@ -296,9 +297,8 @@ class SqliteStorage(RecordedStorage):
         connection.execute("COMMIT")
         self._count = count
         assert self._mark_descriptor is not None, "opened with the database"
-        with contextlib.suppress(OSError):  # An outdated mark is still a valid lower bound.
-            os.pwrite(self._mark_descriptor, records.seal_count(count).sealed, 0)
-            sync_data(self._mark_descriptor)
+        os.pwrite(self._mark_descriptor, records.seal_count(count).sealed, 0)
+        sync_data(self._mark_descriptor)
 
     def _compare_with_mark(self, connection: sqlite3.Connection) -> None:
         """Mark every group as permanently damaged if transactions are missing."""
@@ -440,6 +440,8 @@ def _translated(error: Exception, directory: Path) -> Exception:
     code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # The higher bits are the extended code.
     if isinstance(error, UnicodeDecodeError) or "no such " in str(error):  # The schema is damaged.
         code = sqlite3.SQLITE_CORRUPT
+    if isinstance(error, OSError) and error.errno == errno.ENOSPC:
+        code = sqlite3.SQLITE_FULL
     match code:
         case sqlite3.SQLITE_FULL:
             translated: StorageError = StorageFullError(

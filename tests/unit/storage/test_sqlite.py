@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import os
 import shutil
@@ -18,6 +19,8 @@ import pytest
 
 from cache.errors import (
     CorruptStorageError,
+    StorageError,
+    StorageFailedError,
     StorageFullError,
     StorageInUseError,
     StorageMismatchError,
@@ -399,6 +402,29 @@ async def test_the_name_of_a_new_folder_is_synced(
 
     assert any(os.path.samestat(parent, one) for one in synced)
     await storage.close()
+
+
+@pytest.mark.parametrize(
+    ("code", "kind"), [(errno.EIO, StorageFailedError), (errno.ENOSPC, StorageFullError)]
+)
+async def test_a_commit_whose_mark_cannot_be_written_is_not_acknowledged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, kind: type[StorageError]
+) -> None:
+    """Without the mark, damage to that commit would pass for a torn tail."""
+
+    def fail(*_: object) -> None:
+        raise OSError(code, os.strerror(code))
+
+    storage = SqliteStorage(tmp_path, IDENTITY)
+    await storage.open()
+    monkeypatch.setattr(os, "pwrite", fail)
+
+    try:
+        with pytest.raises(kind):
+            await storage.commit(append(1, 1))
+        assert StorageState.STOPPED is storage.state
+    finally:
+        await storage.close()
 
 
 async def test_a_store_that_lost_every_log_does_not_open_as_a_new_one(tmp_path: Path) -> None:
