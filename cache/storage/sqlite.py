@@ -365,7 +365,11 @@ class SqliteStorage(RecordedStorage):
         connection.execute(f"PRAGMA user_version = {FORMAT}")
         _apply(connection, records.seal_identity(self.identity))
         connection.execute("COMMIT")
-        sync_folder(self.directory.parent)  # The folder itself may be new.
+        for folder in (self.directory, *self.directory.parents):  # Each of them may be new.
+            if folder.is_mount():
+                break
+            with contextlib.suppress(PermissionError):  # An unreadable folder was not created here.
+                sync_folder(folder.parent)
 
     def _rebuild(self, connection: sqlite3.Connection) -> None:
         """Copy the records to a new table, because a damaged tree would lose later writes too.

@@ -389,14 +389,15 @@ async def test_damage_is_found_after_a_power_cut(
     await storage.close()
 
 
+@pytest.mark.parametrize("path", ["new", "new/folders/too"])
 async def test_the_name_of_a_new_folder_is_synced(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:
     """Otherwise a power cut could take the folder, with everything that was synced in it."""
     parent = await asyncio.to_thread(tmp_path.stat)
     synced: list[os.stat_result] = []
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(os.fstat(descriptor)))
-    storage = SqliteStorage(tmp_path / "new", IDENTITY)
+    storage = SqliteStorage(tmp_path / path, IDENTITY)
 
     await storage.open()
 
