@@ -338,9 +338,10 @@ class SqliteStorage(RecordedStorage):
             application = connection.execute("PRAGMA application_id").fetchone()[0]
             (version,) = connection.execute("PRAGMA user_version").fetchone()
             is_new = connection.execute("SELECT count(*) FROM sqlite_schema").fetchone()[0] == 0
+            place = f"{path}, unless its header is damaged,"  # The header has no checksum.
             if not is_new and application != APPLICATION_ID:
-                raise StorageMismatchError(f"{path} is another application's database")
-            records.check_format(version, str(path))
+                raise StorageMismatchError(f"{place} is another application's database")
+            records.check_format(version, place)
             connection.execute("PRAGMA journal_mode = WAL")
             connection.execute("PRAGMA synchronous = FULL")
             if self._size_bytes_max is not None:

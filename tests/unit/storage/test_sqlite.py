@@ -449,6 +449,20 @@ async def test_a_crash_alone_is_no_damage(
     await storage.close()
 
 
+@pytest.mark.parametrize("offset", [62, 70], ids=["format", "application"])
+async def test_a_wrong_bit_in_the_header_is_named_as_a_cause(tmp_path: Path, offset: int) -> None:
+    """The header has no checksum. Source: https://www.sqlite.org/fileformat.html, section 1.3"""
+    storage, path = SqliteStorage(tmp_path, IDENTITY), tmp_path / "records.sqlite"
+    await storage.open()
+    await storage.close()
+    data = bytearray(path.read_bytes())
+    data[offset] ^= 2
+    path.write_bytes(data)
+
+    with pytest.raises(StorageMismatchError, match="unless its header is damaged"):
+        await storage.open()
+
+
 async def test_a_newer_format_is_refused(tmp_path: Path) -> None:
     """An older version of the library does not guess."""
     storage = SqliteStorage(tmp_path, IDENTITY)
