@@ -55,7 +55,7 @@ tasks:
         vars: {SHARE: 1500, JOBS: 1}
 
   test-all:
-    desc: The full suite - checks, documentation, unit tests, campaigns, clusters (25 minutes)
+    desc: The full suite - checks, documentation, unit tests, campaigns, clusters (25 minutes); ONLY=slow leaves out the tests of the quick suite
     cmds:
       - task: check
       - task: docs
@@ -77,7 +77,7 @@ tasks:
 
   test-unit:
     desc: Unit tests and the examples of the documentation; arguments after -- go to pytest
-    cmds: ["{{.PYTHON}} -m pytest tests/unit tests/contract tests/simulations tests/mutations tests/fuzz tests/docs -n {{.JOBS}} {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m pytest tests/unit tests/contract tests/simulations tests/mutations tests/fuzz tests/docs -m '{{.ONLY}}' -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-accelerated:
     desc: Reads of owned keys, compiled in a copy of the package (skipped without a C compiler); arguments after -- go to pytest instead
@@ -85,30 +85,30 @@ tasks:
 
   test-cluster:
     desc: Whole clusters, simulated and over real processes - formation, replication, crashes, leaves, joins; arguments after -- go to pytest
-    cmds: ["{{.PYTHON}} -m pytest tests/integration/cluster -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m pytest tests/integration/cluster -m '{{.ONLY}}' -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-structures:
     desc: Features built on distributed maps - locks, queries, topics, events, stores, clients; arguments after -- go to pytest
-    cmds: ["{{.PYTHON}} -m pytest tests/integration/structures -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m pytest tests/integration/structures -m '{{.ONLY}}' -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-consensus:
     desc: Raft groups on whole nodes - creation, elections, splits, restarts; arguments after -- go to pytest
-    cmds: ["{{.PYTHON}} -m pytest tests/integration/consensus -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m pytest tests/integration/consensus -m '{{.ONLY}}' -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-durable:
     desc: Tasks, workflows and entities over real processes, and under random faults in virtual time; arguments after -- go to pytest
     cmds:
-      - "{{.PYTHON}} -m pytest tests/integration/durable -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"
+      - "{{.PYTHON}} -m pytest tests/integration/durable -m '{{.ONLY}}' -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"
       - "{{.PYTHON}} -m tests.simulations.work --seeds {{div (int .SEEDS) 30}}"
       - "{{.PYTHON}} -m tests.simulations.work --cluster --first 2 --seeds {{div (int .SEEDS) 60}}"
 
   test-faults:
     desc: Short fault campaigns, a crash at every step, membership at scale; arguments after -- go to pytest
-    cmds: ["{{.PYTHON}} -m pytest tests/integration/faults -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m pytest tests/integration/faults -m '{{.ONLY}}' -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-servers:
     desc: Tests against servers and clients of other projects (Redis, etcd, Node.js, uvicorn); arguments after -- go to pytest
-    cmds: ["{{.PYTHON}} -m pytest tests/integration/servers -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m pytest tests/integration/servers -m '{{.ONLY}}' -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-others:
     desc: The test suites of other projects against our backends and the Redis port (downloads their sources); arguments after -- go to pytest
