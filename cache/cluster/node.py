@@ -240,8 +240,9 @@ class Node:
         await services.consensus.open()
         services.dumps.prepare()
         services.membership.may_begin = not self._is_beside_port
-        # A member that loads dumps may stall briefly. Wait for it, because it has the data.
-        patience = self.config.leave_timeout if services.dumps.others_load() else 0.0
+        # A sibling, or a member that loads dumps, may stall briefly. Wait for it, because it has the data.
+        has_data = self._finder.is_only_host or services.dumps.others_load()
+        patience = self.config.leave_timeout if has_data else 0.0
         has_begun = await services.membership.join(self.config.join_timeout + patience)
         services.consensus.start()
         await self._finder.announce()

@@ -276,7 +276,7 @@ def _dumps(
     return Dumps(
         config=context.config,
         folder=dump_folder(context.config, context.environment, context.finder),
-        is_only_host=context.finder.stream_paths is not None and context.finder.host_member is None,
+        is_only_host=context.finder.is_only_host,
         boot=host_label(),
         clock=context.environment.clock,
         membership=membership,

@@ -82,6 +82,11 @@ class Finder:
         """Settings of the member that represents this host, or None."""
         return self._presence.host_member
 
+    @property
+    def is_only_host(self) -> bool:
+        """Whether all members are siblings, because this host has no address for other hosts."""
+        return self.stream_paths is not None and self.host_member is None
+
     def hold_starts(self, known: Collection[Address]) -> bool:
         """Keep other processes of this host from starting; see `Presence.hold_starts`."""
         return self._presence.hold_starts(known)

@@ -360,9 +360,11 @@ class MembershipService:
         """Raise `UnavailableError` if a peer is a running member, although none admitted this node.
 
         A second, empty cluster would miss every key and add keys that already exist. A peer that does not
-        accept the connection may not have started yet.
+        accept the connection may not have started yet. A silent sibling on the only host is paused, and
+        must not keep the application from starting.
         """
-        signs = [answer for answer in answers if isinstance(answer, SIGNS_OF_LIFE)]
+        kinds = OverloadedError if self._finder.is_only_host else SIGNS_OF_LIFE
+        signs = [answer for answer in answers if isinstance(answer, kinds)]
         if signs:
             raise UnavailableError(
                 f"members are running, but none admitted this one within {self._config.join_timeout:g} s "

@@ -209,6 +209,23 @@ async def test_a_worker_that_stands_still_stops_nobody(folder: Path) -> None:
         await agree(lambda: all_do(team, "members"), 4)
 
 
+@pytest.mark.slow
+@pytest.mark.processes
+async def test_a_worker_starts_although_its_only_sibling_is_paused(folder: Path) -> None:
+    """The two clusters merge when the sibling resumes."""
+    config = siblings_config(
+        "test", discovery=Siblings("test", folder), join_timeout=0.1, leave_timeout=0.1
+    )
+    async with workers(1) as team:
+        await team[0].do("start", directory=str(folder))
+        team[0].process.send_signal(signal.SIGSTOP)
+
+        async with Node(config) as node:
+            assert 1 == await node.consistent.counter("count").add(1)
+            team[0].process.send_signal(signal.SIGCONT)
+            await agree(lambda: all_do(team, "members"), 2)
+
+
 @pytest.mark.processes
 async def test_a_worker_killed_while_it_starts_stops_nobody(folder: Path) -> None:
     """The lock of those who start goes with the process that held it."""
