@@ -374,6 +374,8 @@ class MembershipService:
     async def _warn_if_still_alone(self, peers: Sequence[Address]) -> None:
         """Warn if no peer has started within `join_timeout`. A shorter delay is normal when hosts start."""
         await asyncio.sleep(self._config.join_timeout)
+        if any(member.address in peers for member in self._swim.view.members.all()):
+            return  # It may have left again.
         answers = await asyncio.gather(*(self._ask_to_join(peer) for peer in peers))
         if all(isinstance(answer, CacheError) for answer in answers):
             self._warn_alone(peers)

@@ -53,6 +53,22 @@ async def test_members_that_start_with_each_other_as_peer_become_one_cluster(
 
 
 @pytest.mark.sim
+def test_a_peer_that_joined_and_left_is_not_reported_as_absent(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        first, other = "10.0.0.1:7400", "10.0.0.2:7400"
+        await cluster.add_member(bind=first, peers=(other,), join_timeout=5.0, secret="x" * 8)
+        await cluster.add_member(bind=other, peers=(first,), secret="x" * 8)
+        await cluster.remove_member(1)
+        await cluster.sleep(6)
+
+    run_cluster(scenario, size=0)
+
+    assert "none answered" not in caplog.text
+
+
+@pytest.mark.sim
 @pytest.mark.parametrize(("follows", "levels"), [(True, []), (False, [logging.WARNING])])
 def test_the_first_host_to_start_warns_only_if_no_other_follows(
     caplog: pytest.LogCaptureFixture, *, follows: bool, levels: list[int]
