@@ -28,15 +28,16 @@ from cache.cluster.replication.messages import (
     FetchDigests,
     FetchEntries,
     FetchVersions,
+    OperationRecord,
     Replicate,
     Replicated,
     ReplicatedEach,
     ReplicateEach,
     Versions,
 )
-from cache.cluster.replication.operations import Numbers
+from cache.cluster.replication.operations import Numbers, fitted
 from cache.cluster.replication.replica import PartitionReplica
-from cache.cluster.replication.sending import CONFIRM_TIMEOUT
+from cache.cluster.replication.sending import CONFIRM_TIMEOUT, FRAME_RESERVE_BYTES
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.transit import expiring_keys, is_expiring
 from cache.cluster.transport.failures import exception_to_failure
@@ -105,7 +106,7 @@ class Holder:
             replica.operations.recent[message.plain] = entries[0].key
         if message.operations:
             replication.remember(replica, message.operations)
-        return Replicated(newer, replica.operations.about(newer)) if newer else STORED
+        return Replicated(newer, self._operations(replica, newer)) if newer else STORED
 
     def _on_replicate_each(self, message: ReplicateEach, peer: Peer) -> Reply:
         replication, name = self._replication, message.map
@@ -149,7 +150,7 @@ class Holder:
                 replica = replication.copy_of(partition)
             if not replica.apply(name, key, entry) and replica.is_later(name, key, entry):
                 held = replica.records_for([(name, key)], now)
-                newer.append((place, Replicated(held, replica.operations.about(held))))
+                newer.append((place, Replicated(held, self._operations(replica, held))))
         numbers = _without(message, refused) if refused else message.operations
         replication.unsorted.add(numbers, message.partitions, message.keys)
         return ReplicatedEach(sorted(refused.items()) if refused else [], newer)
@@ -190,7 +191,7 @@ class Holder:
             raise RemoteProtocolError(DAMAGED)
         replica = self._replication.copy_of(message.partition)
         newer = self._fill(replica, message)
-        return Replicated(newer=newer, operations=replica.operations.about(newer))
+        return Replicated(newer=newer, operations=self._operations(replica, newer))
 
     def _fill(self, replica: PartitionReplica, message: CopyEntries) -> list[EntryRecord]:
         """Store the entries of `message`; return the later versions that this replica already has."""
@@ -288,7 +289,14 @@ class Holder:
         replica = self._replication.copy_of(message.partition)
         chunk_bytes, now = self._replication.config.chunk_bytes, self._replication.clock.monotonic
         entries: list[EntryRecord] = next(chunks(replica, message.keys, chunk_bytes, now), [])
-        return Entries(entries=entries, operations=replica.operations.about(entries))
+        return Entries(entries=entries, operations=self._operations(replica, entries))
+
+    def _operations(
+        self, replica: PartitionReplica, entries: list[EntryRecord]
+    ) -> list[OperationRecord]:
+        """Return the operations on these entries, with their large results if a reply has room for them."""
+        bytes_max = self._replication.config.limits.frame_bytes_max - FRAME_RESERVE_BYTES
+        return fitted(replica.operations.about(entries), entries, bytes_max)
 
 
 def _without(message: ReplicateEach, refused: Mapping[int, Failure]) -> Numbers:

@@ -38,7 +38,7 @@ from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.opened import ClusterCache
 from cache.cluster.partitions.table import Row
-from cache.cluster.replication.messages import OperationRecord
+from cache.cluster.replication.messages import Entries, FetchEntries, OperationRecord
 from cache.cluster.resp.port import SharedPort
 from cache.cluster.system import system_environment
 from cache.cluster.wire.registry import Reply
@@ -1457,3 +1457,19 @@ async def test_a_dumped_value_that_fits_no_frame_is_discarded(
 
         assert ["small"] == list(await shop.get_many(["large", "small"]))
         assert "dumps.too_large" in caplog.text
+
+
+async def test_a_replica_returns_an_entry_whose_results_exceed_a_frame(folder: Path) -> None:
+    """The reply names every operation, so that none takes effect again."""
+    settings = {"partition_count": 1, "limits": SMALL_FRAMES}
+    async with worker(folder, **settings) as first, worker(folder, **settings) as second:
+        await first.map("shop").set("key", 1)
+        key, replication = encode_key("key"), first._services.replication
+        done = [OperationRecord(one, "shop", key, bytes(8000), ttl=60.0) for one in range(1, 31)]
+        replication.remember(replication.copies[0], done)
+
+        request = FetchEntries(0, [("shop", key)])
+        reply = await second._services.replication.rpc.call(first.address, request, timeout=5.0)
+
+        assert isinstance(reply, Entries)
+        assert {one.id for one in done} <= {one.id for one in reply.operations}
