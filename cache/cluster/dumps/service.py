@@ -387,9 +387,8 @@ class Dumps:
         now = self._clock.monotonic()
         reach = self._history.reach(now, self._config.tombstone_lifetime)
         for dump in [dump for dump in self._found if now - dump.written_at > reach]:
-            if (
-                next(dump.blocks(), None) is not None
-            ):  # A host that handed over everything loses nothing.
+            # A host that handed over everything loses nothing.
+            if any(isinstance(record, Block) for record in _read(dump.path, dump.file)):
                 logger.warning(
                     "dumps.outlived path=%s age=%.0f: removed unread, because the cluster kept running"
                     " without it and may have discarded the tombstones of later deletes",
