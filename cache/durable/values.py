@@ -188,6 +188,8 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_final: bool
     arguments: bytes | None
     attributes: dict[str, bytes]
+    bases: tuple[tuple[str, str], ...] = ()
+    """The module and the name of each base class below `Exception`."""
 
     @classmethod
     def of(cls, error: Exception) -> Failure:
@@ -204,26 +206,51 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
             is_final(error),
             _encode_if_small(_arguments(error)),
             {name: value for name, value in attributes.items() if value is not None},
+            tuple(
+                (one.__module__, one.__qualname__)
+                for one in type(error).__mro__[1:]
+                if issubclass(one, Exception) and one is not Exception
+            ),
         )
 
     def __str__(self) -> str:
         return f"{self.kind}: {self.message}" if self.message else self.kind
 
     def rebuild(self) -> Exception:
-        """Return an exception of the same class, or `TaskFailedError` if this process cannot build one."""
-        kind: Any = sys.modules.get(self.module)
-        for part in self.kind.split("."):
-            kind = getattr(kind, part, None)
-        error = self._instance(kind)
+        """Return an exception of the same class, or a `TaskFailedError` if this process cannot build one."""
+        own, *bases = (_loaded(*name) for name in ((self.module, self.kind), *self.bases))
+        known = [one for one in (own, *bases) if one is not None]
+        is_complete = own is not None and all(issubclass(own, one) for one in known)
+        error = self._instance(own) if is_complete else None
         if error is None:
-            error = (_FinalError if self.is_final else TaskFailedError)(str(self))
+            error = self._stand_in(known)
         if self.trace:  # A frozen class refuses an assignment.
             vars(error)["__notes__"] = [f"It was raised here:\n{self.trace.rstrip()}"]
         return error
 
+    def _stand_in(self, known: list[type[Exception]]) -> Exception:
+        """Return a `TaskFailedError` that also derives from the `known` classes, as far as they allow it.
+
+        A handler must catch it in a replay too, although the step may have been what imported its class.
+        """
+        plain, text = _FinalError if self.is_final else TaskFailedError, str(self)
+        # A class with a hook may register its subclasses.
+        kinds = [
+            one
+            for one in dict.fromkeys((*known, plain))
+            if type(one) is type
+            and not any("__init_subclass__" in vars(base) for base in one.__mro__[:-1])
+        ]
+        leaves = [one for one in kinds if not any(one in other.__mro__[1:] for other in kinds)]
+        members = {"__module__": plain.__module__, "__str__": lambda _: text}
+        if leaves != [plain]:
+            with suppress(TypeError):  # The classes cannot be combined.
+                error = self._instance(type(plain.__name__, tuple(leaves), members))
+                if error is not None:
+                    return error
+        return plain(text)
+
     def _instance(self, kind: Any) -> Exception | None:
-        if not (isinstance(kind, type) and issubclass(kind, Exception)):
-            return None
         args: Any = (self.message,) if self.arguments is None else decode_value(self.arguments)
         if _is_validation_error(kind):
             return _validation_error(kind, *args)
@@ -231,7 +258,7 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
         base: Any = next(one for one in kind.__mro__ if one.__module__ == "builtins")
         for initialize in (base.__init__, kind.__init__):
             with suppress(Exception):
-                error = kind.__new__(kind, *args)
+                error: Exception = kind.__new__(kind, *args)
                 initialize(error, *args)
                 vars(error).update(
                     {name: decode_value(one) for name, one in self.attributes.items()}
@@ -243,6 +270,13 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class _FinalError(TaskFailedError, CodecError):
     """Stands in for an exception that must not be retried."""
+
+
+def _loaded(module: str, name: str) -> type[Exception] | None:
+    kind: Any = sys.modules.get(module)
+    for part in name.split("."):
+        kind = getattr(kind, part, None)
+    return kind if isinstance(kind, type) and issubclass(kind, Exception) else None
 
 
 def _is_validation_error(kind: type) -> bool:

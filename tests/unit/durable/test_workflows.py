@@ -246,6 +246,19 @@ def test_a_validation_error_of_a_step_keeps_its_class_and_its_details() -> None:
     simulate(app, scenario)
 
 
+class GarbledError(OSError, ValueError): ...
+
+
+class RefusedError(OSError):
+    """Needs an attribute that is not plain data, like the errors of aiohttp."""
+
+    def __init__(self, peer: object) -> None:
+        self.peer = peer
+
+    def __str__(self) -> str:
+        return f"{self.peer} refused"
+
+
 @pytest.mark.parametrize("error", [SoldOutError("pen"), FileNotFoundError(2, "missing", "cat.png")])
 def test_frozen_errors_and_file_names_survive_a_step(error: Exception) -> None:
     app = App("local://")
@@ -264,6 +277,63 @@ def test_frozen_errors_and_file_names_survive_a_step(error: Exception) -> None:
         return await (await flow.submit()).result()
 
     assert str(error) == simulate(app, scenario)
+
+
+def test_a_handler_catches_an_error_whose_module_the_next_owner_has_not_imported(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    app, caught = App("local://"), list[object]()
+
+    @app.task(retries=0)
+    async def fetch() -> None:
+        raise GarbledError(5, "cut off")
+
+    @app.task(retries=0)
+    async def outer() -> None:
+        await fetch()
+
+    @app.task(retries=0)
+    async def flow() -> None:
+        for step in (fetch, outer):
+            try:
+                await step()
+            except ValueError as error:
+                caught.append(error.errno if isinstance(error, OSError) else None)
+        await sleep(10)
+
+    async def scenario() -> None:
+        run = await flow.submit()
+        await wait(1)
+        monkeypatch.delitem(globals(), "GarbledError")
+        await crash(app)
+        await run.result()
+
+    simulate(app, scenario)
+
+    assert [5] * 4 == caught
+
+
+def test_an_error_that_cannot_be_rebuilt_keeps_its_classes_through_nested_steps() -> None:
+    app = App("local://")
+
+    @app.task(retries=0)
+    async def connect() -> None:
+        raise RefusedError(Exception("shop"))
+
+    @app.task(retries=0)
+    async def outer() -> None:
+        await connect()
+
+    @app.task(retries=0)
+    async def flow() -> bool:
+        with pytest.raises(RefusedError, match="RefusedError: shop refused") as caught:
+            await outer()
+        return isinstance(caught.value, TaskFailedError)
+
+    async def scenario() -> bool:
+        return await (await flow.submit()).result()
+
+    assert simulate(app, scenario)
 
 
 def test_a_fatal_step_ends_its_run_even_if_its_class_is_local() -> None:
