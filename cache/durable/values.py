@@ -194,7 +194,9 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @classmethod
     def of(cls, error: Exception) -> Failure:
         """Describe an exception. Its arguments and attributes are kept if they are plain data."""
-        attributes = {name: _encode_if_small(value) for name, value in vars(error).items()}
+        state = object.__getstate__(error)
+        values = vars(error) | (state[1] if isinstance(state, tuple) else {})  # With the slots.
+        attributes = {name: _encode_if_small(value) for name, value in values.items()}
         frames = traceback.extract_tb(error.__traceback__)
         foreign = [one for one in frames if not one.filename.startswith(PACKAGE)]
         trace = "".join(traceback.format_list(foreign))[-TEXT_MAX:]
@@ -260,9 +262,11 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
             with suppress(Exception):
                 error: Exception = kind.__new__(kind, *args)
                 initialize(error, *args)
-                vars(error).update(
-                    {name: decode_value(one) for name, one in self.attributes.items()}
-                )
+                for name, encoded in self.attributes.items():
+                    if inspect.ismemberdescriptor(slot := getattr(kind, name, None)):
+                        slot.__set__(error, decode_value(encoded))
+                    else:
+                        vars(error)[name] = decode_value(encoded)
                 str(error)  # This fails if the class needs an attribute that was not kept.
                 return error
         return None

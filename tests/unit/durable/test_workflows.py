@@ -259,8 +259,18 @@ class RefusedError(OSError):
         return f"{self.peer} refused"
 
 
-@pytest.mark.parametrize("error", [SoldOutError("pen"), FileNotFoundError(2, "missing", "cat.png")])
-def test_frozen_errors_and_file_names_survive_a_step(error: Exception) -> None:
+@dataclass(slots=True)
+class SlottedError(Exception):
+    code: int
+
+    def __str__(self) -> str:
+        return f"code {getattr(self, 'code', None)}"
+
+
+@pytest.mark.parametrize(
+    "error", [SoldOutError("pen"), FileNotFoundError(2, "missing", "cat.png"), SlottedError(51)]
+)
+def test_frozen_errors_slots_and_file_names_survive_a_step(error: Exception) -> None:
     app = App("local://")
 
     @app.task(retries=0)
