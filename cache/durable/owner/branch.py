@@ -373,9 +373,12 @@ async def call_function(
         if (task := asyncio.current_task()) is not None and task.cancelling():
             raise
         raise RuntimeError(f"{spec.name} awaited something that was cancelled") from error
-    except (Exception, KeyboardInterrupt, GeneratorExit):
+    except (Exception, KeyboardInterrupt):
         raise
     except BaseException as error:
+        trace = error.__traceback__
+        if isinstance(error, GeneratorExit) and trace is not None and trace.tb_next is None:
+            raise  # It does not come from the function: this coroutine is being closed.
         raise RuntimeError(f"{spec.name} raised {error!r}") from error
     if isinstance(result, Coroutine):
         result.close()

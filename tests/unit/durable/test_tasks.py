@@ -587,6 +587,21 @@ def test_no_exception_of_a_thread_stops_the_worker_or_hangs_the_run(
     assert f"RuntimeError: the task raised {kind.__name__}" == simulate(app, scenario)
 
 
+def test_an_async_task_that_raises_generator_exit_fails() -> None:
+    app = App("local://")
+
+    @app.task(retries=0)
+    async def broken() -> None:
+        raise GeneratorExit
+
+    async def scenario() -> object:
+        run = await broken.submit()
+        await wait(1)
+        return (await run.status()).error
+
+    assert "RuntimeError: broken raised GeneratorExit()" == simulate(app, scenario)
+
+
 @pytest.mark.parametrize("method", ["read", "write"])
 def test_a_worker_outlasts_an_unexpected_error_of_its_store(method: str) -> None:
     app = App("local://")
