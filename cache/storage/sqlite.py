@@ -301,7 +301,11 @@ class SqliteStorage(RecordedStorage):
         sync_data(self._mark_descriptor)
 
     def _compare_with_mark(self, connection: sqlite3.Connection) -> None:
-        """Mark every group as permanently damaged if transactions are missing."""
+        """Mark every group as permanently damaged if transactions are missing; else sync what was found.
+
+        A process may have died before it synced and marked its last transaction. A replica that loads those
+        entries acknowledges them without another write.
+        """
         self._mark_descriptor = os.open(
             self.directory / MARK, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600
         )
@@ -310,11 +314,14 @@ class SqliteStorage(RecordedStorage):
         try:
             marked = records.unseal_count(os.pread(self._mark_descriptor, 64, 0) or None)
         except CorruptStorageError:
-            logger.warning(
-                "storage.mark_damaged folder=%s: the next commit rewrites it", self.directory
-            )
+            logger.warning("storage.mark_damaged folder=%s: it is rewritten", self.directory)
+            marked = -1
+        if marked == self._count:
+            sync_data(self._mark_descriptor)
             return
-        if marked <= self._count:
+        connection.execute("BEGIN IMMEDIATE")
+        if marked < self._count:
+            self._end_transaction(connection, self._count + 1)  # This syncs the whole log.
             return
         logger.error(
             "storage.transactions_missing folder=%s count=%d: they were synced, and damage to the disk has "
@@ -322,7 +329,6 @@ class SqliteStorage(RecordedStorage):
             self.directory,
             marked - self._count,
         )
-        connection.execute("BEGIN IMMEDIATE")
         query = "UPDATE records SET sealed = x'' WHERE position >= ? AND position < ?"
         if not connection.execute(query, records.GROUPS).rowcount:  # No record is left to mark.
             text = f"{self.directory}: damage to the disk has removed every log"

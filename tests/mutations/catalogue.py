@@ -469,7 +469,7 @@ MUTATIONS: Final = (
     Mutation(
         "store: take damage for the end of the log",
         "SqliteStorage._compare_with_mark",
-        condition("count", "marked"),
+        condition("count", "marked", at=(1, 2)),
         "tests/unit/storage/test_sqlite.py::test_damage_to_the_write_ahead_log_is_found",
     ),
     Mutation(

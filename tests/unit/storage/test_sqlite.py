@@ -389,6 +389,46 @@ async def test_damage_is_found_after_a_power_cut(
     await storage.close()
 
 
+@pytest.mark.parametrize("mark", [records.seal_count(39).sealed, b"damaged"], ids=["behind", "bad"])
+async def test_a_commit_that_was_found_after_a_crash_is_not_lost_unnoticed(
+    tmp_path: Path, mark: bytes
+) -> None:
+    """The process died before it wrote the mark. Its successor acknowledges the entry without a write."""
+    storage = await _crashed(tmp_path, None)
+    (storage.directory / "mark").write_bytes(mark)
+    log = tmp_path / "again" / "records.sqlite-wal"
+    end = (storage.directory / log.name).stat().st_size
+    await storage.open()
+    assert 40 == storage.group("g").last_index
+    shutil.copytree(storage.directory, log.parent)
+    await storage.close()
+    os.truncate(log, end - 1)
+    storage = SqliteStorage(log.parent, IDENTITY)
+
+    await storage.open()
+
+    try:
+        with pytest.raises(CorruptStorageError, match="state of group 'g' is damaged"):
+            storage.group("g")
+    finally:
+        await storage.close()
+
+
+async def test_a_mark_that_was_found_after_a_crash_is_synced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The process may have died between writing the mark and syncing it."""
+    storage = await _crashed(tmp_path, None)
+    synced: list[os.stat_result] = []
+    for name in "fsync", "fdatasync":
+        monkeypatch.setattr(os, name, lambda one: synced.append(os.fstat(one)), raising=False)
+
+    await storage.open()
+    await storage.close()
+
+    assert any(os.path.samestat((storage.directory / "mark").stat(), one) for one in synced)
+
+
 @pytest.mark.parametrize("path", ["new", "new/folders/too"])
 async def test_the_name_of_a_new_folder_is_synced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str
