@@ -39,6 +39,16 @@ class Scene:
         return self.state.apply(entry).effect
 
 
+def test_a_lease_is_due_before_the_session_of_its_holder() -> None:
+    """Otherwise an expired lease would last until somebody writes."""
+    scene = Scene()
+    scene.open(lifetime=10.0)
+
+    scene.registers.due_at = 2.0
+
+    assert 2.0 == scene.state.due_at
+
+
 def test_a_repeated_command_gets_the_first_answer_again() -> None:
     """It takes effect once, and the client cannot tell."""
     scene = Scene()

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cache.cluster.raft import stored
-from cache.cluster.raft.messages import GroupId, Kind, LogEntry, Members, Snapshot
+from cache.cluster.raft.messages import GroupId, Kind, LogEntry, Members, Snapshot, encode
 from cache.cluster.raft.outputs import HardState, Persist, Persisted
 from cache.cluster.raft.status import bootstrap
 from cache.cluster.raft.stored import NAMESPACE, StoredLog, StoredLogs
@@ -55,6 +55,18 @@ async def loaded(storage: Storage, group: GroupId = MAIN) -> Persisted:
 
 
 # -- what comes back ---------------------------------------------------------------------------------
+
+
+async def test_a_voter_is_the_only_one_until_the_joint_configuration_ends() -> None:
+    """Until then its log may be the only complete one, and must not be discarded if it is damaged."""
+    logs = StoredLogs(await opened(SortedRecords()))
+    await logs.create(MAIN, Persisted(), uuid=UUID, log_id="log")
+
+    for index, outgoing, expected in (1, ("a",), "a"), (2, (), ""):
+        members = encode(Members(("a", "b", "c"), outgoing))
+        await logs.write(MAIN, Persist(entries=(LogEntry(index, 1, 0.0, Kind.MEMBERS, members),)))
+
+        assert expected == await logs.sole_voter(MAIN)
 
 
 @given(st.lists(st.tuples(st.sampled_from(STEPS), st.integers(0, 4)), max_size=30))
