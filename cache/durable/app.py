@@ -34,6 +34,7 @@ from cache.durable.tasks import BlockingTask, Run, Task, check_name, check_run_i
 from cache.errors import ConfigError
 from cache.forks import watch
 from cache.interface import Cache
+from cache.sync import SyncCache
 
 # Any: the application's functions, in this whole module.
 
@@ -96,7 +97,7 @@ class App:
 
     def __init__(
         self,
-        where: str | Node | Cache[Any],
+        where: str | Node | Cache[Any] | SyncCache[Any],
         config: AppConfig | None = None,
         *,
         name: str | None = None,

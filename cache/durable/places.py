@@ -26,6 +26,7 @@ from cache.durable.raft import RaftStore
 from cache.durable.store import MemoryStore, Store
 from cache.errors import ConfigError
 from cache.opening import open_cache
+from cache.sync import SyncCache
 
 # Any: the values of a cache, which only lends its node.
 
@@ -197,8 +198,10 @@ def place_of(
     source: object = open_cache(str(where)) if scheme in ("local", "cluster") else where
     if scheme == "local":
         return InMemory()
+    if isinstance(source, SyncCache):
+        source = source.cache
     if not isinstance(source, (Node, ClusterCache)):
-        given = type(where).__name__ if scheme is None else "this URL"
+        given = type(source).__name__ if scheme is None else "this URL"
         raise ConfigError(
             f"{given} cannot store durable work; write cluster://siblings/APP, another cluster:// URL,"
             " postgresql://…, or local:// for tests, or pass a Node"

@@ -9,8 +9,10 @@ from contextvars import Context, ContextVar
 from typing import Any, Final, Generic, ParamSpec, Self, TypeVar
 
 from cache.background import check_may_wait, loop_thread, submit, wait_for
+from cache.cluster.opened import ClusterCache
 from cache.durable.app import App
 from cache.durable.config import Duration, seconds
+from cache.durable.places import OnCluster
 from cache.durable.reports import RunStatus
 from cache.durable.tasks import BaseTask, Run
 from cache.errors import ClosedError
@@ -73,7 +75,13 @@ class SyncApp:
                 loop = thread.loop()
                 is_worker = self._is_worker and not (thread.is_ending or IS_INSPECTED.get())
                 wait_for(Context().run(submit, loop, self.app.start, worker=is_worker))
-                (thread.adopt_worker if is_worker else thread.adopt)(self.app)
+                place = self.app._place
+                lender = place.source if isinstance(place, OnCluster) else None
+                if isinstance(lender, ClusterCache) and lender.loop is loop:
+                    thread.adopt(lender)  # If the app has opened it, nothing else closes it.
+                    thread.adopt_worker(self.app)  # The app must close before its member.
+                else:
+                    (thread.adopt_worker if is_worker else thread.adopt)(self.app)
             return loop
 
     def call(

@@ -367,3 +367,36 @@ async def test_a_response_header_that_is_not_utf8_can_be_stored() -> None:
         response = await (await request.submit("GET", url)).result()
 
     assert {"name": "caf\ufffd"} == response.headers
+
+
+LENDING = """
+import sys
+from cache import SyncCache
+from cache.durable import App, SyncApp
+
+shop = SyncCache.open(f"cluster://127.0.0.1:0/shop?consistent.expected_size=1&data_dir={sys.argv[1]}")
+app = App(shop)
+
+@app.task
+def count() -> int:
+    return shop.incr("n")
+
+if sys.argv[2] == "worker":
+    print(SyncApp(app).submit(count).result())
+else:
+    print(shop.incr("n"))
+    SyncApp(app, worker=False).submit(count)
+"""
+
+
+def test_an_app_uses_the_member_of_a_sync_cache_which_writes_its_dump_at_exit(
+    tmp_path: Path,
+) -> None:
+    command = [sys.executable, "-c", LENDING, str(tmp_path)]
+
+    ends = [
+        subprocess.run([*command, role], cwd=ROOT, capture_output=True, text=True, check=False)
+        for role in ("worker", "script")
+    ]
+
+    assert [("1\n", ""), ("2\n", "")] == [(one.stdout, one.stderr) for one in ends]
