@@ -75,7 +75,8 @@ class PostgresStore(ClaimingStore):
         rows = await run(statements.READ_APP, self._app) if has_tables or may_create else []
         if not rows:
             raise ConfigError(
-                f"the database has no app named {name!r}; use the workers' URL and name"
+                f"the database has no app named {name!r}; use the workers' URL and name, which"
+                " `cache runs` takes from --app MODULE:NAME"
             )
         ((version, secret, stored_keeper),) = rows
         if version != statements.FORMAT:
