@@ -29,7 +29,7 @@ from cache.durable.member import Member
 from cache.durable.places import place_of
 from cache.durable.records import decode_shard
 from cache.durable.reports import Report
-from cache.durable.store import Store
+from cache.durable.store import SHARD_COUNT, Store
 from cache.durable.tasks import BlockingTask, Run, Task, check_name, check_run_id
 from cache.errors import ConfigError
 from cache.forks import watch
@@ -330,6 +330,15 @@ class App:
     def run(self, run_id: str) -> Run[Any]:
         """Return the handle of a run. Its result is plain data; `Task.run` also rebuilds classes."""
         return Run(self._caller, check_run_id(run_id))
+
+    def owners(self) -> list[str | None]:
+        """Return the address of each shard's owner, or None if it has none. This process's view may be late.
+
+        Raises:
+            ClosedError: the app is not running.
+        """
+        store = self._caller.running().store
+        return [store.owner(shard) for shard in range(SHARD_COUNT)]
 
     async def report(self) -> Report:
         """Read all stored work. The app need not be running. The cost grows with the number of records."""

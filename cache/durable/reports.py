@@ -20,6 +20,7 @@ from cache.durable.records import (
     StepRecord,
     Why,
 )
+from cache.durable.store import shard_of
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -160,6 +161,11 @@ class Report:
         """Return the traceback of a run's last failed attempt; empty if there is none."""
         failure = self.stored[run_id].record.failure if run_id in self.stored else None
         return "" if failure is None else f"{failure.trace}{failure}"
+
+    def entities(self) -> dict[str, int]:
+        """Return the shard of each stored entity, by a name such as "Account/ada". See `App.owners`."""
+        names = sorted(name for shard in self._shards for name in shard.entities)
+        return {name: shard_of(name) for name in names}
 
     def schedules(self) -> list[ScheduleStatus]:
         """Return the cron schedules that a worker has ever started, by name."""

@@ -95,6 +95,25 @@ async def test_calls_from_every_member_reach_one_entity(
 
 
 @on_cluster()
+async def test_every_member_names_the_owner_of_each_shard_and_entity(
+    cluster: Cluster[Code], events: Events
+) -> None:
+    workers = await cluster.start_all()
+    await workers[0].run(workers[0].code.counter.add(1))
+    await wait(2)
+
+    async def look(app: App) -> tuple[list[str | None], dict[str, int]]:
+        return app.owners(), (await app.report()).entities()
+
+    views = [await one.run(look(one.code.app)) for one in workers]
+
+    owners, entities = views[0]
+    assert [views[0]] * 3 == views
+    assert {"Counter/a": shard_of("Counter/a")} == entities
+    assert [f"{cluster.owner(shard).process.host}:7400" for shard in range(SHARD_COUNT)] == owners
+
+
+@on_cluster()
 async def test_a_worker_starts_before_the_group_exists(
     cluster: Cluster[Code], events: Events
 ) -> None:
