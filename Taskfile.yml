@@ -227,3 +227,9 @@ tasks:
   demo:
     desc: Three processes form a cluster, lose one, and add a fourth without losing data
     cmds: ["{{.PYTHON}} -m cache demo {{.CLI_ARGS}}"]
+
+  example-entities:
+    desc: Serve the entity application of examples/entities (LISTEN_ADDR=127.0.0.1:8080); arguments after --
+    env:
+      LISTEN_ADDR: '{{.LISTEN_ADDR | default "127.0.0.1:8080"}}'
+    cmds: ["{{.PYTHON}} -m examples.entities {{.CLI_ARGS}}"]
