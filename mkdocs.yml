@@ -102,5 +102,6 @@ nav:
       - internals/mutations.md
       - internals/membership.md
       - internals/consensus-rows.md
+      - internals/durable_rows.md
       - internals/olric-comparison.md
       - benchmarks/README.md

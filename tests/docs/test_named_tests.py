@@ -115,6 +115,15 @@ def test_the_transcripts_that_are_named_exist() -> None:
     assert names <= {path.name for path in TRANSCRIPTS.iterdir()}
 
 
+def test_each_row_of_durable_work_names_a_test_or_is_not_built() -> None:
+    """A14 to A36, and D1 to D38."""
+    rows = re.findall(r"^\| ([AD]\d+) (.*)", page("internals/durable_rows.md"), re.MULTILINE)
+    wanted = [f"A{number}" for number in range(14, 37)] + [f"D{number}" for number in range(1, 39)]
+
+    assert wanted == [name for name, _ in rows]
+    assert [] == [name for name, text in rows if not named(text) and "not built" not in text]
+
+
 def test_each_row_of_consensus_is_there_with_a_test() -> None:
     """A1 to A13, C1 to C27, and those of reliability that are about consensus."""
     lines = [
