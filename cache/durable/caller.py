@@ -8,11 +8,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from cache.durable.config import AppConfig
 from cache.durable.errors import RunCancelledError, TaskFailedError, UsageError
 from cache.durable.frames import CURRENT, Blocking, Turn
 from cache.durable.member import Member
-from cache.durable.messages import Answer, Request, Watch
+from cache.durable.messages import Answer, CallEntity, Request, Send, Submit, Watch
 from cache.durable.owner.branch import Branch, Step
 from cache.durable.owner.execution import Wait
 from cache.durable.records import RunRecord, RunState, StepKind, Why
@@ -68,6 +70,8 @@ class Caller:
     async def _insist(self, branch: Branch, request: Request) -> Answer:
         """Repeat the request of a step until it has an answer. An outage is not an outcome to record."""
         execution = branch.execution
+        if isinstance(request, Submit | Send | CallEntity):
+            request = replace(request, is_step=True)
         while True:
             with suppress(RejectedError, IndeterminateError):
                 return await self.running().ask(request)

@@ -225,7 +225,7 @@ class ClaimingStore(ABC):
             self.hurry()
             raise FencedError(fenced)
 
-    def check_space(self) -> None:  # noqa: B027  # Most stores have no limit of their own.
+    def check_space(self, *, is_step: bool) -> None:  # noqa: B027  # Most stores have no limit of their own.
         """See `Records.check_space`."""
 
     async def read_all(self) -> Contents:

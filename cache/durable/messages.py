@@ -1,7 +1,8 @@
 """The requests that callers send to the owner of a shard, and its answer. Pure.
 
 The name in `target` selects the shard. A caller may repeat any request. `operation` is the same in all
-attempts, and the owner remembers the result under it.
+attempts, and the owner remembers the result under it. `is_step` marks the request of a stored run,
+which a full store still accepts.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ class Submit(_Request, frozen=True, tag=1):
     queue: str | None
     is_keyed: bool
     delay: float
+    is_step: bool = False
 
 
 class Watch(_Request, frozen=True, tag=2):
@@ -43,6 +45,7 @@ class Send(_Request, frozen=True, tag=3):
     is_keyed: bool
     name: str
     value: bytes
+    is_step: bool = False
 
 
 class Cancel(_Request, frozen=True, tag=4):
@@ -68,6 +71,7 @@ class CallEntity(_Request, frozen=True, tag=6):
     arguments: bytes
     is_reply_pinned: bool
     """Whether a repetition must get the first reply even if the turn changed nothing."""
+    is_step: bool = False
 
 
 Request = Submit | Watch | Send | Cancel | Retry | CallEntity

@@ -47,6 +47,9 @@ LEASE_ELECTIONS: Final = 4
 FAREWELL_TIMEOUT: Final = 1.0
 """Seconds for which `close` waits for the group. The node then repeats the request in the background."""
 
+STEP_HEADROOM: Final = 2
+"""The multiple of `raft_bytes_max` up to which the steps of stored runs may add work."""
+
 _OFFERS: Final = msgspec.msgpack.Decoder(Offer)
 
 
@@ -144,9 +147,9 @@ class RaftStore(ClaimingStore):
 
     # -- records ---------------------------------------------------------------------------------
 
-    def check_space(self) -> None:
+    def check_space(self, *, is_step: bool) -> None:
         """See `Records.check_space`."""
-        if self._size_bytes > self._bytes_max:
+        if self._size_bytes > self._bytes_max * (STEP_HEADROOM if is_step else 1):
             raise OverloadedError(
                 f"the stored work has {self._size_bytes:,} bytes, over raft_bytes_max={self._bytes_max:,};"
                 " let runs end, keep them for less time, or raise the limit"

@@ -98,8 +98,13 @@ class Keeper(Protocol):
 class Records(Protocol):
     """Stores the records of all shards. Every async method may raise a `CacheError`."""
 
-    def check_space(self) -> None:
-        """Raise `OverloadedError` if no new work should be added. Writes go on, so that work can end."""
+    def check_space(self, *, is_step: bool) -> None:
+        """Raise `OverloadedError` if no new work should be added. Writes go on, so that work can end.
+
+        Args:
+            is_step: whether a stored run asks. Steps have a higher limit, because their run frees its
+                space only when it ends.
+        """
         ...
 
     async def read(self, tokens: Mapping[int, int]) -> Contents:
@@ -182,7 +187,7 @@ class MemoryStore:
     async def close(self) -> None:
         """Keep the records for the next start."""
 
-    def check_space(self) -> None:
+    def check_space(self, *, is_step: bool) -> None:
         """Do nothing, because only `AppConfig` limits the work."""
 
     async def read(self, tokens: Mapping[int, int]) -> Contents:

@@ -74,9 +74,9 @@ class Committer:
         if self._pending_bytes > PENDING_BYTES_MAX:
             raise OverloadedError(f"{self._pending_bytes:,} bytes wait for the disk; slow down")
 
-    def check_space(self) -> None:
+    def check_space(self, *, is_step: bool) -> None:
         """Raise `OverloadedError` if the store is too full for new work."""
-        self._records.check_space()
+        self._records.check_space(is_step=is_step)
 
     def put(self, ownership: Ownership, key: bytes, value: bytes | None) -> None:
         """Add a change to the next write."""

@@ -201,7 +201,7 @@ class Runs:
             raise OverloadedError(
                 f"{lane} has waiting_max={limit:,} unfinished runs; submit later, or raise the limit"
             )
-        self._workplace.committer.check_space()
+        self._workplace.committer.check_space(is_step=request.is_step)
         return True
 
     def add(self, request: Submit) -> None:
@@ -246,7 +246,7 @@ class Runs:
             return False
         run.check_room(len(request.value))
         if request.name not in run.record.signals:  # An awaited signal lets work end.
-            self._workplace.committer.check_space()
+            self._workplace.committer.check_space(is_step=request.is_step)
         run.add_signal(SignalRecord(request.name, request.value))
         if run.execution is not None:
             run.execution.notice_signal()

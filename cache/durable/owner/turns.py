@@ -6,6 +6,8 @@ import asyncio
 from contextvars import Context
 from weakref import WeakValueDictionary
 
+from msgspec.structs import replace
+
 from cache.durable.catalog import EntitySpec
 from cache.durable.errors import KeyConflictError
 from cache.durable.frames import CURRENT, Turn
@@ -56,7 +58,7 @@ class Turns:
             self._shard.check()
             if isinstance(outcome, Failure):
                 return Answer(failure=outcome)
-            has_changed = self._apply(turn, outcome[0])
+            has_changed = self._apply(request, turn, outcome[0])
             # Without an effect, a second turn is as good as the first, whose reply was never seen.
             if has_changed or request.is_reply_pinned:
                 self._replies.add(request, outcome[1], digest)
@@ -100,12 +102,12 @@ class Turns:
                 return Failure.of(TimeoutError(text))
             return Failure.of(error if isinstance(error, Exception) else RuntimeError(repr(error)))
 
-    def _apply(self, turn: Turn, state: bytes) -> bool:
+    def _apply(self, request: CallEntity, turn: Turn, state: bytes) -> bool:
         """Apply the effects of a turn, all or none; return whether it had any."""
         if len(state) > len(self._states.get(turn.entity, b"")):
-            self._shard.workplace.committer.check_space()
+            self._shard.workplace.committer.check_space(is_step=request.is_step)
         new: dict[str, Submit] = {}
-        for submit in turn.submits:
+        for submit in (replace(one, is_step=request.is_step) for one in turn.submits):
             if self._runs.check_submit(submit) and new.setdefault(submit.target, submit) != submit:
                 raise KeyConflictError(
                     f"one turn gave the key of {submit.target!r} to different calls"

@@ -57,7 +57,18 @@ class Code:
                 events.append(("down", token()))
                 raise
 
-        self.flow, self.hold, self.counter = flow, hold, app.entity(Counter)["a"]
+        @app.task
+        async def delegate(data: bytes) -> int:
+            await signal("go")
+            await self.counter.add(1)
+            child = await hold.submit(data)
+            await child.send("early")
+            await child.send("go")
+            return await child.result()
+
+        self.flow, self.hold, self.delegate = flow, hold, delegate
+        self.counters = app.entity(Counter)
+        self.counter = self.counters["a"]
 
 
 Scenario = Callable[[Cluster[Code], Events], Coroutine[Any, Any, None]]
@@ -322,6 +333,27 @@ async def test_a_full_group_refuses_new_work_and_finishes_the_old(
         await one.run(run.send("go"))
         assert 2_000_000 == await one.run(run.result())
     assert 1 == await one.run(one.code.counter.add(1))
+
+
+@on_cluster(raft_bytes_max=100_000)
+async def test_the_steps_of_stored_runs_may_fill_twice_the_limit(
+    cluster: Cluster[Code], events: Events
+) -> None:
+    one, *_others = await cluster.start_all()
+    fits = await one.run(one.code.delegate.submit(bytes(110_000)))
+    await wait(1)
+    await one.run(fits.send("go"))
+    assert 110_000 == await one.run(asyncio.wait_for(fits.result(), 5))
+
+    await wait(1)
+    too_large = await one.run(one.code.delegate.submit(bytes(210_000)))
+    await wait(1)
+    await one.run(too_large.send("go"))
+    await wait(1)
+
+    assert {"delegate": {"done": 1, "running": 1}, "hold": {"done": 1}} == (
+        await one.run(one.code.app.report())
+    ).counts()
 
 
 @on_cluster()
