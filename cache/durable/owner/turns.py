@@ -58,7 +58,7 @@ class Turns:
             self._shard.check()
             if isinstance(outcome, Failure):
                 return Answer(failure=outcome)
-            has_changed = self._apply(request, turn, outcome[0])
+            has_changed = self._apply(request, turn, *outcome)
             # Without an effect, a second turn is as good as the first, whose reply was never seen.
             if has_changed or request.is_reply_pinned:
                 self._replies.add(request, outcome[1], digest)
@@ -102,9 +102,10 @@ class Turns:
                 return Failure.of(TimeoutError(text))
             return Failure.of(error if isinstance(error, Exception) else RuntimeError(repr(error)))
 
-    def _apply(self, request: CallEntity, turn: Turn, state: bytes) -> bool:
+    def _apply(self, request: CallEntity, turn: Turn, state: bytes, reply: bytes) -> bool:
         """Apply the effects of a turn, all or none; return whether it had any."""
-        if len(state) > len(self._states.get(turn.entity, b"")):
+        kept_bytes = len(state) + (len(reply) if request.is_reply_pinned else 0)
+        if kept_bytes > len(self._states.get(turn.entity, b"")):
             self._shard.workplace.committer.check_space(is_step=request.is_step)
         new: dict[str, Submit] = {}
         for submit in (replace(one, is_step=request.is_step) for one in turn.submits):

@@ -356,6 +356,23 @@ async def test_the_steps_of_stored_runs_may_fill_twice_the_limit(
     ).counts()
 
 
+@on_cluster(raft_bytes_max=100_000)
+async def test_a_full_group_remembers_no_further_keys(
+    cluster: Cluster[Code], events: Events
+) -> None:
+    one, *_others = await cluster.start_all()
+    old, new = (one.code.counters.options(key=key)["a"] for key in ("old", "new"))
+    await one.run(old.add(1))
+    await one.run(one.code.hold.submit(bytes(110_000)))
+    await wait(1)
+
+    with pytest.raises(OverloadedError):
+        await one.run(new.add(1))
+
+    assert 1 == await one.run(old.add(1))
+    assert 1 == await one.run(one.code.counter.add(0))
+
+
 @on_cluster()
 async def test_a_write_without_a_quorum_is_not_acknowledged(
     cluster: Cluster[Code], events: Events
