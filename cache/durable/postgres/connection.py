@@ -73,10 +73,19 @@ class Database:
 
     async def _open(self) -> psycopg.AsyncConnection[Row]:
         async with asyncio.timeout(self._timeout):
-            self._connection = await psycopg.AsyncConnection.connect(
+            connection = await psycopg.AsyncConnection.connect(
                 self._url, autocommit=True, fallback_application_name="cachegrid"
             )
-        return self._connection
+        try:
+            # At a stricter level, a statement fails where it should wait for a row and read it again.
+            await self._run(
+                connection, "SET default_transaction_isolation = 'read committed'", None
+            )
+        except BaseException:
+            await connection.close()
+            raise
+        self._connection = connection
+        return connection
 
     async def _run(
         self,

@@ -11,6 +11,7 @@ import pytest
 
 from cache.cluster.ids import Address
 from cache.durable import App, AppConfig, Entities
+from cache.durable.postgres.connection import Database
 from cache.durable.postgres.store import PostgresStore
 from cache.durable.store import ShardWrite
 from cache.errors import ConfigError, IndeterminateError, RejectedError, StorageFailedError
@@ -90,6 +91,15 @@ async def test_a_write_that_its_sender_gave_up_cannot_overwrite_a_later_one(
         assert {0: {b"key": b"later"}} == await store.read({0: token})
     finally:
         await store.close()
+
+
+async def test_the_default_isolation_of_the_server_does_not_apply(postgres: Postgres) -> None:
+    url = f"{postgres.url}?options=-c%20default_transaction_isolation%3Dserializable"
+    database = Database(url, 60)
+    try:
+        assert [("read committed",)] == await database.run("SHOW transaction_isolation")
+    finally:
+        await database.close()
 
 
 async def test_a_worker_stops_serving_without_etcd_and_returns_with_it(
