@@ -48,7 +48,7 @@ class ClaimingStore(ABC):
     """
 
     def __init__(self, member: str, *, clock: Clock, interval: float, lease: float | None) -> None:
-        self.problem: CacheError | None = None
+        self.problem: Exception | None = None
         """See `Keeper.problem`."""
         self._member = member
         self._clock = clock
@@ -163,9 +163,10 @@ class ClaimingStore(ABC):
             try:
                 await self._look()
                 self.problem = None
-            except CacheError as error:
+            except Exception as error:  # Without this task, the view would stay old.
+                is_expected = isinstance(error, CacheError)
                 if str(error) != str(self.problem):
-                    logger.error("durable.store_failed %s", error)
+                    logger.error("durable.store_failed %s", error, exc_info=not is_expected)
                 self.problem = error.with_traceback(None)
 
     async def _look(self) -> None:

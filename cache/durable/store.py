@@ -14,7 +14,6 @@ from xxhash import xxh3_64_intdigest
 
 from cache.cluster.ids import Address
 from cache.durable.errors import FencedError
-from cache.errors import CacheError
 
 SHARD_COUNT: Final = 256
 
@@ -51,7 +50,7 @@ class Keeper(Protocol):
     """Decides which member owns which shard. Its view may be late; `Records` alone provides safety."""
 
     @property
-    def problem(self) -> CacheError | None:
+    def problem(self) -> Exception | None:
         """The reason why the view cannot be updated, if there is one."""
         ...
 

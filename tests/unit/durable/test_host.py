@@ -14,7 +14,7 @@ import pytest
 
 from cache.durable import App, AppConfig, Entity, call_id, token
 from cache.durable.host.files import LogFile
-from cache.durable.store import SHARD_COUNT, shard_of
+from cache.durable.store import SHARD_COUNT, ShardWrite, shard_of
 from cache.errors import IndeterminateError, UnavailableError
 from tests.simulations.work import run_seed
 from tests.unit.durable.worlds import Host, Worker, simulate_host, wait
@@ -246,3 +246,30 @@ async def test_the_calls_of_one_turn_of_the_loop_share_one_flush(
 @pytest.mark.parametrize("seed", range(3))
 def test_the_ledger_is_clean_after_random_faults(seed: int) -> None:
     run_seed(seed)
+
+
+@on_host
+async def test_a_worker_keeps_looking_after_an_unexpected_error(
+    host: Host[Code], starts: Starts
+) -> None:
+    one, two = await host.start(), await host.start()
+    with mock.patch.object(one.store, "_observe", side_effect=ValueError("a bug")):
+        await wait(0.5)
+
+    two.kill()
+    await wait(1)
+
+    assert SHARD_COUNT == len(one.owned())
+
+
+@on_host
+async def test_an_unreadable_shard_does_not_hold_up_the_others(
+    host: Host[Code], starts: Starts
+) -> None:
+    one = await host.start()
+    await one.run(one.store.write([ShardWrite(0, one.owned()[0], {b"r": b"\xc1"})]))
+    two = await host.start(worker=False)
+
+    one.kill()
+
+    assert 1 == await two.run(two.code.counter.add(1))
