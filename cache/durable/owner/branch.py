@@ -85,7 +85,7 @@ class Branch(Frame):
         "_depth",
         "_enclosing",
         "_is_interrupted",
-        "_limit",
+        "_limits",
         "_origin",
         "_prefix",
         "_task",
@@ -100,6 +100,7 @@ class Branch(Frame):
         origin: str = "",
         *,
         enclosing: Step | None = None,
+        limits: tuple[asyncio.Timeout, ...] = (),
     ) -> None:
         self.execution = execution
         record = execution.run.record
@@ -113,7 +114,8 @@ class Branch(Frame):
         self._count = 0
         self._is_interrupted = False
         """Whether a cancellation has left a step without an outcome."""
-        self._limit: asyncio.Timeout | None = None
+        self._limits = limits
+        """The timeouts of the enclosing bodies, and of this one."""
 
     @property
     def is_root(self) -> bool:
@@ -148,12 +150,13 @@ class Branch(Frame):
             else:
                 self.execution.deadlines.append(deadline := workplace.clock.wall() + spec.timeout)
                 try:
-                    async with asyncio.timeout(spec.timeout) as self._limit:
+                    async with asyncio.timeout(spec.timeout) as own:
+                        self._limits += (own,)
                         result = await call_function(spec, args, kwargs, workplace.threads)
                 finally:
                     self.execution.deadlines.remove(deadline)
         except TimeoutError as error:
-            if self._limit is None or not self._limit.expired():
+            if spec.timeout is None or not own.expired():
                 raise
             raise TimeoutError(f"{spec.name} took over timeout={spec.timeout:g} s") from error
         finally:
@@ -230,8 +233,7 @@ class Branch(Frame):
 
     def _check_not_interrupted(self, name: str) -> None:
         """Refuse steps that depend on a timeout, because a replay would not take the same path."""
-        if self._limit is not None and self._limit.expired():
-            raise asyncio.CancelledError
+        self._check_in_time()
         if self._is_interrupted:
             assert self._task is not None
             if self._task.cancelling():
@@ -240,6 +242,10 @@ class Branch(Frame):
                 f"{name} follows a step that asyncio.timeout interrupted, which a replay cannot repeat;"
                 " give that task a timeout= instead"
             )
+
+    def _check_in_time(self) -> None:
+        if any(limit.expired() for limit in self._limits):
+            raise asyncio.CancelledError
 
     def _check_room(self) -> None:
         run, limit = self.execution.run, self.execution.workplace.config.steps_max
@@ -299,20 +305,29 @@ class Branch(Frame):
             await execution.commit()
 
     async def _attempt(self, spec: TaskSpec, arguments: bytes, step: Step) -> bytes | Failure:
-        """Call a step's function once. Pass on a cancellation of the run, even if the function caught it."""
+        """Call a step's function once. It cannot hide a cancellation or a timeout from its caller."""
         assert self._task is not None
         execution = self.execution
         was_cancelled, requests = execution.is_cancelled, self._task.cancelling()
         try:
             # Each attempt gets a copy. A change to the caller's objects would be missing in a replay.
             args, kwargs = spec.signature.decode(arguments)
-            body = Branch(execution, step.place, self._depth + 1, self._origin, enclosing=step)
+            body = Branch(
+                execution,
+                step.place,
+                self._depth + 1,
+                self._origin,
+                enclosing=step,
+                limits=self._limits,
+            )
             outcome: bytes | Failure = await body.invoke(spec, args, kwargs)
         except Exception as error:  # noqa: BLE001  # The root of the application's code.
             outcome = Failure.of(error)
         # A branch gets the cancellation a turn after its run, and must not get it twice.
         if execution.is_cancelled and not was_cancelled and self._task.cancelling() > requests:
             raise asyncio.CancelledError
+        if not execution.is_cancelled:
+            self._check_in_time()
         return outcome
 
     async def gather(self, coroutines: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
@@ -326,7 +341,8 @@ class Branch(Frame):
         left = len(coroutines)
 
         async def run(number: int) -> Any:
-            CURRENT.set(Branch(execution, f"{place}/{number}", self._depth + 1, origin))
+            own = f"{place}/{number}"
+            CURRENT.set(Branch(execution, own, self._depth + 1, origin, limits=self._limits))
             try:
                 return await coroutines[number]
             except Exception as error:  # noqa: BLE001  # The parent raises it.

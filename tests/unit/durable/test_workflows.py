@@ -494,6 +494,41 @@ def test_a_step_cannot_hide_a_cancellation_from_its_workflow(answer: str, in_bra
     assert ["reserve", "undo", "notify"] == calls
 
 
+@pytest.mark.parametrize("where", ["body", "branch", "step"])
+@pytest.mark.parametrize("answer", ["returns", "raises", "cleans up"])
+def test_a_step_cannot_hide_a_timeout_from_its_workflow(answer: str, where: str) -> None:
+    app, calls = App("local://"), list[str]()
+
+    @app.task
+    async def do(name: str) -> None:
+        calls.append(name)
+        try:
+            await wait(2)
+        except asyncio.CancelledError:
+            if answer == "raises":
+                raise ConnectionError from None
+            if answer == "cleans up":
+                await do("undo")
+
+    async def buy() -> None:
+        await do("reserve")
+        await do("charge")
+
+    buy_in_step = app.task(buy)
+
+    @app.task(timeout=1, retries=1, backoff=0)
+    async def flow() -> None:
+        await (gather(buy()) if where == "branch" else buy() if where == "body" else buy_in_step())
+
+    async def scenario() -> float:
+        with pytest.raises(TaskFailedError, match="flow took over timeout=1 s"):
+            await (await flow.submit()).result()
+        return elapsed()
+
+    assert 2 == simulate(app, scenario)
+    assert ["reserve", "reserve"] == calls
+
+
 def test_progress_resets_the_count_of_crashes() -> None:
     app = App("local://")
 
