@@ -196,12 +196,12 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Describe an exception. Its arguments and attributes are kept if they are plain data."""
         state = object.__getstate__(error)
         values = vars(error) | (state[1] if isinstance(state, tuple) else {})  # With the slots.
-        attributes = {name: _encode_if_small(value) for name, value in values.items()}
+        attributes = {str(name): _encode_if_small(value) for name, value in values.items()}
         frames = traceback.extract_tb(error.__traceback__)
         foreign = [one for one in frames if not one.filename.startswith(PACKAGE)]
         trace = "".join(traceback.format_list(foreign))[-TEXT_MAX:]
         return cls(
-            type(error).__module__,
+            str(type(error).__module__),
             type(error).__qualname__,
             _message(error),
             _valid(trace),
@@ -209,7 +209,7 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
             _encode_if_small(_arguments(error)),
             {name: value for name, value in attributes.items() if value is not None},
             tuple(
-                (one.__module__, one.__qualname__)
+                (str(one.__module__), one.__qualname__)
                 for one in type(error).__mro__[1:]
                 if issubclass(one, Exception) and one is not Exception
             ),
@@ -318,7 +318,7 @@ def _valid(text: str) -> str:
 
 
 def _encode_if_small(value: object) -> bytes | None:
-    with suppress(CodecError):
+    with suppress(Exception):  # A lazy object may raise anything when it is inspected.
         if len(encoded := encode_value(value)) <= FAILURE_BYTES_MAX:
             return encoded
     return None

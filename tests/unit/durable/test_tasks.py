@@ -587,6 +587,28 @@ def test_no_exception_of_a_thread_stops_the_worker_or_hangs_the_run(
     assert f"RuntimeError: the task raised {kind.__name__}" == simulate(app, scenario)
 
 
+@pytest.mark.parametrize("oddity", ["lazy attribute", "no module", "numeric attribute"])
+def test_an_exception_that_is_hard_to_store_still_fails_its_run(oddity: str) -> None:
+    app = App("local://")
+    error = type("OddError", (Exception,), {"__module__": None} if oddity == "no module" else {})()
+    if oddity == "lazy attribute":  # Like Django's `request.user` while the database is down.
+        error.user = type("Lazy", (), {"__class__": property(lambda _: 1 / 0)})()
+    if oddity == "numeric attribute":
+        vars(error)[1] = 2
+
+    @app.task(retries=0)
+    async def broken() -> None:
+        raise error
+
+    async def scenario() -> object:
+        run = await broken.submit()
+        await wait(1)
+        await crash(app)
+        return (await run.status()).error
+
+    assert "OddError" == simulate(app, scenario)
+
+
 def test_an_async_task_that_raises_generator_exit_fails() -> None:
     app = App("local://")
 
