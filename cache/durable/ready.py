@@ -8,10 +8,12 @@ import signal
 import tempfile
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from io import FileIO
 from typing import IO, Any, Final
 
 from cache.durable.errors import Fatal, TooLargeError
 from cache.durable.frames import CURRENT
+from cache.forks import watch
 
 OUTPUT_BYTES_MAX: Final = 256 * 1024
 """Bytes that are kept of the end of a command's stdout, and of its stderr."""
@@ -72,7 +74,8 @@ async def shell(
         stdout, stderr = (files.enter_context(tempfile.TemporaryFile()) for _ in range(2))
         watched, held = os.pipe()
         files.callback(os.close, watched)
-        files.callback(os.close, held)
+        # A forked child, such as that of a process pool, may outlive the worker.
+        watch(files.enter_context(FileIO(held, "w")), FileIO.close)
         process = await asyncio.create_subprocess_exec(
             *("sh", "-c", _WATCHED, "sh", *arguments),
             stdin=watched,

@@ -334,6 +334,31 @@ def test_a_killed_worker_takes_its_command_along(tmp_path: Path) -> None:
         assert b"" == held.read()
 
 
+def test_a_forked_child_of_a_killed_worker_does_not_keep_its_command_alive(tmp_path: Path) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")
+    program = f"""
+import asyncio, os, threading, cache.durable as d
+threading.Thread(target=asyncio.run, args=[d.shell('sleep 600 >{pipe} & wait')]).start()
+os.read(0, 1)
+if os.fork() == 0:
+    os.write(1, b'!')
+os.read(0, 1)
+"""
+    command, piped = [sys.executable, "-c", program], subprocess.PIPE
+
+    with (
+        subprocess.Popen(command, cwd=ROOT, stdin=piped, stdout=piped, bufsize=0) as worker,
+        pipe.open("rb") as held,
+    ):
+        assert worker.stdin is not None
+        assert worker.stdout is not None
+        worker.stdin.write(b"!")
+        assert b"!" == worker.stdout.read(1)
+        worker.kill()
+
+        assert b"" == held.read()
+
+
 async def test_a_request_is_retried_with_one_idempotency_key() -> None:
     app, keys, statuses = App("local://"), list[str](), [404, 200, 429, 503]
     request = app.task(http, backoff=0)
