@@ -29,8 +29,8 @@ from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.raft.calls import OUTCOMES
 from cache.cluster.raft.messages import GroupAnswer, Kind
 from cache.cluster.raft.status import GroupInfo
-from cache.cluster.raft.waiters import TopicWaiters
 from cache.cluster.scope import Scope
+from cache.cluster.waiters import TopicWaiters
 from cache.errors import (
     CacheError,
     ClosedError,

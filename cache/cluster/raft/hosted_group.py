@@ -29,8 +29,8 @@ from cache.cluster.raft.outputs import Persisted, Role, RoleChanged
 from cache.cluster.raft.service import LogStorage, ReplicaRunner
 from cache.cluster.raft.sessions import AppliedState
 from cache.cluster.raft.status import Status
-from cache.cluster.raft.waiters import TopicWaiters
 from cache.cluster.scope import Scope
+from cache.cluster.waiters import TopicWaiters
 from cache.cluster.wire import registry
 from cache.errors import (
     ClosedError,

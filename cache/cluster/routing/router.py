@@ -28,6 +28,7 @@ from cache.cluster.routing.gather import Reads, Sets
 from cache.cluster.routing.outcomes import gave_up
 from cache.cluster.routing.routes import Route, routes_of
 from cache.cluster.routing.site import Site, TableSource
+from cache.cluster.waiters import TopicWaiters
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
 from cache.errors import (
@@ -102,6 +103,8 @@ class Router:
         The near cache sets this hook to invalidate the keys that this process writes.
         """
         self._next_table: asyncio.Future[None] | None = None
+        self._retrying = TopicWaiters()
+        """The calls that wait to retry. With one shared future, each timeout would scan all of them."""
         site.on_table(self._on_table)
         self._closed = False
         self._has_peers = True
@@ -151,6 +154,7 @@ class Router:
 
     def _on_table(self, old: Table, new: Table) -> None:
         self._routes = None
+        self._retrying.wake_all()
         if self._next_table is not None and not self._next_table.done():
             self._next_table.set_result(None)
 
@@ -497,7 +501,7 @@ class Router:
 
     async def _wait_for_table(self, seconds: float) -> None:
         """Wait up to `seconds` for a new table, because an outdated table causes most retries."""
-        await asyncio.wait([self.next_table()], timeout=seconds)
+        await self._retrying.wait(b"", seconds)
 
     async def until_done(self, advance: Callable[[float], Awaitable[T | None]], what: str) -> T:
         """Repeat the rounds of an operation on many partitions, until `advance` returns a result.

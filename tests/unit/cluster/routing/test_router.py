@@ -10,6 +10,7 @@ import pytest
 
 from cache.clock import SystemClock
 from cache.cluster.routing.router import Router
+from cache.cluster.waiters import TopicWaiters
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
 from cache.errors import IndeterminateError, NoQuorumError, UnavailableError
@@ -25,6 +26,7 @@ def a_router() -> Router:
     router._retries = SimpleNamespace(add=lambda: None)
     router._closed = False
     router._next_table = None
+    router._retrying = TopicWaiters()
     return cast(Router, router)
 
 
@@ -79,3 +81,18 @@ async def test_no_write_is_sent_after_its_deadline() -> None:
     for error in (IndeterminateError, UnavailableError):
         with pytest.raises(error):
             await router._until_answered(ask, deadline)
+
+
+async def test_calls_that_wait_for_a_table_share_no_future() -> None:
+    """Each timeout would scan the callbacks of all other calls, and thousands would block the loop."""
+    router = a_router()
+    table: Any = None  # Any: the tables are not read
+    shared = router.next_table()
+    waiting = [asyncio.ensure_future(router._wait_for_table(3600.0)) for _ in range(3)]
+    await asyncio.sleep(0)
+    callbacks = shared._callbacks
+
+    router._on_table(table, table)
+    await asyncio.gather(*waiting)
+
+    assert not callbacks

@@ -1,4 +1,4 @@
-"""Tasks that wait for an object of a group to change."""
+"""Tasks that wait for a change, each on its own future."""
 
 from __future__ import annotations
 
