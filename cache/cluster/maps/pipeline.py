@@ -256,7 +256,13 @@ class Pipeline(Generic[V]):
     # -- sending -----------------------------------------------------------------------------
 
     async def _send(self, operations: Sequence[_Operation]) -> None:
-        self._router.check()
+        try:
+            self._router.check()
+        except CacheError as error:
+            for operation in operations:
+                operation.outcome = error
+                operation.end()
+            raise
         deadline = self._router.deadline()
         first = self._router.operations.begin(len(operations) + 1)
         _number_reads(operations, first, self._router.operations.lowest())

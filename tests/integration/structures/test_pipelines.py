@@ -328,6 +328,20 @@ async def test_a_pipeline_that_was_refused_is_called_rejected(cluster: TestClust
     assert await cluster.member(0).map("users").get(key) is None
 
 
+@cluster_test("simulated", size=1, member_quorum=2, partition_count=1)
+async def test_each_operation_gets_the_error_that_rejects_its_pipeline(
+    cluster: TestCluster,
+) -> None:
+    """Below the member quorum nothing is sent."""
+    queued: list[Any] = []  # Any: a `Pending`
+
+    with pytest.raises(NoQuorumError):
+        await piped(cluster, 0, lambda batch: queued.append(batch.incr("n")))
+
+    with pytest.raises(NoQuorumError):
+        queued[0].result()
+
+
 class Picky(RecordingStore):
     """A store that refuses one key."""
 
