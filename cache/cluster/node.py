@@ -187,6 +187,8 @@ class Node:
     async def start(self) -> None:
         """Bind the address, join the cluster and wait until the node can serve.
 
+        If the cluster has lost members, this waits without a timeout until it has `member_quorum` again.
+
         Raises:
             JoinRefusedError: a peer rejected this node; both sides log the reason.
             UnavailableError: members are running, but none accepted this node within `join_timeout`.

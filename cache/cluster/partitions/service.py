@@ -146,13 +146,22 @@ class PartitionService:
             self._announce(old)
 
     async def wait_ready(self) -> None:
-        """Wait until this member has a table that lists it."""
+        """Wait until this member has a table that lists it. See `_is_minority` for a long wait."""
+        quorum, has_warned = self._config.member_quorum, False
         while self._me not in self.table.addresses:
             self._adopted.clear()
             try:
                 async with asyncio.timeout(RETRY_INTERVAL):
                     await self._adopted.wait()
             except TimeoutError:
+                if not has_warned and (count := len(self._membership.members())) < quorum:
+                    has_warned = True
+                    logger.warning(
+                        "node.awaits_quorum members=%d member_quorum=%d: a cluster that has lost members"
+                        " adds none until it has its quorum again; start the others now",
+                        count,
+                        quorum,
+                    )
                 await self.refresh()
 
     def coordinator_id(self) -> MemberId:

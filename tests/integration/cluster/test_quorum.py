@@ -7,7 +7,7 @@ import pytest
 
 from cache.cluster.replication.repair import SETTLE_PATIENCE
 from cache.errors import NoQuorumError
-from cache.testing import TestCluster, cluster_test
+from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import forbid_tunnels, node_of, run_on
 
 LATE = 2.0
@@ -58,6 +58,25 @@ async def test_a_lone_member_refuses_and_recovers(cluster: TestCluster) -> None:
     await cluster.wait_for_convergence(2)
 
     assert await users.get("ada") == 1
+
+
+def test_a_start_that_waits_for_the_member_quorum_says_so(caplog: pytest.LogCaptureFixture) -> None:
+    """The coordinator adds nobody to the table until enough members are back."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.kill(1)
+        await cluster.kill(2)
+        await cluster.sleep(5.0)
+        starting = asyncio.ensure_future(cluster.restart(1))
+        await cluster.sleep(3.0)
+
+        assert not starting.done()
+        assert 1 == caplog.text.count("node.awaits_quorum members=2 member_quorum=3")
+        await cluster.restart(2)
+        await starting
+        await cluster.wait_for_convergence(3)
+
+    run_cluster(scenario, size=3, member_quorum=3, partition_count=2, join_timeout=1.0)
 
 
 @cluster_test("simulated", size=3, member_quorum=3, partition_count=8)
