@@ -152,6 +152,18 @@ def _discard_large(block: Block, bytes_max: int) -> None:
                 )
 
 
+def _expire_idle(block: Block, maps: set[str]) -> None:
+    """Expire the entries of these maps, with a version just below their own.
+
+    They replace older versions, but not a replica of the same one, which another host may have kept in use.
+    """
+    block.ttls[:] = for_each(block.ttls, len(block.keys))
+    block.origins[:] = for_each(block.origins, len(block.keys))
+    for index, name in enumerate(_names(block)):
+        if name in maps and block.values[index] is not None:
+            block.ttls[index], block.origins[index] = 0.0, max(0, block.origins[index] - 1)
+
+
 def _read(path: Path, file: BinaryIO) -> Iterator[Record]:
     """Yield the records of a dump, from the beginning; warn if its end cannot be reached."""
     reason = "its writer was killed, or it is damaged"
@@ -343,7 +355,7 @@ class Dumps:
         loaded = 0
         for dump in self._valid_dumps():
             count = 0
-            for block in dump.blocks(self._config.limits.frame_bytes_max):
+            for block in self._blocks_of(dump):
                 count += self._put(block, dump.written_at)
                 await asyncio.sleep(0)
             for evicted in dump.evicted:
@@ -398,6 +410,14 @@ class Dumps:
             self._remove(dump.path, dump.file)
         return list(self._found)
 
+    def _blocks_of(self, dump: _Dump) -> Iterator[Block]:
+        """Yield the blocks of a dump. Entries expire if it is older than the `max_idle` of their map."""
+        for block in dump.blocks(self._config.limits.frame_bytes_max):
+            age, policies = self._clock.monotonic() - dump.written_at, self._replication.policies
+            if idle := {name for name in block.maps if age >= policies.of(name).max_idle}:
+                _expire_idle(block, idle)
+            yield block
+
     def _put(self, block: Block, written_at: float) -> int:
         """Store the entries of a block in this member's replica; return their number."""
         replication, now = self._replication, self._clock.monotonic()
@@ -439,21 +459,17 @@ class Dumps:
         """Return the seconds that entries have left.
 
         Deletes are remembered for the full `tombstone_lifetime` again if other hosts may start later.
-        Entries expire if the dump is older than the `max_idle` of their map.
         """
-        age, policies = self._clock.monotonic() - written_at, self._replication.policies
-        idle = {name for name in block.maps if age >= policies.of(name).max_idle}
-        if block.ttls == [NEVER] and not idle:
+        if block.ttls == [NEVER]:
             return block.ttls
+        age = self._clock.monotonic() - written_at
 
-        def left(name: str, value: bytes | None, ttl: float) -> float:
+        def left(value: bytes | None, ttl: float) -> float:
             if value is None:
                 return ttl if self._is_only_host else self._config.tombstone_lifetime
-            if name in idle:
-                return 0.0
             return ttl if ttl == NEVER else max(0.0, ttl - age)
 
-        return list(map(left, _names(block), block.values, for_each(block.ttls, len(block.keys))))
+        return list(map(left, block.values, for_each(block.ttls, len(block.keys))))
 
     def _keep(self, dump: _Dump, count: int) -> None:
         """Keep a dump that was loaded until others have its entries."""
@@ -543,7 +559,7 @@ class Dumps:
     async def _bring_one(self, dump: _Dump) -> int:
         count = size = 0
         some: list[Block] = []
-        for block in dump.blocks(self._config.limits.frame_bytes_max):
+        for block in self._blocks_of(dump):
             some.append(block)
             size += sum(map(len, block.keys)) + sum(map(len, filter(None, block.values)))
             if size >= BROUGHT_BYTES or len(some) >= BROUGHT_COUNT:

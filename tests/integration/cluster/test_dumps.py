@@ -17,6 +17,7 @@ from typing import Any, BinaryIO, Final
 from unittest.mock import AsyncMock, patch
 
 import pytest
+from msgspec import structs
 
 from cache.background import EXIT_TIMEOUT
 from cache.clock import SystemClock
@@ -949,6 +950,39 @@ async def test_a_stop_counts_as_idle_time(folder: Path, seconds: float, size: in
 
     async with later(folder, seconds, maps=maps) as after:
         assert size == await after.map("shop").size()
+
+
+@pytest.mark.slow
+async def test_a_late_dump_expires_no_entry_that_is_in_use(folder: Path) -> None:
+    """Its entries are idle. They replace older versions, but not their own replicas that kept serving."""
+    settings: dict[str, Any] = {  # Any: field values
+        "maps": {"shop": MapPolicy(max_idle=HOUR)},
+        "partition_count": 4,
+        "tombstone_lifetime": 3 * HOUR,
+    }
+    async with worker(folder, **settings) as first:
+        await first.map("shop").set_many({"used": 1, "replaced": 1})
+    (path,) = dumps(folder)
+    older = path.read_bytes()
+    async with worker(folder, **settings) as second:
+        await second.map("shop").set("replaced", 2)
+    (path,) = dumps(folder)
+    with path.open("rb") as dump:
+        header, *rest = file.records(dump)
+    path.write_bytes(older)
+    assert isinstance(header, file.Header)
+
+    async def is_loaded() -> bool:
+        return not dumps(folder)
+
+    async with worker(folder, **settings) as serving:
+        with file.create(path.parent, "late") as late:
+            file.append(late, structs.replace(header, monotonic=header.monotonic - 2 * HOUR))
+            for record in rest:
+                file.append(late, record)
+        await eventually(is_loaded, within=20, what="the late dump")
+
+        assert {"used": 1} == await serving.map("shop").get_many(["used", "replaced"])
 
 
 async def test_a_dump_has_no_value_that_the_store_has_replaced(folder: Path) -> None:
