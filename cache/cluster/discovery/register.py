@@ -67,6 +67,8 @@ class Registration:
     """Start time in seconds since the Unix epoch, for display only."""
     has_joined: bool
     """Whether others may join the cluster through the process."""
+    host_address: Address | None = None
+    """Address at which other hosts look for this application, if they do."""
 
 
 class Register:
@@ -167,9 +169,11 @@ class Register:
         """Return where the process of that entry accepts streams, if it does."""
         return self.folder / f"{entry.id}{SOCKET}"
 
-    def enrol(self, address: Address) -> None:
+    def enrol(self, address: Address, host_address: Address | None = None) -> None:
         """Create this process's entry, marked as joining."""
         entry = {"address": address, "pid": os.getpid(), "started": time.time()}
+        if host_address is not None:
+            entry["host_address"] = host_address
         self._text = json.dumps(entry) + "\n"
         self._suffix = JOINING
         self._write_entry()
@@ -304,6 +308,7 @@ def _parse(path: Path, content: bytes) -> Registration | None:
             pid=int(data["pid"]),
             started=float(data["started"]),
             has_joined=path.suffix == MEMBER,
+            host_address=data.get("host_address"),
         )
     except (CacheError, ValueError, KeyError, TypeError) as error:
         logger.warning("siblings.bad_entry path=%s error=%r", path, error)

@@ -236,10 +236,18 @@ class SiblingsPresence(Presence, StreamPaths):
         return True
 
     async def listening(self, address: Address) -> None:
-        """Publish this node's address for streams. Siblings do not join through it yet."""
+        """Publish this node's address for streams. Siblings do not join through it yet.
+
+        Raises:
+            ConfigError: another application uses the address of this host's own member.
+        """
         assert self._register is not None, "enter comes first"
+        host = None if self._host_member is None else self._host_member.advertise
         with _starting(self._register):
-            self._register.enrol(address)
+            # Enrol first, so that one of two applications that start together sees the other.
+            self._register.enrol(address, host)
+            if host is not None:
+                _reject_other_apps(self._register.folder, host)
 
     async def find(self) -> Sequence[Address]:
         """Return the siblings that are in the cluster, and the host's own member."""
@@ -337,6 +345,16 @@ class SiblingsPresence(Presence, StreamPaths):
         entries = register.entries()
         self._paths = {entry.address: register.socket_path_of(entry) for entry in entries}
         return entries
+
+
+def _reject_other_apps(folder: Path, host: Address) -> None:
+    """Raise `ConfigError` if live siblings of a folder beside `folder` use `host` as their host's address."""
+    for other in folder.parent.glob(f"*.v{PROTOCOL_VERSION}{network_namespace()}/"):
+        if other != folder and any(one.host_address == host for one in Register(other).entries()):
+            raise ConfigError(
+                f"peers: the siblings in {other} already use {host}; the two applications would become one"
+                " cluster with two logs. Give each its own port, or use one name: siblings/APP/MAP"
+            )
 
 
 @contextmanager

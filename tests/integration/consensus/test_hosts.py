@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from cache.cluster import ClusterConfig, ConsistentConfig, Node, Siblings
-from cache.errors import RejectedError, UnavailableError
+from cache.errors import ConfigError, RejectedError, UnavailableError
 from tests.ports import free_port
 
 pytestmark = pytest.mark.slow
@@ -53,6 +53,19 @@ async def test_a_change_of_peers_restarts_no_counter_unnoticed(folder: Path, gro
             path.unlink()
 
         assert 1 == await node.consistent.counter("c").add(1)
+
+
+async def test_two_applications_cannot_share_the_address_of_a_host(folder: Path) -> None:
+    """They would form one cluster, and take turns at running the host's member with two logs."""
+    shop = worker(folder, 1, [f"127.0.0.1:{free_port()}"])
+    other = shop.config.with_changes(discovery=Siblings("sessions", folder / "1"))
+
+    async with shop:
+        with pytest.raises(ConfigError, match=r"shop.*already use 127\.0\.0\.1"):
+            async with Node(other):
+                pass
+        async with Node(other.with_changes(peers=[f"127.0.0.1:{free_port()}"])) as beside:
+            assert shop.id not in [member.id for member in beside.members()]
 
 
 @pytest.mark.parametrize(("before", "after"), [(1, 2), (2, 1), (2, 3)])
