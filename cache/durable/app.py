@@ -14,6 +14,7 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSimError
 
+from cache.background import wait_for
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.checks import require
@@ -113,6 +114,8 @@ class App:
         self._catalog = Catalog()
         self._caller = Caller(self.config)
         self._is_open = False
+        self._wait_for = wait_for
+        """Blocks a thread until the app's loop has run its call. `WorkSimulator` replaces it."""
         watch(self, App._forked)
 
     def __repr__(self) -> str:

@@ -63,7 +63,7 @@ class SyncApp:
         """Close the app, see `App.close`. A later call starts it again."""
         if (loop := self.app._running_loop()) is not None:
             check_may_wait(loop)
-            wait_for(submit(loop, self.app.close))
+            self.app._wait_for(submit(loop, self.app.close))
 
     def _loop(self) -> asyncio.AbstractEventLoop:
         with self._lock:
@@ -94,7 +94,7 @@ class SyncApp:
         """
         loop = self._loop()
         check_may_wait(loop)
-        return wait_for(submit(loop, lambda: function(*args, **kwargs)))
+        return self.app._wait_for(submit(loop, lambda: function(*args, **kwargs)))
 
     def submit(self, task: BaseTask[P, R], /, *args: P.args, **kwargs: P.kwargs) -> SyncRun[R]:
         """Record a call of a task, see `Task.submit`."""

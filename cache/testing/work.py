@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
 from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import Future
+from functools import partial
 from typing import Final, TypeVar
 
+from cache.background import wait_for
 from cache.durable import App
 from cache.durable.errors import FencedError
 from cache.durable.places import InMemory
@@ -35,12 +40,52 @@ class _CrashingStore(MemoryStore):
         await super().write(writes)
 
 
+class _Lockstep:
+    """Runs blocking functions in threads that take turns with the loop, so that a run stays deterministic.
+
+    The loop stands still from the start of a thread until that thread ends or waits for a call on the loop.
+    """
+
+    def __init__(self) -> None:
+        self._loop_turn = threading.Semaphore(0)
+
+    def run_in_executor(
+        self, _: object, function: Callable[..., T], *args: object
+    ) -> asyncio.Future[T]:
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[T] = loop.create_future()
+
+        def run() -> None:
+            try:
+                settle = partial(future.set_result, function(*args))
+            except BaseException as error:  # noqa: BLE001  # The future raises it.
+                settle = partial(future.set_exception, error)
+            loop.call_soon(lambda: None if future.cancelled() else settle())
+            self._loop_turn.release()
+
+        threading.Thread(target=run, name="cache.task", daemon=True).start()
+        self._loop_turn.acquire()
+        return future
+
+    def wait_for(self, future: Future[T]) -> T:
+        thread_turn = threading.Semaphore(0)
+
+        def resume(_: object) -> None:
+            thread_turn.release()
+            self._loop_turn.acquire()
+
+        future.add_done_callback(resume)
+        self._loop_turn.release()
+        thread_turn.acquire()
+        return wait_for(future)
+
+
 class WorkSimulator:
     """Runs scenarios against an `App` that is not running. The fixture `simulated_work` provides one.
 
     The app gets an empty store in memory, whatever its URL. Its time is virtual: `asyncio.sleep` in the
-    scenario skips ahead. Blocking tasks run without a thread. The event loop has no sockets and no
-    subprocesses, so replace what your tasks call.
+    scenario skips ahead. Blocking tasks run one at a time, each in a thread, and take no virtual time. The
+    event loop has no sockets and no subprocesses, so replace what your tasks call.
     """
 
     def run(self, app: App, scenario: Callable[[], Awaitable[T]]) -> T:
@@ -75,9 +120,12 @@ class WorkSimulator:
             async with app:
                 return await scenario()
 
+        lockstep = _Lockstep()
+        worker.loop.run_in_executor = lockstep.run_in_executor  # type: ignore[method-assign,assignment]  # Only this loop has threads.
+        app._wait_for = lockstep.wait_for
         place, app._place = app._place, InMemory(store, worker.environment())
         try:
             return world.run(worker.run(main()), limit=LIMIT)
         finally:
-            app._place = place
+            app._place, app._wait_for = place, wait_for
             app._forget_member()

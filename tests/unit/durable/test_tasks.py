@@ -539,6 +539,9 @@ def test_the_wait_for_a_thread_does_not_count_toward_the_timeout() -> None:
 
     @app.task(timeout=1, retries=0)
     def job() -> float:
+        return SyncApp(app).call(read_clock)
+
+    async def read_clock() -> float:
         return elapsed()
 
     async def scenario() -> float:
