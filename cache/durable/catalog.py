@@ -104,7 +104,11 @@ class EntitySpec:
     @cached_property
     def _codecs(self) -> dict[str, Codec]:
         return {
-            name: Codec.of(annotation, getattr(sys.modules.get(base.__module__), "__dict__", {}))
+            name: Codec.of(
+                annotation,
+                getattr(sys.modules.get(base.__module__), "__dict__", {}),
+                f"{self.kind.__name__}.{name}",
+            )
             for base in reversed(self.kind.__mro__)
             for name, annotation in inspect.get_annotations(base).items()
             if name != "id" and "ClassVar" not in str(annotation)

@@ -12,6 +12,7 @@ from cache.background import check_may_wait, loop_thread, submit, wait_for
 from cache.cluster.opened import ClusterCache
 from cache.durable.app import App
 from cache.durable.config import Duration, seconds
+from cache.durable.errors import UsageError
 from cache.durable.places import OnCluster
 from cache.durable.reports import RunStatus
 from cache.durable.tasks import BaseTask, Run
@@ -98,6 +99,11 @@ class SyncApp:
 
     def submit(self, task: BaseTask[P, R], /, *args: P.args, **kwargs: P.kwargs) -> SyncRun[R]:
         """Record a call of a task, see `Task.submit`."""
+        if not hasattr(task, "submit"):
+            raise UsageError(
+                "submit takes a function that is declared with @app.task; for a method of an entity,"
+                " write jobs.call(entities[id].method, …)"
+            )
         return SyncRun(self.call(task.submit, *args, **kwargs), self.call)
 
     def run(self, run_id: str) -> SyncRun[Any]:

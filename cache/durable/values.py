@@ -18,7 +18,7 @@ from xxhash import xxh3_64_intdigest
 
 from cache.codec import decode_value, encode_value
 from cache.durable.errors import TaskFailedError, TooLargeError, is_final
-from cache.errors import CodecError
+from cache.errors import CodecError, ConfigError
 from cache.value_types import ValueType, names_class
 
 # Any: values and annotations of every kind, in this whole module.
@@ -42,13 +42,16 @@ class Codec:
         self._type = ValueType(annotation) if names_class(annotation) else None
 
     @classmethod
-    def of(cls, annotation: Any, namespace: dict[str, Any]) -> Codec:
+    def of(cls, annotation: Any, namespace: dict[str, Any], what: str) -> Codec:
         """Return the codec of an annotation that may be text. An unknown name counts as no annotation."""
         try:
             holder = SimpleNamespace(__annotations__={"value": annotation})
             return cls(typing.get_type_hints(holder, namespace)["value"])
         except (NameError, AttributeError, TypeError):
             return cls()
+        except ConfigError as error:
+            problem = str(error).removeprefix("value_type=")
+            raise ConfigError(f"{what} has the type {problem}") from error
 
     def encode(self, value: object, what: str, bytes_max: int) -> bytes:
         """Encode a value. `what` names it in errors.
@@ -106,7 +109,8 @@ class Signature:
     @cached_property
     def result(self) -> Codec:
         """The codec of the return value. It is lazy, because an annotation may name a later class."""
-        return Codec.of(self._signature.return_annotation, self._namespace)
+        what = f"the result of {self._name}"
+        return Codec.of(self._signature.return_annotation, self._namespace, what)
 
     @cached_property
     def _codecs(self) -> dict[str, Codec]:
@@ -118,7 +122,7 @@ class Signature:
             annotation = tuple[annotation, ...]
         elif parameter.kind is parameter.VAR_KEYWORD:
             annotation = dict[str, annotation]
-        return Codec.of(annotation, self._namespace)
+        return Codec.of(annotation, self._namespace, f"argument {parameter.name} of {self._name}")
 
     def declare_first(self, annotation: Any) -> None:
         """Give the first parameter this annotation, whichever it has."""

@@ -139,6 +139,36 @@ def test_bad_arguments_are_refused_by_submit(
     assert [] == simulate(app, scenario)
 
 
+def test_an_annotation_that_cannot_be_stored_is_named() -> None:
+    app = App("local://")
+
+    @app.task
+    async def ship(what: Parcel | Tick) -> None: ...
+
+    @app.task
+    async def fetch() -> Parcel | Tick:
+        raise NotImplementedError
+
+    async def scenario() -> None:
+        with pytest.raises(ConfigError, match=r"^argument what of ship has the type .*unions"):
+            await ship.submit(Tick(datetime.now(UTC)))
+        with pytest.raises(ConfigError, match=r"^the result of fetch has the type .*unions"):
+            await fetch.submit()
+
+    simulate(app, scenario)
+
+
+def test_submitting_a_method_of_an_entity_names_the_remedy() -> None:
+    class Door(Entity):
+        async def open(self) -> None: ...
+
+    app = App("local://")
+    method: Any = app.entity(Door)["front"].open
+
+    with pytest.raises(UsageError, match=r"jobs\.call"):
+        SyncApp(app).submit(method)
+
+
 def test_a_task_whose_result_type_cannot_be_stored_has_no_effect() -> None:
     app, calls = App("local://"), list[str]()
 
