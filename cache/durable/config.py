@@ -62,7 +62,7 @@ class AppConfig:
     """Steps of one run. `restart` begins a new count."""
 
     run_bytes_max: int = 8 * MIB
-    """Size of all steps and unread signals of one run."""
+    """Size of all steps of one run. Its unread signals may take as much again."""
 
     raft_bytes_max: int = 128 * MIB
     """Size of all records in a Raft group above which new work is refused. Voters keep them in memory."""

@@ -11,7 +11,7 @@ from typing import Any, Final, NoReturn, TypeVar, overload
 from cache.codec import decode_value, encode_value
 from cache.durable.caller import turn_error
 from cache.durable.config import Duration, seconds
-from cache.durable.errors import UsageError
+from cache.durable.errors import TooLargeError, UsageError
 from cache.durable.frames import CURRENT, Frame, Turn
 from cache.durable.owner.branch import Branch, Step
 from cache.durable.owner.execution import Restarted
@@ -101,12 +101,16 @@ async def signal(
     Raises:
         TimeoutError: no signal arrived in time, and there is no `default`.
         CodecError: the value does not fit `kind`. The signal counts as received.
+        TooLargeError: the steps would exceed `run_bytes_max`. The signal stays unread, also after `restart`.
     """
     branch, value_type = _branch("signal", "an argument"), ValueType(kind)
     length = math.inf if timeout is None else seconds("timeout", timeout)
 
     async def work(step: Step) -> bytes | Failure:
-        value = await branch.execution.receive(name, step.deadline(length))
+        try:
+            value = await branch.execution.receive(name, step.deadline(length))
+        except TooLargeError as error:
+            return Failure.of(error)
         if value is None:
             late = TimeoutError(f"no signal {name} arrived within {length:g} s")
             return Failure.of(late) if default is _MISSING else _NOTHING

@@ -244,7 +244,7 @@ class Runs:
         run = self._find(request.target)
         if run.record.state in (RunState.DONE, RunState.CANCELLED):
             return False
-        run.check_room(len(request.value))
+        run.check_signal_room(len(request.value))
         if request.name not in run.record.signals:  # An awaited signal lets work end.
             self._workplace.committer.check_space(is_step=request.is_step)
         run.add_signal(SignalRecord(request.name, request.value))

@@ -20,9 +20,21 @@ from cache.durable.records import (
 
 
 class StoredRun:
-    """Changes the parts of a run, and keeps their size within `run_bytes_max`."""
+    """Changes the parts of a run, and keeps its steps and its unread signals each within `run_bytes_max`.
 
-    __slots__ = ("_size_bytes", "_sizes", "arguments", "record", "shard", "signals", "steps")
+    With one limit for both, a backlog of signals would leave no room for the steps that read it.
+    """
+
+    __slots__ = (
+        "_signal_bytes",
+        "_sizes",
+        "_step_bytes",
+        "arguments",
+        "record",
+        "shard",
+        "signals",
+        "steps",
+    )
 
     def __init__(self, parts: RunParts, shard: Shard) -> None:
         self.shard = shard
@@ -35,7 +47,8 @@ class StoredRun:
             for name, part in (*self.steps.items(), *self.signals.items())
         }
         """Bytes of each step and signal."""
-        self._size_bytes = sum(self._sizes.values())
+        self._signal_bytes = sum(self._sizes[number] for number in self.signals)
+        self._step_bytes = sum(self._sizes[place] for place in self.steps)
 
     def save(self) -> None:
         """Store `record`."""
@@ -47,11 +60,11 @@ class StoredRun:
         self.shard.put(key_of(ARGUMENTS, self.record.id), arguments or None)
 
     def check_room(self, size_bytes: int) -> None:
-        """Raise `TooLargeError` if a further result or signal of this size does not fit."""
+        """Raise `TooLargeError` if a further result of this size does not fit."""
         limit = self.shard.workplace.config.run_bytes_max
-        if self._size_bytes + size_bytes > limit:
+        if self._step_bytes + size_bytes > limit:
             raise TooLargeError(
-                f"the steps and signals of run {self.record.id} exceed run_bytes_max={limit:,}; pass"
+                f"the steps of run {self.record.id} exceed run_bytes_max={limit:,}; pass"
                 " ids instead of data, or begin again with `return await restart(…)`"
             )
 
@@ -79,6 +92,15 @@ class StoredRun:
             del self.steps[place]
             self._put(STEP, place, None)
 
+    def check_signal_room(self, size_bytes: int) -> None:
+        """Raise `TooLargeError` if a further signal of this size does not fit."""
+        limit = self.shard.workplace.config.run_bytes_max
+        if self._signal_bytes + size_bytes > limit:
+            raise TooLargeError(
+                f"the unread signals of run {self.record.id} exceed run_bytes_max={limit:,}; send"
+                " this one later, or pass ids instead of data"
+            )
+
     def add_signal(self, signal: SignalRecord) -> None:
         """Store a signal behind the unread ones."""
         number = max(self.signals, default=0) + 1
@@ -90,8 +112,13 @@ class StoredRun:
         return any(signal.name == name for signal in self.signals.values())
 
     def take_signal(self, name: str) -> bytes:
-        """Delete the oldest unread signal of this name, and return its value."""
+        """Delete the oldest unread signal of this name, and return its value.
+
+        Raises:
+            TooLargeError: no step could record the value. The signal stays unread.
+        """
         number = min(one for one, signal in self.signals.items() if signal.name == name)
+        self.check_room(len(self.signals[number].value))
         self._put(SIGNAL, number, None)
         return self.signals.pop(number).value
 
@@ -106,6 +133,10 @@ class StoredRun:
 
     def _put(self, kind: bytes, name: str | int, part: StepRecord | SignalRecord | None) -> None:
         size = self.shard.put(key_of(kind, self.record.id, name), part)
-        self._size_bytes += size - self._sizes.pop(name, 0)
+        growth = size - self._sizes.pop(name, 0)
+        if kind == STEP:
+            self._step_bytes += growth
+        else:
+            self._signal_bytes += growth
         if part is not None:
             self._sizes[name] = size

@@ -1135,6 +1135,48 @@ def test_a_new_attempt_of_a_step_repeats_its_failed_inner_step() -> None:
     assert "done" == simulate(app, scenario)
 
 
+def test_a_signal_that_does_not_fit_into_the_steps_stays_unread() -> None:
+    app = App("local://", AppConfig(run_bytes_max=1000))
+
+    @app.task
+    async def step() -> bytes:
+        return bytes(600)
+
+    @app.task
+    async def flow(*, is_first: bool) -> int:
+        if is_first:
+            await step()
+        try:
+            return len(await signal("data", bytes, timeout=60))
+        except TooLargeError:
+            return await restart(is_first=False)
+
+    async def scenario() -> int:
+        run = await flow.options(delay=60).submit(is_first=True)
+        await run.send("data", bytes(600))
+        return await run.result()
+
+    assert {600} == set(simulate_crashes(app, scenario))
+
+
+def test_a_backlog_of_signals_leaves_room_for_the_steps_that_read_it() -> None:
+    app = App("local://", AppConfig(run_bytes_max=1000))
+
+    @app.task
+    async def flow(received: list[int]) -> list[int]:
+        received.append((await signal("data", bytes))[0])
+        await now()
+        return received if len(received) == 9 else await restart(received)
+
+    async def scenario() -> list[int]:
+        run = await flow.options(delay=60).submit([])
+        for number in range(9):
+            await run.send("data", bytes([number]) * 100)
+        return await run.result()
+
+    assert list(range(9)) == simulate(app, scenario)
+
+
 def test_unread_signals_count_toward_the_size_of_a_run() -> None:
     app = App("local://", AppConfig(run_bytes_max=1000))
 
