@@ -7,10 +7,14 @@ import asyncio
 import pytest
 
 from cache.cluster import ConsistentConfig
-from cache.cluster.raft.directory import ASK_TIMEOUT_MIN
+from cache.cluster.raft.directory import ASK_TIMEOUT_MIN, replica_store
+from cache.cluster.raft.founding import group_names
+from cache.cluster.raft.messages import Heartbeat, RaftNotice, encode
+from cache.cluster.transport.rpc import Peer
 from cache.errors import CacheError, StorageMismatchError
 from cache.testing import TestCluster, run_cluster
 from tests.integration.counting import Counter, add_many, consensus_test, leader_of, voters_of
+from tests.integration.inside import node_of, run_on
 
 
 @pytest.mark.sim
@@ -120,3 +124,67 @@ async def test_an_old_copy_of_a_log_is_replaced(cluster: TestCluster) -> None:
     await voters_of(cluster, 3)
     assert log not in (await cluster.member(leader).raft()).voters
     assert 20 == await Counter(cluster, follower).get()
+
+
+@pytest.mark.slow
+@consensus_test("simulated", size=4, data_dir="kept")
+async def test_clones_do_not_count_towards_the_number_of_voters(cluster: TestCluster) -> None:
+    """Four members and a clone are not five candidates."""
+    await voters_of(cluster, 3)
+    await cluster.pause(0)
+    await cluster.add_member(copy_of=0)
+    await cluster.resume(0)
+    await cluster.wait_for_convergence()
+
+    directory = node_of(cluster, 1)._services.consensus.host.directory
+    assert ["m1", "m2", "m3"] == sorted(one.name for one in directory.stayers())
+
+
+@pytest.mark.slow
+@consensus_test("simulated", size=3)
+async def test_a_namesake_does_not_speak_for_the_log_of_another(cluster: TestCluster) -> None:
+    """The same message counts if it comes from the log's own member."""
+    leader = await leader_of(cluster)
+    follower = (leader + 1) % 3
+    namesake = await cluster.add_member(name=f"m{leader}")
+    await cluster.wait_for_convergence()
+    host = node_of(cluster, follower)._services.consensus.host
+    group = host.group("main")
+    assert group.leader is not None
+    later = Heartbeat(group.name, group.leader, term=100, commit=0, round=0)
+    notice = RaftNotice(group.witness.known, group.me, encode(later))
+
+    async def term_after_notice_from(index: int) -> int:
+        local = node_of(cluster, index)._services.consensus.host.directory.me
+        await run_on(cluster, follower, lambda: host._on_notice(notice, Peer(local, None)))
+        await cluster.sleep(0.01)
+        return (await cluster.member(follower).raft()).term
+
+    assert await term_after_notice_from(namesake.index) < later.term
+    assert await term_after_notice_from(leader) >= later.term
+
+
+@pytest.mark.slow
+@consensus_test(
+    "simulated",
+    size=3,
+    data_dir="kept",
+    consistent=ConsistentConfig.local(found_at_start=True, groups=2),
+)
+async def test_a_log_that_replaces_a_damaged_one_names_the_store_of_the_others(
+    cluster: TestCluster,
+) -> None:
+    """Otherwise a namesake would be asked for it, and report it as lost."""
+    damaged, intact = group_names(2)
+    for group in (damaged, intact):
+        await cluster.wait_for_equal_states(group=group)
+    await cluster.kill(0)
+    cluster.rot(0, f"state of group {damaged!r}")
+
+    member = await cluster.restart(0)
+    await cluster.wait_for_voters(3, group=damaged)
+
+    new, kept = (await member.raft(damaged)).replica, (await member.raft(intact)).replica
+    assert new is not None
+    assert kept is not None
+    assert replica_store(kept) == replica_store(new)
