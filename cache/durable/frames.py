@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Final
@@ -34,3 +36,24 @@ class Turn(Frame):
 
 
 CURRENT: Final[ContextVar[Frame | None]] = ContextVar("cache.durable", default=None)
+
+_PLAIN_CALLER: Final[ContextVar[Frame | None]] = ContextVar("cache.durable.plain", default=None)
+"""The frame that is calling a task as a plain function."""
+
+
+@contextmanager
+def plain_call() -> Iterator[None]:
+    """Hide the caller's id from a task that is not a step, because all such calls would share it."""
+    before = _PLAIN_CALLER.get()
+    _PLAIN_CALLER.set(CURRENT.get())
+    try:
+        yield
+    finally:
+        # Not `reset`, which raises if the garbage collector closes a coroutine in another context.
+        _PLAIN_CALLER.set(before)
+
+
+def own_call_id() -> str | None:
+    """Return the id of the current call, or None if it has none."""
+    frame = CURRENT.get()
+    return None if frame is None or frame is _PLAIN_CALLER.get() else frame.call_id

@@ -12,7 +12,7 @@ from io import FileIO
 from typing import IO, Any, Final
 
 from cache.durable.errors import Fatal, TooLargeError
-from cache.durable.frames import CURRENT
+from cache.durable.frames import own_call_id
 from cache.forks import watch
 
 OUTPUT_BYTES_MAX: Final = 256 * 1024
@@ -68,8 +68,7 @@ async def shell(
         check: whether an exit code other than 0 raises `CommandError`, so that the task is retried.
     """
     arguments = ["sh", "-c", command] if isinstance(command, str) else command
-    frame = CURRENT.get()
-    own = {} if frame is None else {"CACHE_CALL_ID": frame.call_id}
+    own = {} if (key := own_call_id()) is None else {"CACHE_CALL_ID": key}
     with ExitStack() as files:
         stdout, stderr = (files.enter_context(tempfile.TemporaryFile()) for _ in range(2))
         watched, held = os.pipe()
@@ -147,8 +146,7 @@ async def http(
     """
     import aiohttp  # noqa: PLC0415  # heavy
 
-    frame = CURRENT.get()
-    own = {} if frame is None else {"Idempotency-Key": frame.call_id}
+    own = {} if (key := own_call_id()) is None else {"Idempotency-Key": key}
     async with (
         aiohttp.ClientSession(headers=own, timeout=aiohttp.ClientTimeout(timeout)) as session,
         session.request(

@@ -12,7 +12,7 @@ from cache.codec import decode_value, encode_value
 from cache.durable.caller import turn_error
 from cache.durable.config import Duration, seconds
 from cache.durable.errors import TooLargeError, UsageError
-from cache.durable.frames import CURRENT, Frame, Turn
+from cache.durable.frames import CURRENT, Frame, Turn, own_call_id
 from cache.durable.owner.branch import Branch, Step
 from cache.durable.owner.execution import Restarted
 from cache.durable.records import StepKind, Why
@@ -41,7 +41,13 @@ def call_id() -> str:
 
     Pass it to other systems as an idempotency key.
     """
-    return _frame("call_id").call_id
+    caller = _frame("call_id")
+    if (own := own_call_id()) is None:
+        raise UsageError(
+            f"call_id() has no id for a task that {caller.call_id} calls directly, because that call is"
+            " not a step; submit the task, or await it in an async task"
+        )
+    return own
 
 
 def token() -> int:

@@ -16,7 +16,7 @@ from cache.durable.caller import Caller, MakeRequest, turn_error
 from cache.durable.catalog import TaskSpec
 from cache.durable.config import Duration, seconds
 from cache.durable.errors import UsageError
-from cache.durable.frames import CURRENT, Turn
+from cache.durable.frames import CURRENT, Turn, plain_call
 from cache.durable.messages import Cancel, Retry, Send, Submit
 from cache.durable.owner.branch import Branch
 from cache.durable.records import StepKind
@@ -189,10 +189,12 @@ class BaseTask(Generic[P, R]):
             result = await frame.call(spec, args, kwargs)
         elif isinstance(frame, Turn):
             raise turn_error(frame, self.name)
-        elif spec.is_async:
-            result = await spec.function(*args, **kwargs)
         else:
-            result = await asyncio.to_thread(spec.function, *args, **kwargs)
+            with plain_call():
+                if spec.is_async:
+                    result = await spec.function(*args, **kwargs)
+                else:
+                    result = await asyncio.to_thread(spec.function, *args, **kwargs)
         return result
 
 
@@ -221,7 +223,8 @@ class BlockingTask(BaseTask[P, R]):
                 f"{self.name} would block the event loop; write `await {self.name}.step(…)` in an async task"
             )
         function: Callable[P, R] = self._spec.function
-        return function(*args, **kwargs)
+        with plain_call():
+            return function(*args, **kwargs)
 
     def step(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
         """Call the function in a thread. Inside a run, the call is a step: it is retried and recorded."""

@@ -28,6 +28,7 @@ from cache.durable import (
     call_id,
     sleep,
     task,
+    token,
 )
 from cache.durable.store import MemoryStore
 from cache.errors import CacheError, ClosedError, CodecError, ConfigError, OverloadedError
@@ -562,6 +563,47 @@ async def test_a_blocking_task_cannot_wait_for_a_run(target: str) -> None:
             await (await parent.submit()).result()
 
     assert [] == calls
+
+
+@pytest.mark.parametrize("caller", ["blocking task", "thread", "singleton"])
+def test_a_call_that_is_no_step_does_not_get_the_id_of_its_caller(caller: str) -> None:
+    """Two charges with one idempotency key would be one charge."""
+    app, seen = App("local://"), list[object]()
+
+    def charge() -> None:
+        seen.append(token() > 0)
+        try:
+            seen.append(call_id())
+        except UsageError as error:
+            seen.append("not a step" in str(error))
+
+    blocking = app.task(charge)
+
+    @app.task
+    async def charge_async() -> None:
+        charge()
+
+    def bill() -> None:
+        blocking()
+        seen.append(call_id())
+
+    async def bill_async() -> None:
+        await (charge_async() if caller == "singleton" else asyncio.to_thread(blocking))
+        seen.append(call_id())
+        await asyncio.Event().wait()
+
+    if caller == "singleton":
+        app.singleton(bill_async)
+    parent: Any = app.task(bill if caller == "blocking task" else bill_async, name="parent")
+
+    async def scenario() -> None:
+        if caller != "singleton":
+            await parent.options(key="bill_async").submit()
+        await wait(10)
+
+    simulate(app, scenario)
+
+    assert [True, True, "bill_async"] == seen
 
 
 def test_the_wait_for_a_thread_does_not_count_toward_the_timeout() -> None:
