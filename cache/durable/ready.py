@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from io import FileIO
 from typing import IO, Any, Final
 
+from cache.durable.config import Duration, seconds
 from cache.durable.errors import Fatal, TooLargeError
 from cache.durable.frames import own_call_id
 from cache.forks import watch
@@ -53,7 +54,7 @@ class CommandError(Exception):
 async def shell(
     command: str | list[str],
     *,
-    timeout: float | None = None,
+    timeout: Duration | None = None,
     cwd: str | None = None,
     env: dict[str, str] | None = None,
     check: bool = True,
@@ -62,12 +63,13 @@ async def shell(
 
     Args:
         command: a program with its arguments, or a line for `sh`. Never build a line from a user's input.
-        timeout: seconds after which `TimeoutError` is raised.
+        timeout: the time after which `TimeoutError` is raised.
         cwd: the working directory.
         env: further environment variables. `CACHE_CALL_ID` holds the `call_id()`.
         check: whether an exit code other than 0 raises `CommandError`, so that the task is retried.
     """
     arguments = ["sh", "-c", command] if isinstance(command, str) else command
+    limit = None if timeout is None else seconds("timeout", timeout)
     own = {} if (key := own_call_id()) is None else {"CACHE_CALL_ID": key}
     with ExitStack() as files:
         stdout, stderr = (files.enter_context(tempfile.TemporaryFile()) for _ in range(2))
@@ -85,10 +87,10 @@ async def shell(
             start_new_session=True,
         )
         try:
-            async with asyncio.timeout(timeout):
+            async with asyncio.timeout(limit):
                 code = await process.wait()
         except TimeoutError:
-            raise TimeoutError(f"the command took over timeout={timeout:g} s") from None
+            raise TimeoutError(f"the command took over timeout={limit:g} s") from None
         finally:
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(process.pid, signal.SIGKILL)

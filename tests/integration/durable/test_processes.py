@@ -8,6 +8,7 @@ import os
 import signal
 import subprocess
 import sys
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -308,6 +309,16 @@ async def test_a_command_reports_its_outcome_and_leaves_no_process(tmp_path: Pat
             assert b"" == await asyncio.to_thread(held_by_grandchild.read)
     with pytest.raises(TimeoutError, match="the command took over"):
         await shell("sleep 600", timeout=0.01)
+
+
+@pytest.mark.parametrize("timeout", ["10ms", timedelta(milliseconds=10)])
+async def test_the_timeout_of_a_command_is_a_duration(timeout: str | timedelta) -> None:
+    app = App("local://")
+    command = app.task(shell, retries=0)
+
+    async with app:
+        with pytest.raises(TaskFailedError, match=r"took over timeout=0\.01 s"):
+            await (await command.submit("sleep 600", timeout=timeout)).result()
 
 
 async def test_a_command_has_no_child_that_it_did_not_start() -> None:
