@@ -54,6 +54,12 @@ class Database:
         assert self._connection is not None
         return self._connection.info.hostaddr
 
+    @property
+    def backend(self) -> int:
+        """The id of the connected server process; 0 without a connection."""
+        connection = self._connection
+        return 0 if connection is None or connection.closed else connection.info.backend_pid
+
     async def run(self, statement: str, values: Mapping[str, object] | None = None) -> list[Row]:
         """Run a statement, and return its rows.
 

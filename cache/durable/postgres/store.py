@@ -1,6 +1,6 @@
 """`PostgresStore`: grants and records in PostgreSQL, and the living members in a `Roster`.
 
-A member is gone when its roster no longer lists it, or as soon as the server has lost its connection.
+A member is gone when its roster no longer lists it, or as soon as the server has lost both its connections.
 """
 
 from __future__ import annotations
@@ -38,6 +38,8 @@ class _Heartbeat(msgspec.Struct, frozen=True, array_like=True):
     """The id of the server process that has the member's connection."""
     server_started: float
     """Distinguishes the loss of one connection from a restart of the server, which all members survive."""
+    writing_backend: int = 0
+    """That of its other connection, which shows that it lives while it replaces the first after a stall."""
 
 
 _HEARTBEATS: Final = msgspec.msgpack.Decoder(_Heartbeat)
@@ -102,13 +104,14 @@ class PostgresStore(ClaimingStore):
         grants = await self._grants(self._ownership)
         ((backend, started, backends),) = await self._ownership.run(statements.READ_BACKENDS, {})
         listed = await self._roster.beat(
-            msgspec.msgpack.encode(_Heartbeat(offer, backend, started))
+            msgspec.msgpack.encode(_Heartbeat(offer, backend, started, self._writing.backend))
         )
         members = {}
         for member, encoded in listed.items():
             with suppress(msgspec.DecodeError):
                 beat = _HEARTBEATS.decode(encoded)
-                if beat.backend in backends or beat.server_started != started:
+                is_connected = beat.backend in backends or beat.writing_backend in backends
+                if is_connected or beat.server_started != started:
                     members[member] = beat.offer
         return View(grants, members)
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 import uuid
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -46,6 +48,18 @@ async def has_stopped_serving(app: App) -> None:
         return not app._caller.running().store.owned()
 
     await eventually(is_so, within=60, what="the end of the lease")
+
+
+@asynccontextmanager
+async def joined(app: App, config: AppConfig) -> AsyncIterator[PostgresStore]:
+    store = (await app._place.open(config, is_worker=True)).store
+    assert isinstance(store, PostgresStore)
+    async with asyncio.timeout(60):
+        try:
+            await store.join(Address("127.0.0.1:1"), is_worker=True)
+            yield store
+        finally:
+            await store.close()
 
 
 async def test_work_continues_after_a_crash_of_the_server(postgres: Postgres) -> None:
@@ -91,6 +105,28 @@ async def test_a_write_that_its_sender_gave_up_cannot_overwrite_a_later_one(
         assert {0: {b"key": b"later"}} == await store.read({0: token})
     finally:
         await store.close()
+
+
+async def test_a_worker_lives_until_it_has_lost_both_connections(postgres: Postgres) -> None:
+    app, config = load(postgres.url)[0], AppConfig(session_ttl=600)
+    async with joined(app, config) as stalled, joined(app, config) as other:
+        await stalled._scope.close()
+
+        async def is_alive_without(database: Database) -> bool:
+            ((backend,),) = await database.run("SELECT pg_backend_pid()")
+            await database.close()
+
+            async def has_ended() -> bool:
+                return (backend,) not in await other._writing.run(
+                    "SELECT pid FROM pg_stat_activity"
+                )
+
+            await eventually(has_ended, within=60, what="the end of the server process")
+            await other._look()
+            return stalled._member in other._view.members
+
+        assert await is_alive_without(stalled._ownership)
+        assert not await is_alive_without(stalled._writing)
 
 
 async def test_the_default_isolation_of_the_server_does_not_apply(postgres: Postgres) -> None:
