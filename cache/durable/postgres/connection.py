@@ -7,7 +7,7 @@ import os
 import socket
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
@@ -15,6 +15,9 @@ from psycopg.conninfo import conninfo_to_dict
 from cache.errors import ConfigError, StorageFailedError, StorageFullError
 
 Row = tuple[Any, ...]  # Any: the columns of a statement
+
+BYTES_PER_SECOND_MIN: Final = 500_000
+"""The slowest rate at which a large statement may reach the server. Below it, each repetition would fail."""
 
 
 def describe(url: str) -> str:
@@ -60,21 +63,33 @@ class Database:
         connection = self._connection
         return 0 if connection is None or connection.closed else connection.info.backend_pid
 
-    async def run(self, statement: str, values: Mapping[str, object] | None = None) -> list[Row]:
+    async def run(
+        self,
+        statement: str,
+        values: Mapping[str, object] | None = None,
+        *,
+        size_bytes: int = 0,
+        is_long: bool = False,
+    ) -> list[Row]:
         """Run a statement, and return its rows.
+
+        `size_bytes`, the size of the values, extends the timeout. With `is_long`, a query may go on for as
+        long as rows arrive.
 
         Raises:
             StorageError: it failed, or took too long. It may have taken effect, or may still do so.
         """
+        timeout = self._timeout + size_bytes // BYTES_PER_SECOND_MIN
         async with self._using:
             try:
-                return await self._run(self._connection or await self._open(), statement, values)
+                connection = self._connection or await self._open()
+                return await self._run(connection, statement, values, timeout, is_long=is_long)
             except (psycopg.Error, TimeoutError) as error:
                 if self._connection is not None and self._connection.closed:
                     await self.close()
                 is_full = isinstance(error, psycopg.errors.DiskFull)
                 kind = StorageFullError if is_full else StorageFailedError
-                problem = " ".join(str(error).split()) or f"no response in {self._timeout:g} s"
+                problem = " ".join(str(error).split()) or f"no response in {timeout:g} s"
                 raise kind(f"{describe(self._url)}: {problem}") from error
 
     async def _open(self) -> psycopg.AsyncConnection[Row]:
@@ -85,7 +100,10 @@ class Database:
         try:
             # At a stricter level, a statement fails where it should wait for a row and read it again.
             await self._run(
-                connection, "SET default_transaction_isolation = 'read committed'", None
+                connection,
+                "SET default_transaction_isolation = 'read committed'",
+                None,
+                self._timeout,
             )
         except BaseException:
             await connection.close()
@@ -98,14 +116,31 @@ class Database:
         connection: psycopg.AsyncConnection[Row],
         statement: str,
         values: Mapping[str, object] | None,
+        timeout: float,
+        *,
+        is_long: bool = False,
     ) -> list[Row]:
+        loop, rows = asyncio.get_running_loop(), list[Row]()
+        timer: asyncio.TimerHandle
+
+        def check_progress(row_count: int) -> None:
+            nonlocal timer
+            if len(rows) > row_count:
+                timer = loop.call_later(timeout, check_progress, len(rows))
+            else:
+                _sever(connection)
+
         # A cancellation is not enough, because psycopg then waits for the server to confirm it.
-        timer = asyncio.get_running_loop().call_later(self._timeout, _sever, connection)
+        timer = loop.call_later(timeout, check_progress, 0)
         try:
+            if is_long:
+                async for row in connection.cursor().stream(statement, values, binary=True):
+                    rows.append(row)
+                return rows
             cursor = await connection.execute(statement, values, binary=values is not None)
             return [] if cursor.description is None else await cursor.fetchall()
         except psycopg.OperationalError:
-            if asyncio.get_running_loop().time() >= timer.when():
+            if loop.time() >= timer.when():
                 raise TimeoutError from None
             raise
         finally:

@@ -29,7 +29,7 @@ POLL_INTERVAL: Final = 0.25
 """Seconds between two looks. A death is noticed within this time."""
 
 SHARDS_PER_READ: Final = 16
-"""Shards that one statement reads. The event loop decodes its rows without a pause."""
+"""Shards that one statement reads. The event loop sorts its rows into shards without a pause."""
 
 
 class _Heartbeat(msgspec.Struct, frozen=True, array_like=True):
@@ -148,7 +148,10 @@ class PostgresStore(ClaimingStore):
             "keys": [key for write in writes for key in write.changes],
             "values": [value for write in writes for value in write.changes.values()],
         }
-        valid = set(await self._writing.run(statements.WRITE, self._app | values))
+        size = sum(
+            len(key) + len(value or b"") for write in writes for key, value in write.changes.items()
+        )
+        valid = set(await self._writing.run(statements.WRITE, self._app | values, size_bytes=size))
         return [shard for shard, token, _ in writes if (shard, token) not in valid]
 
     async def _load(self, shards: Collection[int]) -> tuple[Mapping[int, Grant], Contents]:
@@ -158,7 +161,7 @@ class PostgresStore(ClaimingStore):
             for start in range(0, len(contents), SHARDS_PER_READ):
                 values = {"shards": list(contents)[start : start + SHARDS_PER_READ]}
                 for shard, key, value in await database.run(
-                    statements.READ_RECORDS, self._app | values
+                    statements.READ_RECORDS, self._app | values, is_long=True
                 ):
                     contents[shard][key] = value
             return await self._grants(database), contents

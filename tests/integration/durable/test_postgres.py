@@ -13,6 +13,7 @@ import pytest
 
 from cache.cluster.ids import Address
 from cache.durable import App, AppConfig, Entities
+from cache.durable.postgres import statements
 from cache.durable.postgres.connection import Database
 from cache.durable.postgres.store import PostgresStore
 from cache.durable.store import ShardWrite
@@ -127,6 +128,31 @@ async def test_a_worker_lives_until_it_has_lost_both_connections(postgres: Postg
 
         assert await is_alive_without(stalled._ownership)
         assert not await is_alive_without(stalled._writing)
+
+
+async def test_a_read_may_exceed_the_timeout_while_rows_arrive(
+    postgres: Postgres, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slow = f"{statements.READ_RECORDS} AND pg_sleep(0.1)::text = ''"
+    monkeypatch.setattr(statements, "READ_RECORDS", slow)
+    records = {bytes([number]): bytes(20_000) for number in range(30)}
+    async with joined(load(postgres.url)[0], AppConfig(operation_timeout=2)) as store:
+        token = store.owned()[0]
+        await store.write([ShardWrite(0, token, {**records})])
+
+        assert {0: records} == await store.read({0: token})
+
+
+async def test_a_large_write_may_exceed_the_timeout(
+    postgres: Postgres, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(statements, "WRITE", f"{statements.WRITE}, pg_sleep(2.5)")
+    records = {b"key": bytes(10_000_000)}
+    async with joined(load(postgres.url)[0], AppConfig(operation_timeout=2)) as store:
+        token = store.owned()[0]
+        await store.write([ShardWrite(0, token, {**records})])
+
+        assert {0: records} == await store.read({0: token})
 
 
 async def test_the_default_isolation_of_the_server_does_not_apply(postgres: Postgres) -> None:
