@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import socket
 from collections.abc import Mapping
@@ -99,12 +100,12 @@ class Database:
             )
         try:
             # At a stricter level, a statement fails where it should wait for a row and read it again.
-            await self._run(
-                connection,
-                "SET default_transaction_isolation = 'read committed'",
-                None,
-                self._timeout,
+            isolation = "SET default_transaction_isolation = 'read committed'"
+            # A server process that waits for a lock outlives its connection, and each retry would add one.
+            patience = (
+                f"SET lock_timeout = {math.ceil(self._timeout * 900)}"  # 90 %, in milliseconds.
             )
+            await self._run(connection, f"{isolation}; {patience}", None, self._timeout)
         except BaseException:
             await connection.close()
             raise

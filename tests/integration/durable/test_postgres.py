@@ -155,6 +155,24 @@ async def test_a_large_write_may_exceed_the_timeout(
         assert {0: records} == await store.read({0: token})
 
 
+async def test_a_statement_that_was_given_up_stops_waiting_for_its_lock(postgres: Postgres) -> None:
+    lock = "SELECT pg_advisory_lock(17)"
+    holder, waiter = Database(postgres.url, 60), Database(postgres.url, 1)
+
+    async def nobody_waits() -> bool:
+        return not await holder.run("SELECT pid FROM pg_locks WHERE objid = 17 AND NOT granted")
+
+    try:
+        await holder.run(lock)
+        with pytest.raises(StorageFailedError):
+            await waiter.run(lock)
+
+        await eventually(nobody_waits, within=10, what="the end of the wait")
+    finally:
+        await waiter.close()
+        await holder.close()
+
+
 async def test_the_default_isolation_of_the_server_does_not_apply(postgres: Postgres) -> None:
     url = f"{postgres.url}?options=-c%20default_transaction_isolation%3Dserializable"
     database = Database(url, 60)
