@@ -96,7 +96,10 @@ class Database:
     async def _open(self) -> psycopg.AsyncConnection[Row]:
         async with asyncio.timeout(self._timeout):
             connection = await psycopg.AsyncConnection.connect(
-                self._url, autocommit=True, fallback_application_name="cachegrid"
+                self._url,
+                autocommit=True,
+                client_encoding="utf8",
+                fallback_application_name="cachegrid",
             )
         try:
             # At a stricter level, a statement fails where it should wait for a row and read it again.

@@ -173,6 +173,20 @@ async def test_a_statement_that_was_given_up_stops_waiting_for_its_lock(postgres
         await holder.close()
 
 
+async def test_a_database_without_an_encoding_works(postgres: Postgres) -> None:
+    name, database = f"ascii_{uuid.uuid4().hex}", Database(postgres.url, 60)
+    try:
+        await database.run(
+            f"CREATE DATABASE {name} ENCODING SQL_ASCII LOCALE 'C' TEMPLATE template0"
+        )
+    finally:
+        await database.close()
+    app, counters = load(f"{postgres.url}?dbname={name}")
+
+    async with app:
+        assert 1 == await add_once(counters, "key")
+
+
 async def test_the_default_isolation_of_the_server_does_not_apply(postgres: Postgres) -> None:
     url = f"{postgres.url}?options=-c%20default_transaction_isolation%3Dserializable"
     database = Database(url, 60)
