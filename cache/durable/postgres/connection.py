@@ -105,9 +105,7 @@ class Database:
             # At a stricter level, a statement fails where it should wait for a row and read it again.
             isolation = "SET default_transaction_isolation = 'read committed'"
             # A server process that waits for a lock outlives its connection, and each retry would add one.
-            patience = (
-                f"SET lock_timeout = {math.ceil(self._timeout * 900)}"  # 90 %, in milliseconds.
-            )
+            patience = f"SET lock_timeout = '{math.ceil(0.9 * self._timeout * 1000)}ms'"
             await self._run(connection, f"{isolation}; {patience}", None, self._timeout)
         except BaseException:
             await connection.close()
