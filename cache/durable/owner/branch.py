@@ -263,7 +263,7 @@ class Branch(Frame):
         """Wait for a cancellation at a new step. A step that has recorded steps of its own is replayed."""
         execution = self.execution
         if execution.on_replayed is not None:
-            if not any(one.startswith(f"{place}/") for one in execution.run.steps):
+            if not execution.run.steps_below(f"{place}/"):
                 await execution.wait(Wait(Why.QUEUE, 0.0), asyncio.Event().wait())
 
     def stop(self, outcome: Changed | Restarted) -> NoReturn:

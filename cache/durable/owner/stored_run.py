@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
+
 import msgspec
 
 from cache.durable.errors import TooLargeError
@@ -26,6 +28,7 @@ class StoredRun:
     """
 
     __slots__ = (
+        "_places",
         "_signal_bytes",
         "_sizes",
         "_step_bytes",
@@ -41,6 +44,8 @@ class StoredRun:
         self.record = parts.record
         self.arguments = parts.arguments
         self.steps = parts.steps
+        self._places = sorted(self.steps)
+        """Finds inner steps without a scan, which each branch of a large `gather` would repeat."""
         self.signals = parts.signals
         self._sizes: dict[object, int] = {
             name: len(msgspec.msgpack.encode(part))
@@ -70,17 +75,26 @@ class StoredRun:
 
     def save_step(self, place: str, step: StepRecord) -> None:
         """Store a step."""
+        if place not in self.steps:
+            insort(self._places, place)
         self.steps[place] = step
         self._put(STEP, place, step)
+
+    def steps_below(self, prefix: str) -> dict[str, StepRecord]:
+        """Return the steps whose places begin with `prefix`."""
+        # A tilde sorts behind the digits and slashes of a place.
+        start, end = bisect_left(self._places, prefix), bisect_left(self._places, f"{prefix}~")
+        return {place: self.steps[place] for place in self._places[start:end]}
 
     def reopen(self, prefix: str) -> None:
         """Prepare a new attempt of the body whose steps begin with `prefix`.
 
         A repeated step keeps its name and digest if inner steps stay, because they belong to that call.
         """
-        repeated = {place: self.steps[place] for place in steps_to_repeat(self.steps, prefix)}
+        inside = self.steps_below(prefix)
+        repeated = {place: self.steps[place] for place in steps_to_repeat(inside, prefix)}
         self.remove_steps(list(repeated))
-        enclosing = {place.rpartition("/")[0] for place in self.steps} if repeated else set()
+        enclosing = {place.rpartition("/")[0] for place in inside if place not in repeated}
         for place, step in reversed(repeated.items()):  # Inner steps come first.
             if place in enclosing:
                 self.save_step(place, StepRecord(step.kind, step.name, step.digest))
@@ -90,6 +104,7 @@ class StoredRun:
         """Delete steps."""
         for place in places:
             del self.steps[place]
+            del self._places[bisect_left(self._places, place)]
             self._put(STEP, place, None)
 
     def check_signal_room(self, size_bytes: int) -> None:

@@ -27,6 +27,8 @@ from cache.durable import (
     sleep,
     version,
 )
+from cache.durable.owner import stored_run
+from cache.durable.records import StepRecord, steps_to_repeat
 from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, simulate_crashes, wait
 
 
@@ -1190,3 +1192,36 @@ def test_unread_signals_count_toward_the_size_of_a_run() -> None:
             await run.send("data", bytes(600))
 
     simulate(app, scenario)
+
+
+def test_the_retry_of_a_step_reads_only_its_own_inner_steps(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    app, failed, sizes = App("local://"), set[int](), list[int]()
+
+    def measured(steps: dict[str, StepRecord], prefix: str) -> list[str]:
+        sizes.append(len(steps))
+        return steps_to_repeat(steps, prefix)
+
+    monkeypatch.setattr(stored_run, "steps_to_repeat", measured)
+
+    @app.task(retries=0)
+    async def inner(number: int) -> None:
+        if number not in failed:
+            failed.add(number)
+            raise ConnectionError
+
+    @app.task
+    async def outer(number: int) -> None:
+        await inner(number)
+
+    @app.task(retries=0)
+    async def flow() -> None:
+        await gather(*(outer(number) for number in range(12)))
+
+    async def scenario() -> None:
+        await (await flow.submit()).result()
+
+    simulate(app, scenario)
+
+    assert [1] * 12 == sizes
