@@ -194,10 +194,19 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
     attributes: dict[str, bytes]
     bases: tuple[tuple[str, str], ...] = ()
     """The module and the name of each base class below `Exception`."""
+    cause: Failure | None = None
+    """The `__cause__` of a `TaskFailedError`. It has none itself, so a chain of runs cannot make it grow."""
 
     @classmethod
     def of(cls, error: Exception) -> Failure:
         """Describe an exception. Its arguments and attributes are kept if they are plain data."""
+        failure = cls._without_cause(error)
+        if isinstance(error, TaskFailedError) and isinstance(error.__cause__, Exception):
+            return msgspec.structs.replace(failure, cause=cls._without_cause(error.__cause__))
+        return failure
+
+    @classmethod
+    def _without_cause(cls, error: Exception) -> Failure:
         state = object.__getstate__(error)
         values = vars(error) | (state[1] if isinstance(state, tuple) else {})  # With the slots.
         attributes = {str(name): _encode_if_small(value) for name, value in values.items()}
@@ -232,6 +241,8 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
             error = self._stand_in(known)
         if self.trace:  # A frozen class refuses an assignment.
             vars(error)["__notes__"] = [f"It was raised here:\n{self.trace.rstrip()}"]
+        if self.cause is not None:
+            object.__setattr__(error, "__cause__", self.cause.rebuild())
         return error
 
     def _stand_in(self, known: list[type[Exception]]) -> Exception:

@@ -1225,3 +1225,26 @@ def test_the_retry_of_a_step_reads_only_its_own_inner_steps(
     simulate(app, scenario)
 
     assert [1] * 12 == sizes
+
+
+def test_a_workflow_gets_the_cause_of_a_run_that_failed() -> None:
+    app = App("local://")
+
+    @app.task(retries=0)
+    async def child() -> None:
+        raise DeclinedError(51, bank="b")
+
+    @app.task
+    async def parent() -> int | None:
+        try:
+            await (await child.submit()).result()
+        except TaskFailedError as error:
+            await sleep(1)
+            if isinstance(error.__cause__, DeclinedError):
+                return error.__cause__.code
+        return None
+
+    async def scenario() -> int | None:
+        return await (await parent.submit()).result()
+
+    assert {51} == set(simulate_crashes(app, scenario))
