@@ -177,7 +177,7 @@ class Signature:
             args, kwargs = bound.args, bound.kwargs
             if len(stored) < len(self._codecs):
                 self._signature.bind(*args, **kwargs)
-        except (TypeError, CodecError, msgspec.DecodeError) as error:
+        except (TypeError, CodecError, ConfigError, msgspec.DecodeError) as error:
             raise CodecError(f"the stored arguments do not fit {self._name}: {error}") from error
         return args, kwargs
 

@@ -1248,3 +1248,26 @@ def test_a_workflow_gets_the_cause_of_a_run_that_failed() -> None:
         return await (await parent.submit()).result()
 
     assert {51} == set(simulate_crashes(app, scenario))
+
+
+def test_a_run_waits_as_changed_if_its_new_annotation_cannot_be_stored() -> None:
+    old, new = App("local://"), App("local://")
+
+    @old.task(name="approve")
+    async def before(value: Approval) -> None: ...
+
+    @new.task(name="approve")
+    async def after(value: Approval | SoldOutError) -> None: ...
+
+    async def scenario() -> None:
+        run = await before.options(delay=5).submit(Approval("ada"))
+        await deploy(old, new)
+        await wait(10)
+        state = (await new.run(run.id).status()).state
+        found = await new.check()
+        await deploy(new, old)
+        await run.result()
+        assert "changed" == state
+        assert ["argument value of approve" in one.text for one in found] == [True]
+
+    simulate(old, scenario)
