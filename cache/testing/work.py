@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
+from dataclasses import replace
 from functools import partial
 from typing import Final, TypeVar
 
@@ -86,13 +87,18 @@ class WorkSimulator:
     The app gets an empty store in memory, whatever its URL. Its time is virtual: `asyncio.sleep` in the
     scenario skips ahead. Blocking tasks run one at a time, each in a thread, and take no virtual time. The
     event loop has no sockets and no subprocesses, so replace what your tasks call.
+
+    Cron schedules and singletons start only with `schedules=True`, because they would execute throughout
+    each long sleep, and the writes of each tick would add passes to `run_with_crashes`.
     """
 
-    def run(self, app: App, scenario: Callable[[], Awaitable[T]]) -> T:
+    def run(self, app: App, scenario: Callable[[], Awaitable[T]], *, schedules: bool = False) -> T:
         """Start the app, run the scenario, and return its result."""
-        return self._run(app, scenario, _CrashingStore(None))
+        return self._run(app, scenario, _CrashingStore(None), schedules=schedules)
 
-    def run_with_crashes(self, app: App, scenario: Callable[[], Awaitable[T]]) -> list[T]:
+    def run_with_crashes(
+        self, app: App, scenario: Callable[[], Awaitable[T]], *, schedules: bool = False
+    ) -> list[T]:
         """Run the scenario once for each of its writes, with a crash just before that write is stored.
 
         Each step is thus repeated in one of the passes. The last pass has no crash. The scenario must reset
@@ -105,14 +111,16 @@ class WorkSimulator:
         while True:
             store = _CrashingStore(len(results) + 1)
             try:
-                results.append(self._run(app, scenario, store))
+                results.append(self._run(app, scenario, store, schedules=schedules))
             except BaseException as error:
                 error.add_note(f"the worker was to crash at write {len(results) + 1}")
                 raise
             if not store.has_crashed:
                 return results
 
-    def _run(self, app: App, scenario: Callable[[], Awaitable[T]], store: MemoryStore) -> T:
+    def _run(
+        self, app: App, scenario: Callable[[], Awaitable[T]], store: MemoryStore, *, schedules: bool
+    ) -> T:
         world = World(0)
         worker = world.process("worker")
 
@@ -124,8 +132,11 @@ class WorkSimulator:
         worker.loop.run_in_executor = lockstep.run_in_executor  # type: ignore[method-assign,assignment]  # Only this loop has threads.
         app._wait_for = lockstep.wait_for
         place, app._place = app._place, InMemory(store, worker.environment())
+        catalog = app._catalog
+        if not schedules:
+            app._catalog = replace(catalog, schedules={}, singletons={})
         try:
             return world.run(worker.run(main()), limit=LIMIT)
         finally:
-            app._place, app._wait_for = place, wait_for
+            app._place, app._catalog, app._wait_for = place, catalog, wait_for
             app._forget_member()

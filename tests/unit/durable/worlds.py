@@ -24,8 +24,13 @@ from cache.testing.sim.world import SimProcess, World
 
 T = TypeVar("T")
 
-simulate = WorkSimulator().run
-simulate_crashes = WorkSimulator().run_with_crashes
+
+def simulate(app: App, scenario: Callable[[], Awaitable[T]]) -> T:
+    return WorkSimulator().run(app, scenario, schedules=True)
+
+
+def simulate_crashes(app: App, scenario: Callable[[], Awaitable[T]]) -> list[T]:
+    return WorkSimulator().run_with_crashes(app, scenario, schedules=True)
 
 
 async def wait(seconds: float) -> None:

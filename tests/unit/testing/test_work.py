@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from cache.durable import App, Entity, SyncApp, call_id
+from cache.durable import App, Entity, SyncApp, Tick, call_id, sleep
 from cache.testing import WorkSimulator
 
 
@@ -69,3 +69,30 @@ def test_a_blocking_task_sees_no_event_loop() -> None:
         return await (await has_loop.submit()).result()
 
     assert not WorkSimulator().run(app, scenario)
+
+
+def test_schedules_and_singletons_start_only_on_request() -> None:
+    """Each tick would add passes to `run_with_crashes`, and each pass would execute all ticks."""
+    app, started = App("local://"), set[str]()
+
+    @app.cron("*/5 * * * *")
+    async def refresh(tick: Tick) -> None:
+        started.add("refresh")
+
+    @app.singleton
+    async def consume() -> None:
+        started.add("consume")
+
+    @app.task
+    async def trial() -> None:
+        await sleep("10m")
+
+    async def scenario() -> None:
+        await (await trial.submit()).result()
+
+    WorkSimulator().run(app, scenario)
+    WorkSimulator().run_with_crashes(app, scenario)
+    assert not started
+
+    WorkSimulator().run(app, scenario, schedules=True)
+    assert {"refresh", "consume"} == started
