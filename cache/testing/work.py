@@ -15,6 +15,7 @@ from cache.durable import App
 from cache.durable.errors import FencedError
 from cache.durable.places import InMemory
 from cache.durable.store import MemoryStore, ShardWrite
+from cache.errors import ConfigError
 from cache.testing.sim.world import World
 
 T = TypeVar("T")
@@ -121,6 +122,11 @@ class WorkSimulator:
     def _run(
         self, app: App, scenario: Callable[[], Awaitable[T]], store: MemoryStore, *, schedules: bool
     ) -> T:
+        if app._running_loop() is not None:
+            raise ConfigError(
+                "the app is already running in this process, perhaps since an earlier test used its"
+                " SyncApp; call SyncApp(app).close() before you simulate it"
+            )
         world = World(0)
         worker = world.process("worker")
 

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from cache.durable import App, Entity, SyncApp, Tick, call_id, sleep
+from cache.errors import ConfigError
 from cache.testing import WorkSimulator
 
 
@@ -96,3 +99,18 @@ def test_schedules_and_singletons_start_only_on_request() -> None:
 
     WorkSimulator().run(app, scenario, schedules=True)
     assert {"refresh", "consume"} == started
+
+
+def test_a_running_app_is_refused_and_goes_on() -> None:
+    app = App("local://")
+
+    @app.task
+    def echo(number: int) -> int:
+        return number
+
+    with SyncApp(app) as jobs:
+        run = jobs.submit(echo, 1)
+        with pytest.raises(ConfigError, match=r"SyncApp\(app\).close\(\)"):
+            WorkSimulator().run(app, lambda: asyncio.sleep(0))
+
+        assert 1 == run.result()
