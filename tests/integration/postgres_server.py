@@ -31,7 +31,7 @@ class Postgres:
         self.url = f"postgresql://shop@127.0.0.1:{self.port}/postgres"
         if USER is not None:
             shutil.chown(folder, USER)
-        self._run("initdb", "-U", "shop", "-A", "trust", "-E", "UTF8", "--no-sync")
+        self._run("initdb", "-U", "shop", "-A", "trust", "-E", "UTF8", "--no-locale", "--no-sync")
 
     def _run(self, program: str, *arguments: str) -> None:
         assert PROGRAMS is not None, MISSING
@@ -67,7 +67,8 @@ class Postgres:
 @contextmanager
 def postgres_server() -> Iterator[Postgres]:
     """Run a server in a temporary folder."""
-    with tempfile.TemporaryDirectory() as folder:
+    # The server's user may be unable to enter the temporary folder of root.
+    with tempfile.TemporaryDirectory(dir=None if USER is None else "/tmp") as folder:
         server = Postgres(Path(folder))
         try:
             server.start()
