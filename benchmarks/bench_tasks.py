@@ -100,8 +100,8 @@ async def running(command: list[str]) -> AsyncIterator[None]:
         await process.wait()
 
 
-async def start_server(kind: str, folder: Path, stack: AsyncExitStack) -> str:
-    """Start a server that the stack stops; return its URL."""
+async def start_server(kind: str, folder: Path, stack: AsyncExitStack, roots: list[int]) -> str:
+    """Start a server that the stack stops; return its URL. One that detaches itself is added to `roots`."""
     if kind == "folder":
         return f"cluster://siblings/bench?data_dir={folder}"
     if kind == "redis":
@@ -110,7 +110,9 @@ async def start_server(kind: str, folder: Path, stack: AsyncExitStack) -> str:
         peers = ",".join(f"127.0.0.1:{free_port()}" for _ in range(3))
         disk = f"&data_dir={folder}/{{port}}" if kind == "raft" else ""
         return f"cluster://127.0.0.1:{{port}}/bench?partitions=8&peers={peers}{disk}"
-    return stack.enter_context(postgres_server()).url
+    server = stack.enter_context(postgres_server())
+    roots.append(server.process)
+    return server.url
 
 
 async def until(condition: Callable[[], bool]) -> None:
@@ -133,10 +135,11 @@ async def run_tasks(submit: Callable[[int], Awaitable[object]], count: int, done
 async def measure(case: Case, folder: Path) -> tuple[float, float]:
     """Return the processor milliseconds per task, and the tasks per second."""
     (done := folder / "done").touch()
+    roots = [os.getpid()]
     async with AsyncExitStack() as stack:
         os.environ.update(
             PYTHONPATH=str(ROOT),
-            BENCH_URL=await start_server(case.server, folder, stack),
+            BENCH_URL=await start_server(case.server, folder, stack, roots),
             BENCH_DONE=str(done),
             BENCH_WORKERS=str(case.workers),
             BENCH_STEPS=str(case.steps),
@@ -148,9 +151,9 @@ async def measure(case: Case, folder: Path) -> tuple[float, float]:
         if case.library == "cachegrid":
             await until(module.has_all_workers)
         await run_tasks(submit, case.tasks // 5, done)
-        used, started = processor_seconds(os.getpid()), time.perf_counter()
+        used, started = sum(map(processor_seconds, roots)), time.perf_counter()
         await run_tasks(submit, case.tasks, done)
-        used, took = processor_seconds(os.getpid()) - used, time.perf_counter() - started
+        used, took = sum(map(processor_seconds, roots)) - used, time.perf_counter() - started
     return 1000 * used / case.tasks, case.tasks / took
 
 

@@ -48,10 +48,15 @@ class Postgres:
         if (self._data / "postmaster.pid").exists():
             self._run("pg_ctl", "stop", "-w", "-m", "immediate")
 
+    @property
+    def process(self) -> int:
+        """The id of its main process, which is not a child of this one."""
+        return int((self._data / "postmaster.pid").read_text().split()[0])
+
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Stop all its processes during a `with` block, so that connections stay open and silent."""
-        main = int((self._data / "postmaster.pid").read_text().split()[0])
+        main = self.process
         os.kill(main, signal.SIGSTOP)
         listed = subprocess.run(["pgrep", "-P", str(main)], capture_output=True, check=False)
         processes = [*map(int, listed.stdout.split()), main]
