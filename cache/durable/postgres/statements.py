@@ -74,13 +74,16 @@ WRITE: Final = """
         INSERT INTO cachegrid_records SELECT %(app)s, * FROM changes WHERE value IS NOT NULL
         ON CONFLICT (app, shard, key_hash) DO UPDATE SET value = excluded.value),
     deleted AS (
-        DELETE FROM cachegrid_records AS old USING changes
-        WHERE changes.value IS NULL
-            AND (old.app, old.shard, old.key_hash) = (%(app)s, changes.shard, changes.key_hash))
+        DELETE FROM cachegrid_records WHERE ctid = ANY (ARRAY(
+            SELECT (
+                SELECT ctid FROM cachegrid_records AS old
+                WHERE (old.app, old.shard, old.key_hash) = (%(app)s, changes.shard, changes.key_hash))
+            FROM changes WHERE value IS NULL)))
     SELECT shard, token FROM valid
 """
 """Changes the records if all tokens are valid, and returns the valid ones. The number of a write rises, so
-that one which its sender gave up cannot overwrite a later one.
+that one which its sender gave up cannot overwrite a later one. Each deleted key is looked up by itself,
+because for a join the planner reads all records of the application.
 """
 
 READ_RECORDS: Final = """
