@@ -122,12 +122,11 @@ class _Dump:
     evicted: list[Evicted] = field(default_factory=list)
     """Collected by `blocks`. They apply last, because a watermark would stop the dump's own old entries."""
 
-    def blocks(self, frame_bytes_max: int) -> Iterator[Block]:
-        """Yield the blocks of the dump from its beginning, without values that fit into no frame."""
+    def blocks(self) -> Iterator[Block]:
+        """Yield the blocks of the dump from its beginning."""
         self.evicted.clear()
         for record in _read(self.path, self.file):
             if isinstance(record, Block):
-                _discard_large(record, frame_bytes_max - FRAME_RESERVE_BYTES)
                 yield record
             elif isinstance(record, Evicted):
                 self.evicted.append(record)
@@ -411,8 +410,9 @@ class Dumps:
         return list(self._found)
 
     def _blocks_of(self, dump: _Dump) -> Iterator[Block]:
-        """Yield the blocks of a dump. Entries expire if it is older than the `max_idle` of their map."""
-        for block in dump.blocks(self._config.limits.frame_bytes_max):
+        """Yield the blocks of a dump. An entry expires if it exceeds a frame or its map's `max_idle`."""
+        for block in dump.blocks():
+            _discard_large(block, self._config.limits.frame_bytes_max - FRAME_RESERVE_BYTES)
             age, policies = self._clock.monotonic() - dump.written_at, self._replication.policies
             if idle := {name for name in block.maps if age >= policies.of(name).max_idle}:
                 _expire_idle(block, idle)

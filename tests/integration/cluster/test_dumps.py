@@ -1292,7 +1292,7 @@ async def test_a_worker_that_is_closed_while_it_waits_for_room_evicts_nothing(fo
 
     await eventually(is_waiting, within=15.0, what="the wait for members")
     dump = node._services.dumps._found[0]
-    block = next(dump.blocks(node.config.limits.frame_bytes_max))
+    block = next(dump.blocks())
     await node._services.dumps._bring_block(block, dump.written_at)
     await node.close()
     await asyncio.gather(starting, return_exceptions=True)
