@@ -123,9 +123,9 @@ class RaftStore(ClaimingStore):
 
     async def _evictions(self, owners: ShardOwners) -> list[EvictOwner]:
         offers = _offers(owners)
-        nodes = [(MemberId(name.rpartition("/")[0]), offers[name].address) for name in offers]
-        dead = await self._link.find_dead(dict(nodes))
-        return [EvictOwner(self._name, name) for name in offers if name.rpartition("/")[0] in dead]
+        nodes = {name: MemberId(name.rpartition("/")[0]) for name in offers}
+        dead = await self._link.find_dead({nodes[name]: offers[name].address for name in offers})
+        return [EvictOwner(self._name, name) for name in offers if nodes[name] in dead]
 
     async def _claim(self, claims: Sequence[Claim]) -> None:
         flat = [(shard, seen, grant.token, grant.member) for shard, seen, grant in claims]
