@@ -73,7 +73,7 @@ class WorkLink:
         """Returns a number that no other member of an application on this node has."""
 
     def access(self, application: str) -> GroupAccess:
-        """Return the way to the group that stores an application's work."""
+        """Return a handle of the group that stores an application's work."""
         return self._consistent._access("app", application)
 
     async def find_dead(self, members: Mapping[MemberId, Address]) -> set[MemberId]:

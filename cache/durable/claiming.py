@@ -43,8 +43,8 @@ class ClaimingStore(ABC):
     Args:
         member: a name that no other member ever has.
         interval: the longest time between two looks, in seconds.
-        lease: seconds after the beginning of its last successful look at which this member stops serving its
-            shards, because others may have them. None for a store that no member can be cut off from.
+        lease: seconds for which this member serves its shards after a successful look began. Others may
+            have them after that. None means that no member can be cut off from the store.
     """
 
     def __init__(self, member: str, *, clock: Clock, interval: float, lease: float | None) -> None:
@@ -61,7 +61,7 @@ class ClaimingStore(ABC):
         self._view = View({}, {})
         self._plan: list[str] = []
         self._lapsed: dict[int, int] = {}
-        """The tokens that this member held when its lease ran out. It serves those shards with new ones."""
+        """The tokens that this member gave away or lost with its lease. It never serves them again."""
         self._changed = asyncio.Event()
         self._hurried = asyncio.Event()
         self._looking = asyncio.Lock()

@@ -1,8 +1,8 @@
 """The requests that callers send to the owner of a shard, and its answer. Pure.
 
 The name in `target` selects the shard. A caller may repeat any request. `operation` is the same in all
-attempts, and the owner remembers the result under it. `is_step` marks the request of a stored run,
-which a full store still accepts.
+attempts, and the owner remembers the result under it. `is_step` marks the request of a stored run.
+A full store accepts such requests for longer, so that the run can end.
 """
 
 from __future__ import annotations
