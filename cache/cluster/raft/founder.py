@@ -9,7 +9,6 @@ from random import Random
 from typing import Final
 
 from cache.clock import Clock
-from cache.cluster.agreed_time import Readings
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.ids import MemberId
 from cache.cluster.membership.members import Member
@@ -22,6 +21,7 @@ from cache.cluster.raft.founding import (
     decide,
     may_ask,
     new_uuid,
+    time_of_most,
 )
 from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.raft.messages import (
@@ -72,7 +72,8 @@ class Founder:
         """Return whether creating `group` must wait for a membership change, and record the reason."""
         present = [member.id for member in self._directory.stayers()]
         wait = may_ask(self._directory.me, present, self._config.expected_size)
-        group.note_delay("" if wait is None else wait.reason)
+        known = wait or self._mistake
+        group.note_delay("" if known is None else known.reason)
         return wait is not None
 
     async def found(self, group: HostedGroup) -> None:
@@ -87,26 +88,22 @@ class Founder:
             if one in present
         }
         decision = decide(self._directory.me, list(present), known, self._config.expected_size)
+        wall = time_of_most({one: view.wall for one, view in answers.items() if view.wall})
         if isinstance(decision, Wait):
-            group.note_delay(decision.reason)
-            if decision.is_mistake and decision != self._mistake:
-                logger.warning("raft.not_founded group=%s: %s", group.name, decision.reason)
-                self._mistake = decision
-            return
-        group.note_delay("it is being created")
-        uuid = new_uuid(self._time_of_most(answers), self._rng)
-        await self._reserve(group, uuid, [present[member] for member in decision.members])
+            self._postpone(group, decision)
+        elif isinstance(wall, Wait):
+            self._postpone(group, wall)
+        else:
+            self._mistake = None
+            group.note_delay("it is being created")
+            chosen = [present[member] for member in decision.members]
+            await self._reserve(group, new_uuid(wall, self._rng), chosen)
 
-    def _time_of_most(self, answers: dict[MemberId, GroupView]) -> float:
-        """Return the wall time of most members, or the agreed time if their clocks differ.
-
-        The agreed time alone is not enough, because it is the oldest member's in a cluster's first seconds.
-        """
-        readings = Readings()
-        for one, view in answers.items():
-            if view.wall:
-                readings.note(one, view.wall)
-        return readings.agreed(list(answers), self._clock.wall())
+    def _postpone(self, group: HostedGroup, wait: Wait) -> None:
+        group.note_delay(wait.reason)
+        if wait.is_mistake and wait != self._mistake:
+            logger.warning("raft.not_founded group=%s: %s", group.name, wait.reason)
+            self._mistake = wait
 
     async def _ask(self, group: HostedGroup) -> dict[MemberId, GroupView]:
         """Return each member's view of `group`, and learn of the group if it exists.

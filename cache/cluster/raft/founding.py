@@ -45,6 +45,9 @@ RANDOM_BYTES: Final = 8
 GIVEN_UP_MAX: Final = 16
 """Number of given-up groups that a member remembers."""
 
+CLOCK_TOLERANCE: Final = 60.0
+"""Seconds by which the clocks that create a group may differ."""
+
 NO_GROUP: Final = b""
 """The uuid that stands for "no known group"."""
 
@@ -198,6 +201,22 @@ def decide(
             rule = "they have to be the same, and so have `peers`, from which siblings take it"
             return Wait(f"{text}; {rule}", is_mistake=True)
     return Proceed(tuple(sorted(present)[:expected_size]))
+
+
+def time_of_most(walls: Mapping[MemberId, float]) -> float | Wait:
+    """Return the wall time on which most members agree, from which a new group's fencing tokens start.
+
+    The cluster's agreed time is not enough, because it is the oldest member's while no majority outvotes it.
+    """
+    ordered = sorted(walls, key=walls.__getitem__)
+    median = walls[ordered[len(ordered) // 2]]  # If a majority agrees, it includes the median.
+    if 2 * sum(abs(wall - median) <= CLOCK_TOLERANCE for wall in walls.values()) > len(walls):
+        return median
+    return Wait(
+        f"the clock of {ordered[-1]} is over {CLOCK_TOLERANCE:g} s ahead of that of {ordered[0]}, so fencing"
+        " tokens could go back; set the wrong clock, or start a further member to outvote it",
+        is_mistake=True,
+    )
 
 
 @dataclass(slots=True)
