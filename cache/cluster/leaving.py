@@ -91,15 +91,15 @@ class Leaving:
         deadline = started_at + self._replication.config.leave_timeout
         self._dumps.is_closing = True
         # Flush the write-behind queues for up to half of the time. The rest moves with its partition.
-        await self._behind.flush(started_at + self._replication.config.leave_timeout / 2)
+        await self._behind.flush((started_at + deadline) / 2, is_last_chance=False)
         await self._until_room((clock.monotonic() + deadline) / 2)
         self._dumps.begin_leave()
         self._membership.announce_leaving()
         await self._until_taken(deadline)
         is_last = not self._has_successor()
         dumped = await self._dump()
-        if dumped is None:
-            await self._behind.flush(deadline)  # No member or dump takes the queues.
+        if dumped is None:  # No member or dump takes the queues.
+            await self._behind.flush(deadline, is_last_chance=True)
         is_safe = is_last and dumped is not None
         # Deletes matter only to members that stay.
         now = clock.monotonic()

@@ -125,20 +125,27 @@ class WriteBehind:
                     "store.behind map=%s retry_in=%.1f error=%s", store.map, backoff, error
                 )
 
-    async def flush(self, deadline: float) -> None:
-        """Flush all queued writes to the stores, retrying until `deadline`."""
+    async def flush(self, deadline: float, *, is_last_chance: bool) -> None:
+        """Flush all queued writes to the stores, retrying until `deadline`.
+
+        Rows that a store rejects are awaited only with `is_last_chance`. Otherwise one bad row would delay
+        every shutdown, and the process might be killed before it has migrated or dumped anything.
+        """
+        stores = self._stores.writing.values()
         await asyncio.gather(
-            *(self._empty(store, deadline) for store in self._stores.writing.values())
+            *(self._empty(store, deadline, is_last_chance=is_last_chance) for store in stores)
         )
 
-    async def _empty(self, store: Store, deadline: float) -> None:
-        clock = self._replication.clock
+    async def _empty(self, store: Store, deadline: float, *, is_last_chance: bool) -> None:
+        clock, retries = self._replication.clock, self._retries[store.map]
         while any(self._queues(store.map)) and clock.monotonic() < deadline:
             try:
                 async with asyncio.timeout(deadline - clock.monotonic()):
                     is_idle = not await self._flush(store, math.inf)
             except (CacheError, TimeoutError):
                 is_idle = True
+            if not is_last_chance and all(map(retries.is_rejected, self._places(store.map))):
+                return
             if is_idle:
                 await asyncio.sleep(min(store.config.delay, CHECK_INTERVAL))
 

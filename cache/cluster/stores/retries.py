@@ -39,6 +39,8 @@ class _Retry(NamedTuple):
     backoff: float
     due_at: float
     version: int
+    is_rejected: bool = False
+    """Whether the store responded to the last call with an error, and so was not down."""
 
 
 class Retries:
@@ -91,6 +93,10 @@ class Retries:
         if (retry := self.aside[place]).version != version:
             self.aside[place] = _Retry(0.0, retry.due_at - retry.backoff, version)
 
+    def is_rejected(self, place: Place) -> bool:
+        """Return whether a key is set aside because the store rejected its row."""
+        return place in self.aside and self.aside[place].is_rejected
+
     def succeed(self, batch: Sequence[Place]) -> None:
         """Record that the store accepted a batch."""
         self._failures_left = max(self._failures_left, FAILURES_AFTER_SUCCESS_MAX)
@@ -113,9 +119,10 @@ class Retries:
             return False
         config, before = self._config, self.aside.get(batch[0])
         backoff = min(config.backoff_max, max(config.delay, 2 * before.backoff if before else 0.0))
-        self.aside[batch[0]] = _Retry(backoff, now + backoff, version)
+        is_down = hangs or isinstance(error.__cause__, OSError)
+        self.aside[batch[0]] = _Retry(backoff, now + backoff, version, is_rejected=not is_down)
         self._failures_left -= 1
-        if hangs or isinstance(error.__cause__, OSError):
+        if is_down:
             self._rejected_count = 0
             self._failures_left = min(self._failures_left, FAILURES_AFTER_SUCCESS_MAX)
         elif before is None:

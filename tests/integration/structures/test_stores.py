@@ -965,6 +965,52 @@ def test_a_refused_row_does_not_keep_a_drain_from_flushing_other_maps() -> None:
     run_cluster(scene, size=1, partition_count=8, stores=configs)
 
 
+@pytest.mark.slow
+@pytest.mark.sim
+@pytest.mark.parametrize("written_before", [0.0, 5.0])
+def test_a_drain_does_not_wait_for_a_refused_row(written_before: float) -> None:
+    """The process may be killed during that wait, before it has migrated or dumped anything."""
+    rows = Picky()
+
+    async def scene(cluster: TestCluster) -> None:
+        users = cluster.member(1).map("users")
+        await users.set_many(dict.fromkeys(range(8), "refused"))
+        await cluster.sleep(written_before)
+        await users.set("ada", "good")
+
+        receipt = await cluster.remove_member(0)
+
+        assert receipt["complete"]
+        assert receipt["seconds"] < 5  # Virtual seconds; half of `leave_timeout` is 10.
+        await cluster.sleep(2)
+        assert {"ada": "good"} == rows.rows
+        assert 8 == (await cluster.member(1).inspect("stats"))["stores.queued"]
+
+    config = StoreConfig(store=rows, read=False, write="behind")
+    run_cluster(scene, size=2, partition_count=8, stores={"users": config})
+
+
+@pytest.mark.slow
+@pytest.mark.sim
+def test_a_drain_waits_for_a_store_that_is_down() -> None:
+    rows = RecordingStore()
+
+    async def recover(cluster: TestCluster) -> None:
+        await cluster.sleep(3)
+        rows.is_down = False
+
+    async def scene(cluster: TestCluster) -> None:
+        rows.is_down = True
+        await cluster.member(0).map("users").set_many(dict.fromkeys(range(8), "good"))
+
+        receipt, _ = await asyncio.gather(cluster.remove_member(0), recover(cluster))
+
+        assert receipt["seconds"] >= 3
+
+    config = StoreConfig(store=rows, read=False, write="behind")
+    run_cluster(scene, size=2, partition_count=8, stores={"users": config})
+
+
 @pytest.mark.sim
 def test_a_stream_of_refused_rows_starves_no_key_that_is_set_aside() -> None:
     rows = Picky()
