@@ -78,10 +78,13 @@ async def resolve(host: str) -> list[str]:
     Pass these to asyncio, which would resolve a name in the default executor.
 
     Raises:
-        OSError: the name is unknown.
+        OSError: the name is unknown or malformed.
     """
     with suppress(ValueError):
         return [str(ipaddress.ip_address(host))]
-    found = await in_thread(socket.getaddrinfo, host, None, 0, socket.SOCK_STREAM, pool="names")
+    try:
+        found = await in_thread(socket.getaddrinfo, host, None, 0, socket.SOCK_STREAM, pool="names")
+    except UnicodeError as error:
+        raise socket.gaierror(socket.EAI_NONAME, f"{host!r} is not a valid host name") from error
     found.sort(key=lambda entry: entry[0] != socket.AF_INET)
     return [str(entry[4][0]) for entry in found]

@@ -21,7 +21,7 @@ from cache.cluster.config import ClusterConfig, ConsistentConfig
 from cache.cluster.config.checks import is_loopback, port_choices
 from cache.cluster.ids import Address, format_address, parse_address
 from cache.errors import ConfigError
-from cache.threads import in_thread
+from cache.threads import resolve
 
 logger = logging.getLogger(__name__)
 
@@ -247,24 +247,21 @@ def _is_numeric(host: str) -> bool:
 async def _resolve_all(peers: Sequence[Address]) -> dict[Address, list[str]]:
     found: dict[Address, list[str]] = {peer: [] for peer in peers}
 
-    async def resolve(peer: Address) -> None:
+    async def look_up(peer: Address) -> None:
         found[peer] = await _resolve(parse_address(peer)[0])
 
     with suppress(TimeoutError):  # Continue with the names resolved so far.
         async with asyncio.timeout(RESOLVE_TIMEOUT), asyncio.TaskGroup() as tasks:
             for peer in peers:
-                tasks.create_task(resolve(peer))
+                tasks.create_task(look_up(peer))
     return found
 
 
 async def _resolve(host: str) -> list[str]:
     """Return a name's addresses of one family, preferring IPv4. Empty if the name does not resolve."""
-    if _is_numeric(host):
-        return [str(ipaddress.ip_address(host))]
     try:
-        found = await in_thread(socket.getaddrinfo, host, None, 0, socket.SOCK_DGRAM, pool="names")
+        found = await resolve(host)
     except OSError as error:
         logger.warning("siblings.unknown_peer host=%s error=%s", host, error)
         return []
-    family = min((entry[0] for entry in found), key=lambda one: one != socket.AF_INET)
-    return list(dict.fromkeys(str(entry[4][0]) for entry in found if entry[0] == family))
+    return list(dict.fromkeys(one for one in found if _family(one) == _family(found[0])))

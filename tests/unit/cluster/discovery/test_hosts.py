@@ -213,6 +213,17 @@ async def test_a_host_on_loopback_listens_where_it_is_reached() -> None:
     assert ("127.0.0.2:7400", "127.0.0.2") == (place.address, place.bind_host)
 
 
+async def test_a_malformed_name_in_peers_counts_as_unknown(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """An unset variable leaves such a name: app.$NAMESPACE.svc."""
+    place = await place_of(config(peers=("app..svc:7400", "127.0.0.1:7400")))
+
+    assert place is not None
+    assert "127.0.0.1:7400" == place.address
+    assert "siblings.unknown_peer host=app..svc" in caplog.text
+
+
 async def test_processes_of_one_host_need_no_place() -> None:
     assert await place_of(ClusterConfig.local()) is None
 
