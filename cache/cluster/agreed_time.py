@@ -27,7 +27,7 @@ class AgreedClock:
     def __init__(self, clock: Clock) -> None:
         self.monotonic = clock.monotonic
         self._own = clock
-        self._began_at = self._offset = clock.wall() - clock.monotonic()
+        self._first_offset = self._offset = clock.wall() - clock.monotonic()
 
     def wall(self) -> float:
         """Return seconds since the Unix epoch, as the members agree."""
@@ -35,7 +35,7 @@ class AgreedClock:
 
     def steady(self) -> float:
         """Return the wall time at this member's start plus the monotonic time since then."""
-        return self.monotonic() + self._began_at
+        return self.monotonic() + self._first_offset
 
     def ahead_of(self, time: float) -> float:
         """Return the seconds by which the machine's wall clock is ahead of `time`."""

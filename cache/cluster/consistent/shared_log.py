@@ -129,7 +129,7 @@ class SharedLog:
             with os.fdopen(file, "wb") as writing:
                 writing.write(mark + frame(mark, size + head))
                 writing.write(state)
-                writing.write(frame(mark, _digest(state)))
+                writing.write(frame(mark, xxh3_64_digest(state)))
             # A process with a later file may have removed the draft. This file is then not needed.
             with suppress(FileExistsError, FileNotFoundError):
                 os.link(draft, self.path(number))
@@ -172,7 +172,7 @@ class SharedLog:
                 return None
             state += data
         end = os.pread(self._file, HEAD_BYTES + DIGEST_BYTES, self.position + len(state))
-        return bytes(state) if end == frame(self._mark, _digest(state)) else None
+        return bytes(state) if end == frame(self._mark, xxh3_64_digest(state)) else None
 
     def mark(self, number: int) -> bytes:
         """Return the mark of a file that may be damaged, with zeros for missing bytes."""
@@ -387,10 +387,6 @@ class SharedLog:
                 path.unlink(missing_ok=True)
         for draft in self._folder.glob(f"{self._name}.*{DRAFT}"):
             draft.unlink(missing_ok=True)
-
-
-def _digest(state: bytes | bytearray) -> bytes:
-    return xxh3_64_digest(state)
 
 
 def file_system(mounts: str, device: int) -> str:

@@ -473,7 +473,7 @@ class SharedReplica:
         self._top, self._phase, self._leaps = 0, _Phase.OPENING, True
 
     def _refuse(self) -> NoReturn:
-        """Report the damage and raise. Each call reports it, because the disk may have been full before."""
+        """Seal the damaged file and raise. Each call seals it, because the disk may have been full before."""
         with suppress(OSError):
             self._log.seal(self._top)
         raise UnavailableError(self.damage)
@@ -730,7 +730,8 @@ class SharedReplica:
                 try:
                     await self.flush()
                 except OSError as error:
-                    # A failed fsync is not retried, because a second one may succeed without the data.
+                    # A failed fsync is reported, because a second one may succeed without the data.
+                    # The next command flushes again, and its receipt then also covers that data.
                     if error.errno not in (errno.EMFILE, errno.ENFILE):
                         raise
                     if not has_warned:

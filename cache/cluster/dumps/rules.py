@@ -27,6 +27,11 @@ class DeleteHistory:
     before: float = 0.0
     downtime: float = 0.0
 
+    @property
+    def is_known(self) -> bool:
+        """Whether the member has learned when its cluster started."""
+        return self != DeleteHistory()
+
     def began_stale(self, remembered_since: float) -> bool:
         """Return whether the first dumps are older than the deletes that a later one remembers."""
         return self.began_at - self.downtime < remembered_since < self.began_at

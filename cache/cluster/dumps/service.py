@@ -548,8 +548,8 @@ class Dumps:
 
     async def _bring(self) -> None:
         """Send the entries of the found dumps to their owners, as far as the owners respond."""
-        if self._history == DeleteHistory():
-            return  # The delete history is unknown, so valid dumps could be removed as outdated.
+        if not self._history.is_known:
+            return  # Valid dumps could be removed as outdated.
         for dump in self._valid_dumps():
             try:
                 self._keep(dump, await self._bring_one(dump))
@@ -601,7 +601,7 @@ class Dumps:
     # -- progress of the start ---------------------------------------------------------------
 
     def _progress(self, *, knows_asker: bool = True) -> StartProgress:
-        history = self._history_of_dumps() if self._history == DeleteHistory() else self._history
+        history = self._history if self._history.is_known else self._history_of_dumps()
         stage, is_leaving = self._stage, self._stage is Stage.MIGRATING
         # A leaving member migrates its entries to a joining member that it knows. Otherwise it may dump.
         may_dump = stage is Stage.DUMPING or (is_leaving and not knows_asker)
@@ -644,7 +644,7 @@ class Dumps:
         """
         others = self._others()
         told = [one for one in await asyncio.gather(*map(self._ask, others)) if one is not None]
-        if self._history == DeleteHistory():
+        if not self._history.is_known:
             now = self._clock.monotonic()
             if known := [answer for answer in told if answer.lived < math.inf]:
                 self._history = DeleteHistory(
@@ -770,7 +770,10 @@ class Dumps:
         return await self._write(self._folder, self._replication.copies)
 
     async def note(self) -> None:
-        """Write an empty dump, so that the next start on this host waits for the hosts with the entries."""
+        """Write a dump after a complete migration, so that the next start here waits for the other hosts.
+
+        The dump is empty if another member stays. Siblings without other hosts write none.
+        """
         others = self._others()
         if self._folder is not None and not self._is_only_host:
             if not all(member.leaving for member in others):

@@ -88,9 +88,7 @@ class StoredLogs:
             return None
         if kept is None or group not in self._storage.groups():
             record = f"{'id' if kept is None else 'state'} of the log of group {group!r}"
-            raise CorruptStorageError(
-                f"{record} is missing; Forget({group!r}) resets the group", record
-            )
+            raise CorruptStorageError(f"{record} is missing", record)
         log_id, uuid = _read_kept(kept, group)
         state = self._storage.group(group)
         snapshot = await self._load_snapshot(group, state.snapshot)

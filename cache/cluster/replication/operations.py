@@ -387,7 +387,7 @@ def in_chunks(
     size = 0
     for operation in operations:
         chunk.append(operation)
-        size += RECORD_BYTES + len(operation.key) + len(operation.result or b"")
+        size += _size(operation)
         if size >= chunk_bytes:
             yield chunk, size
             chunk, size = [], 0

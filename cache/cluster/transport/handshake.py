@@ -32,7 +32,6 @@ from cache.cluster.ids import parse_address
 from cache.cluster.transport.messages import Hello, NoPlace, Proof, Refusal
 from cache.cluster.wire.encoding import decode_greeting, encode_message
 from cache.cluster.wire.messages import PROTOCOL_VERSION
-from cache.cluster.wire.registry import Greeting
 from cache.errors import RemoteProtocolError
 
 NONCE_BYTES: Final = 16
@@ -163,7 +162,7 @@ class Handshake:
         self.state = HandshakeState.EXPECT_PROOF
         if self._role is Side.ACCEPTOR:
             return [self._hello_body]
-        return [self._encode(Proof(self._proof(Side.INITIATOR, self._keys)))]
+        return [encode_message(Proof(self._proof(Side.INITIATOR, self._keys)))]
 
     def _receive_proof(self, proof: Proof) -> list[bytes]:
         acceptor = self._role is Side.ACCEPTOR
@@ -174,10 +173,10 @@ class Handshake:
         if acceptor and (reason := self.admit(self.peer)) is not None:
             self.is_full = True
             self._end(reason)
-            return [self._encode(NoPlace(reason))]
+            return [encode_message(NoPlace(reason))]
         self.state = HandshakeState.DONE
         self._common = common[0] if common else None
-        return [self._encode(Proof(self._proof(Side.ACCEPTOR, common)))] if acceptor else []
+        return [encode_message(Proof(self._proof(Side.ACCEPTOR, common)))] if acceptor else []
 
     def stream_keys(self) -> tuple[bytes, bytes] | None:
         """Return the keys for sending and for receiving, or None without a secret.
@@ -236,15 +235,11 @@ class Handshake:
 
     def _refuse(self, reason: str) -> bytes:
         self._end(reason)
-        return self._encode(Refusal(reason))
+        return encode_message(Refusal(reason))
 
     def _end(self, reason: str) -> None:
         self.state = HandshakeState.REFUSED
         self.reason = reason
-
-    @staticmethod
-    def _encode(greeting: Greeting) -> bytes:
-        return encode_message(greeting)
 
 
 def find_mismatch(own: Hello, peer: Hello) -> str | None:

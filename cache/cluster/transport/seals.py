@@ -8,7 +8,7 @@ A stream is cut into records:
 
 Because a tag covers everything before it, a record that was changed, left out, repeated or moved does not
 verify. Each direction of each stream has a key of its own (`Handshake.stream_keys`). Nothing is
-encrypted. Pure.
+encrypted. Pure, except for `is_of_same_user`.
 """
 
 from __future__ import annotations
