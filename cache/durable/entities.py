@@ -10,7 +10,7 @@ from cache.durable.caller import Caller, check_may_await_run
 from cache.durable.catalog import EntitySpec
 from cache.durable.frames import CURRENT
 from cache.durable.messages import CallEntity
-from cache.durable.owner.branch import Branch
+from cache.durable.owner.branch import Branch, decode_result
 from cache.durable.records import StepKind
 from cache.durable.tasks import Task, check_name
 from cache.durable.values import digest_of
@@ -97,7 +97,7 @@ class Entities(Generic[E]):
 
         name, digest = f"{target}.{method}", digest_of(arguments, key)
         result, _ = await self._caller.request(StepKind.TURN, name, digest, make)
-        return signature.result.decode(result)
+        return decode_result(signature.result.decode, result, name)
 
 
 class _Reference:

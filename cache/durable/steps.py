@@ -13,7 +13,7 @@ from cache.durable.caller import turn_error
 from cache.durable.config import Duration, seconds
 from cache.durable.errors import TooLargeError, UsageError
 from cache.durable.frames import CURRENT, Frame, Turn, own_call_id
-from cache.durable.owner.branch import Branch, Step
+from cache.durable.owner.branch import Branch, Step, decode_result
 from cache.durable.owner.execution import Restarted
 from cache.durable.records import StepKind, Why
 from cache.durable.tasks import check_name
@@ -127,7 +127,7 @@ async def signal(
         return value
 
     value = await branch.step(StepKind.SIGNAL, f"signal {check_name('name', name)}", 0, work)
-    return value_type.decode(value) if value else default
+    return decode_result(value_type.decode, value, f"signal {name}") if value else default
 
 
 async def gather(*coroutines: Coroutine[Any, Any, T]) -> list[T]:

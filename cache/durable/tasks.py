@@ -18,7 +18,7 @@ from cache.durable.config import Duration, seconds
 from cache.durable.errors import UsageError
 from cache.durable.frames import CURRENT, Turn, plain_call
 from cache.durable.messages import Cancel, Retry, Send, Submit
-from cache.durable.owner.branch import Branch
+from cache.durable.owner.branch import Branch, decode_result
 from cache.durable.records import StepKind
 from cache.durable.reports import RunStatus, status_of
 from cache.durable.values import PLAIN, Codec, digest_of
@@ -60,7 +60,8 @@ class Run(Generic[R]):
             TaskFailedError: its last attempt failed. `__cause__` is that attempt's exception.
             RunCancelledError: it was cancelled.
         """
-        result: R = self._codec.decode(await self._caller.result(self.id, digest_of(self.id)))
+        encoded = await self._caller.result(self.id, digest_of(self.id))
+        result: R = decode_result(self._codec.decode, encoded, f"run {self.id}")
         return result
 
     async def status(self) -> RunStatus:

@@ -280,10 +280,7 @@ class Branch(Frame):
         )
         work = partial(self._attempts, spec, arguments)
         result = await self.step(StepKind.CALL, spec.name, digest_of(arguments), work)
-        try:
-            return spec.signature.result.decode(result)
-        except CodecError as error:
-            self.stop(Changed(f"the recorded result of {spec.name}: {error}"))
+        return decode_result(spec.signature.result.decode, result, spec.name)
 
     async def _attempts(self, spec: TaskSpec, arguments: bytes, step: Step) -> bytes | Failure:
         execution, record = self.execution, step.record
@@ -367,6 +364,16 @@ class Branch(Frame):
         if errors:
             raise errors[min(errors)]
         return [task.result() for task in tasks]
+
+
+def decode_result(decode: Callable[[bytes], T], result: bytes, name: str) -> T:
+    """Decode the result of the call `name`. If it is a step's and does not fit, stop the run as changed."""
+    try:
+        return decode(result)
+    except CodecError as error:
+        if isinstance(branch := CURRENT.get(), Branch):
+            branch.stop(Changed(f"the recorded result of {name}: {error}"))
+        raise
 
 
 async def call_function(

@@ -1250,6 +1250,51 @@ def test_a_workflow_gets_the_cause_of_a_run_that_failed() -> None:
     assert {51} == set(simulate_crashes(app, scenario))
 
 
+def approving(kind: Any, source: str) -> tuple[App, Any]:
+    """Return an app, and its workflow that gets a value of `kind` from `source` and then sleeps."""
+    app = App("local://")
+
+    async def make(self: object = None) -> object:
+        return Approval("ada")
+
+    make.__annotations__["return"] = kind
+    maker = app.task(make)
+    desks: Any = app.entity(type("Desk", (Entity,), {"make": make}))
+
+    @app.task
+    async def order() -> None:
+        if source == "signal":
+            await signal("approved", kind)
+        elif source == "entity":
+            await desks["a"].make()
+        elif source == "run":
+            await (await maker.submit()).result()
+        else:
+            await maker()
+        await sleep(5)
+
+    return app, order
+
+
+@pytest.mark.parametrize("source", ["task", "signal", "entity", "run"])
+def test_a_run_waits_as_changed_if_a_recorded_value_no_longer_fits_its_type(source: str) -> None:
+    (old, order), (new, _) = approving(Approval, source), approving(SoldOutError, source)
+
+    async def scenario() -> None:
+        run = await order.submit()
+        await run.send("approved", Approval("ada"))
+        await wait(1)
+        await deploy(old, new)
+        found = await new.check()
+        await wait(10)
+        assert "changed" == (await new.run(run.id).status()).state
+        assert [True] == ["the recorded result of" in one.text for one in found]
+        await deploy(new, old)
+        await run.result()
+
+    simulate(old, scenario)
+
+
 def test_a_run_waits_as_changed_if_its_new_annotation_cannot_be_stored() -> None:
     old, new = App("local://"), App("local://")
 
