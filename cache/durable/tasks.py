@@ -124,6 +124,7 @@ class BaseTask(Generic[P, R]):
 
         Args:
             key: the id of the run. While a run with this key is remembered, `submit` returns that run.
+                All runs whose ids agree up to the first colon execute in one worker.
             delay: the time before the run starts.
         """
         other = copy.copy(self)
