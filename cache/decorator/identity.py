@@ -76,7 +76,8 @@ def state_of(value: object) -> dict[str, object] | None:
             isinstance(vars(base).get(name), functools.cached_property) for base in kind.__mro__
         ):
             state[name] = item
-    return state
+    pickled = object.__getstate__(value)  # It is (attributes, slots) if any slot has a value.
+    return pickled[1] | state if isinstance(pickled, tuple) else state
 
 
 class Definition:

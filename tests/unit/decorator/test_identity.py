@@ -60,6 +60,10 @@ class Outlet(Frozen):
     pass
 
 
+class Kiosk(Frozen):
+    __slots__ = ("discount",)
+
+
 class Model(BaseModel, Priced):
     factor: int
 
@@ -109,6 +113,14 @@ def test_a_subclass_and_its_attributes_change_the_key_but_a_cached_property_does
 
     assert used.shared.key_for() == Frozen(1).shared.key_for()
     assert len({shop.shared.key_for() for shop in (used, Outlet(1), extended)}) == 3
+
+
+def test_the_slots_of_a_subclass_change_the_key() -> None:
+    kiosks = [Kiosk(1) for _ in range(3)]
+    object.__setattr__(kiosks[0], "discount", 10)
+    object.__setattr__(kiosks[1], "discount", 20)
+
+    assert len({kiosk.shared.key_for() for kiosk in kiosks}) == 3
 
 
 def test_two_classes_of_one_name_have_different_keys() -> None:
