@@ -137,7 +137,7 @@ class ThreadFlight(Flight[Any]):
     __slots__ = ("done", "error", "value")
 
     def __init__(self, key: Key, tags: tuple[str, ...]) -> None:
-        super().__init__(key, tags)
+        super().__init__(key, tags, None)
         self.waiter_count = 1
         self.done = threading.Event()
         self.value: Any = MISSING
@@ -148,7 +148,7 @@ class ThreadFlight(Flight[Any]):
 class LocalEngine:
     """Calls an in-process cache under a lock, in the calling thread.
 
-    No other code may use the cache. Its methods are coroutines that never wait, so one `send` completes them.
+    The cache's methods are coroutines that never wait, so one `send` completes them.
     The engine hides the thread's event loop from them, because blocking code may never yield to it.
 
     The lock is reentrant, because a value's finalizer or a signal handler may call the cache.
@@ -203,6 +203,7 @@ class LocalEngine:
                 if isinstance(flight, ThreadFlight):
                     flight.waiter_count += 1
                 else:
+                    self._flights.outdate(outer)  # Later writes would not find a loop's load.
                     own = self._flights.loading[outer] = ThreadFlight(outer, tags)
                     break
             with flight.waits.awaited():

@@ -42,9 +42,22 @@ Factory = Callable[[], Awaitable[V | Loaded[V]] | V | Loaded[V]]
 class Flight(Generic[V]):
     """One running load, with its number of waiters and the invalidations since it started."""
 
-    __slots__ = ("invalidated", "is_outdated", "tags", "task", "twins", "waiter_count", "waits")
+    __slots__ = (
+        "invalidated",
+        "is_outdated",
+        "loop",
+        "tags",
+        "task",
+        "twins",
+        "waiter_count",
+        "waits",
+    )
 
-    def __init__(self, key: Key, tags: Iterable[str]) -> None:
+    def __init__(
+        self, key: Key, tags: Iterable[str], loop: asyncio.AbstractEventLoop | None
+    ) -> None:
+        self.loop = loop
+        """The event loop of `task`. None for a load that a thread runs, which has no task."""
         self.waits = Waits(key)
         self.twins: dict[asyncio.AbstractEventLoop, Flight[V]] = {}
         """Loads of the same key on other event loops. Their values are not stored."""
@@ -114,16 +127,16 @@ class SingleFlight(Generic[V]):
         while True:
             with self.lock:
                 flight = first = self.loading.get(key)
-                if first is not None and first.task.get_loop() is not loop:
+                if first is not None and first.loop is not loop:
                     flight = first.twins.get(loop)
-                    if not first.task.get_loop().is_running():
+                    if first.loop is not None and not first.loop.is_running():
                         self.outdate(key)
                         self._discard_dead()
                         flight = first = None
                 is_new = flight is None or flight.task.done() or not flight.waiter_count
                 if flight is None or is_new:
-                    flight = Flight(key, tags)
-                    if first is None or first.task.get_loop() is loop:
+                    flight = Flight(key, tags, loop)
+                    if first is None or first.loop is loop:
                         self.loading[key] = flight
                     else:
                         first.twins[loop], flight.is_outdated = flight, True

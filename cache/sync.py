@@ -58,7 +58,7 @@ class SyncCache(Generic[V]):
     A forked child gets its own cache: a copy of a `LocalCache`, or a new member of a cluster.
 
     Args:
-        cache: a cache or a URL, see `cache.open`. No other code may use a `LocalCache` that is passed here.
+        cache: a cache or a URL, see `cache.open`.
         loop: the cache's event loop, in another thread. Defaults to the running loop (during an
             application's start-up), or else to the background loop.
         blocking: "allow" lets a call block the event loop of the calling thread, unless the cache or another

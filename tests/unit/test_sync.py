@@ -853,3 +853,27 @@ def test_a_load_from_before_the_close_is_not_stored_afterwards(local: SyncCache[
 def test_a_list_in_place_of_tags_is_named_with_the_remedy(cache: SyncCache[Any]) -> None:
     with pytest.raises(CodecError, match=r"invalidate_tags\(\*tags\)"):
         cache.invalidate_tags(cast(str, ["a"]))
+
+
+async def test_a_loop_loads_a_local_key_that_a_thread_is_loading() -> None:
+    local, loop = LocalCache[str](), asyncio.get_running_loop()
+
+    def load() -> str:
+        assert "loop" == wait_for(submit(loop, local.get_or_set, "k", lambda: "loop"))
+        return "thread"
+
+    assert "thread" == await asyncio.to_thread(SyncCache(local).get_or_set, "k", load)
+    assert "thread" == await local.get("k")
+
+
+async def test_a_threads_load_does_not_hide_a_write_from_the_load_of_a_loop() -> None:
+    local = LocalCache[str]()
+
+    async def load() -> str:
+        await asyncio.to_thread(SyncCache(local).get_or_set, "k", lambda: "thread")
+        await local.set("k", "new")
+        return "old"
+
+    await local.get_or_set("k", load)
+
+    assert "new" == await local.get("k")
