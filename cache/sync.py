@@ -59,8 +59,8 @@ class SyncCache(Generic[V]):
 
     Args:
         cache: a cache or a URL, see `cache.open`.
-        loop: the cache's event loop, in another thread. Defaults to the running loop (during an
-            application's start-up), or else to the background loop.
+        loop: the cache's event loop, in another thread. Defaults to the background loop, or to the
+            running loop if there is one and `cache` is not a URL.
         blocking: "allow" lets a call block the event loop of the calling thread, unless the cache or another
             member of its cluster runs on it.
         options: options of `cache.open`, if `cache` is a URL.
@@ -78,7 +78,7 @@ class SyncCache(Generic[V]):
         **options: Any,  # Any: as `cache.open`
     ) -> None:
         if isinstance(cache, str):
-            self._serve(open_cache(cache, **options), blocking=blocking)
+            self._serve(open_cache(cache, **options), loop=loop, blocking=blocking)
             return
         if options:
             raise ConfigError(f"{next(iter(options))}: options go with a URL, not with a cache")

@@ -877,3 +877,13 @@ async def test_a_threads_load_does_not_hide_a_write_from_the_load_of_a_loop() ->
     await local.get_or_set("k", load)
 
     assert "new" == await local.get("k")
+
+
+async def test_a_cache_from_a_url_runs_on_the_given_loop() -> None:
+    blocking = SyncCache[Any](URLS["cluster"], loop=asyncio.get_running_loop())
+
+    await asyncio.to_thread(blocking.start)
+    loop = cast(ClusterCache[Any], blocking.cache).loop
+    await asyncio.to_thread(blocking.close)
+
+    assert asyncio.get_running_loop() is loop
