@@ -66,16 +66,8 @@ async def count_hit(cache: Cache[Any], key: Key, limit: int, window: float, cost
     root, key = root_of(cache, key)
     if isinstance(root, NullCache):
         return slide((), 0.0, limit=limit, window=window, cost=cost)[0]
-    if isinstance(root, LocalCache):  # Its methods never wait.
-        with root._lock:
-            now = root._now()
-            verdict, hits = slide(
-                await root.get(key, ()), now, limit=limit, window=window, cost=cost
-            )
-            if hits:
-                # `set` would shorten the window by `jitter`.
-                root._put(key, hits, now + window, now)
-        return verdict
+    if isinstance(root, LocalCache):
+        return root._count_hit(key, limit=limit, window=window, cost=cost)
     opened = await root.open() if isinstance(root, ConnectedCache) else root
     if (execute := getattr(opened, "execute", None)) is None:
         kind = type(root).__name__

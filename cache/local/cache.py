@@ -38,6 +38,7 @@ from cache.keys import (
 from cache.local.eviction import POLICIES, USES_MAX, Entry
 from cache.local.store import Store
 from cache.sharing import REUSABLE, check_reusable
+from cache.sliding_window import Hits, Verdict, slide
 
 if TYPE_CHECKING:
     from cache.serializers import Serializer
@@ -274,7 +275,7 @@ class LocalCache(Cache[V]):
     def _put(
         self, key: Key, value: V, expires_at: float, now: float, tags: tuple[str, ...] = ()
     ) -> None:
-        """Store a value under a validated key. Every write uses this method."""
+        """Store a value under a validated key. Every write of a caller's value uses this method."""
         if type(value) not in REUSABLE:
             check_reusable(value)
         if self.flights.loading:
@@ -380,6 +381,18 @@ class LocalCache(Cache[V]):
             # In a cache of counters, V includes int.
             self._put(key, cast(V, total), expires_at, now, self._store.tags(key))
             return total
+
+    def _count_hit(self, key: Key, *, limit: int, window: float, cost: int) -> Verdict:
+        """Judge and record a hit of a rate limit. Like a key's owner, it uses no serializer and no jitter."""
+        with self._lock:
+            now = self._now()
+            entry = self._store.get(key, now)
+            stored = () if entry is None else cast(Hits, entry[0])  # The limiter's keys hold hits.
+            verdict, hits = slide(stored, now, limit=limit, window=window, cost=cost)
+            if hits:
+                self._store.put(key, cast(V, hits), expires_at=now + window, now=now, tags=())
+                self._schedule_sweep(now)
+            return verdict
 
     async def get_or_set(
         self,

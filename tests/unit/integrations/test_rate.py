@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from cache import ConfigError, LocalCache, SyncCache
+from cache import ConfigError, LocalCache, SyncCache, ValueType
 from cache.integrations.rate import Limiter, SyncLimiter
 from cache.sliding_window import SLOT_COUNT, Hits, Verdict, slide
 from cache.testing import TestCluster, run_cluster
@@ -33,6 +33,12 @@ def test_the_window_agrees_with_a_complete_log(limit: int, slack: int) -> None:
                 hits, now + verdict.retry_after + 1e-6, limit=limit, window=100, cost=cost
             )[0]
         assert len(hits) <= SLOT_COUNT + 1
+
+
+async def test_hits_bypass_the_value_type_of_a_strict_cache_as_in_a_cluster() -> None:
+    limiter = Limiter(LocalCache(strict=True, serializer=ValueType(Verdict)), "2/10s")
+
+    assert [True, True, False] == [bool(await limiter.hit("ada")) for _ in range(3)]
 
 
 async def test_each_hit_leaves_the_window_at_its_own_time() -> None:
