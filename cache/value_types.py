@@ -8,8 +8,12 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import inspect
 import typing
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
+from types import SimpleNamespace
 from typing import Any, Final
 
 import msgspec
@@ -26,6 +30,8 @@ CLASS_MARKS: Final = (*RECORD_MARKS, "__struct_fields__", "_fields", "__members_
 UNION_REMEDY: Final = (
     "; wrap the union in a Pydantic model and use its instances, as in pydantic.RootModel[A | B]"
 )
+UNRESOLVED: Final = (NameError, AttributeError, TypeError, SyntaxError)
+"""The errors of an annotation that only a type checker can evaluate."""
 
 
 class ValueType:
@@ -88,6 +94,20 @@ class ValueType:
             return msgspec.convert(data, self._annotation, dec_hook=_rebuild_model)
         except Exception as error:  # The validators of a class may raise anything.
             raise CodecError(f"the value does not fit the type {self._name}: {error}") from error
+
+
+def annotated_function(function: Callable[..., Any]) -> Any:
+    """Return the function that has the annotations of a wrapper, a `partial` or a callable object."""
+    inner = inspect.unwrap(function)
+    while isinstance(inner, partial):
+        inner = inspect.unwrap(inner.func)
+    return inner if inspect.isroutine(inner) else type(inner).__call__
+
+
+def evaluate(annotation: Any, namespace: dict[str, Any]) -> Any:
+    """Return the type of an annotation that may be text, or raise one of `UNRESOLVED`."""
+    holder = SimpleNamespace(__annotations__={"value": annotation})
+    return typing.get_type_hints(holder, namespace)["value"]
 
 
 def names_class(annotation: Any, seen: tuple[object, ...] = ()) -> bool:

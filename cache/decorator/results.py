@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import inspect
 import operator
 import typing
 from collections.abc import Awaitable, Callable, Coroutine
-from functools import cached_property, partial, reduce
-from types import SimpleNamespace, UnionType
+from functools import cached_property, reduce
+from types import UnionType
 from typing import Any
 
 from cache.codec import Unstorable, decode_value
@@ -15,12 +14,9 @@ from cache.decorator.policy import MISSING
 from cache.entries import CacheEntry
 from cache.errors import CodecError, ConfigError
 from cache.flights import Loaded
-from cache.value_types import ValueType, names_class
+from cache.value_types import UNRESOLVED, ValueType, annotated_function, evaluate, names_class
 
 # Any: results and annotations of every kind, in this whole module.
-
-UNRESOLVED: typing.Final = (NameError, AttributeError, TypeError, SyntaxError)
-"""The errors of an annotation that only a type checker can evaluate."""
 
 
 class ResultType:
@@ -67,17 +63,10 @@ class ResultType:
             return None
 
     def _resolve(self) -> ValueType | None:
-        inner = inspect.unwrap(self._function)
-        while isinstance(inner, partial):
-            inner = inspect.unwrap(inner.func)
-        if not inspect.isroutine(inner):
-            inner = type(inner).__call__
+        inner = annotated_function(self._function)
         # The annotations of parameters stay unevaluated, because they often need `TYPE_CHECKING`.
-        returned = {"return": getattr(inner, "__annotations__", {}).get("return")}
-        hints = typing.get_type_hints(
-            SimpleNamespace(__annotations__=returned), getattr(inner, "__globals__", {})
-        )
-        annotation = _stored_type(hints["return"])
+        returned = getattr(inner, "__annotations__", {}).get("return")
+        annotation = _stored_type(evaluate(returned, getattr(inner, "__globals__", {})))
         try:
             return ValueType(annotation) if names_class(annotation) else None
         except ConfigError as error:

@@ -5,12 +5,10 @@ from __future__ import annotations
 import inspect
 import sys
 import traceback
-import typing
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, Final
 
 import msgspec
@@ -19,7 +17,7 @@ from xxhash import xxh3_64_intdigest
 from cache.codec import decode_value, encode_value
 from cache.durable.errors import TaskFailedError, TooLargeError, is_final
 from cache.errors import CodecError, ConfigError
-from cache.value_types import ValueType, names_class
+from cache.value_types import UNRESOLVED, ValueType, annotated_function, evaluate, names_class
 
 # Any: values and annotations of every kind, in this whole module.
 
@@ -45,9 +43,8 @@ class Codec:
     def of(cls, annotation: Any, namespace: dict[str, Any], what: str) -> Codec:
         """Return the codec of an annotation that may be text. An unknown name counts as no annotation."""
         try:
-            holder = SimpleNamespace(__annotations__={"value": annotation})
-            return cls(typing.get_type_hints(holder, namespace)["value"])
-        except (NameError, AttributeError, TypeError):
+            return cls(evaluate(annotation, namespace))
+        except UNRESOLVED:
             return cls()
         except ConfigError as error:
             problem = str(error).removeprefix("value_type=")
@@ -101,7 +98,7 @@ class Signature:
     def __init__(self, function: Callable[..., object], name: str) -> None:
         self._name = name
         self._signature = inspect.signature(function)
-        self._namespace = getattr(inspect.unwrap(function), "__globals__", {})
+        self._namespace = getattr(annotated_function(function), "__globals__", {})
         parameters = self._signature.parameters.values()
         self._is_plain = all(one.kind is one.POSITIONAL_OR_KEYWORD for one in parameters)
         """Whether a call with all arguments needs no `bind`, which costs an eighth of an empty task."""

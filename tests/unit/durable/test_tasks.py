@@ -7,6 +7,7 @@ import enum
 import sys
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 from unittest import mock
 
@@ -138,6 +139,20 @@ def test_bad_arguments_are_refused_by_submit(
         return (await app.report()).runs()
 
     assert [] == simulate(app, scenario)
+
+
+def test_a_partial_keeps_its_annotations_and_one_that_is_no_type_is_ignored() -> None:
+    async def label(prefix: str, size: Size, copies: int) -> list[str]:
+        return [prefix + size.name] * copies
+
+    label.__annotations__["copies"] = "how many to print"
+    app = App("local://")
+    print_label = app.task(partial(label, "size "), name="label")
+
+    async def scenario() -> object:
+        return await (await print_label.submit(Size.SMALL, 1)).result()
+
+    assert ["size SMALL"] == simulate(app, scenario)
 
 
 def test_an_annotation_that_cannot_be_stored_is_named() -> None:
