@@ -29,7 +29,6 @@ from cache.errors import CodecError, ConfigError
 from cache.keys import Key
 
 ESCAPE: Final = "%"
-MAKES_CLASS: Final = "cls"
 Values = Sequence[Any]  # Any: arguments of functions of any kind
 
 
@@ -230,7 +229,7 @@ class KeyMaker:
         self._function: Callable[..., Key] | None = None
         self._instances, self._is_local = Instances(), is_local
         self._start = 1 if is_method else 0
-        self._checks_class = is_method and arguments.names[:1] == (MAKES_CLASS,)
+        self._checks_class = is_method and arguments.names[:1] == ("cls",)
         if isinstance(key, str):
             self._template = Template("key", key, arguments)
             if not self._template.names and arguments.names[self._start :]:
@@ -286,7 +285,7 @@ class KeyMaker:
         """
         if self._checks_class and not inspect.isclass(values[0]):
             raise TypeError(
-                f"{self._arguments.function_name}(): its first argument {MAKES_CLASS!r} is not a class; "
+                f"{self._arguments.function_name}(): its first argument 'cls' is not a class; "
                 "put the cache's decorator above @classmethod"
             )
         if self._template is not None:

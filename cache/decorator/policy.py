@@ -64,7 +64,7 @@ class CacheInfo:
     errors: int
     """Loads that raised."""
     failures: int
-    """Calls that ran without the cache because it failed, and reloads and probes that it failed."""
+    """Failures of the cache in calls, reloads and probes, and calls that skipped the cache."""
 
 
 class Counts:
@@ -136,10 +136,9 @@ class Policy:
         full_ttl = self.settings.ttl + self.settings.grace
         return entry.ttl + max(full_ttl - entry.ttl, 0.0) / 10 + 0.001
 
-    def loaded(self, made: Any, seconds: float) -> Loaded[Any]:  # Any: of any function
+    def loaded(self, result: Loaded[Any], seconds: float) -> Loaded[Any]:  # Any: of any function
         """Return the function's result with its time to live. `seconds` is the duration of the call."""
         self.load_seconds = seconds
-        result = made if isinstance(made, Loaded) else Loaded(made)
         settings = self.settings
         if result.value is None and settings.skip_none:
             return Loaded(None, store=False)

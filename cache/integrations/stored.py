@@ -9,13 +9,14 @@ from contextlib import suppress
 from typing import Any  # Frameworks store values of every type.
 
 from cache.errors import CacheError, CodecError, WrongTypeError
+from cache.keys import INT64_MAX, INT64_MIN
 from cache.sync import SyncCache
 from cache.unusable_values import ABSENT, Unusable
 
 
 def pack(value: object, dumps: Callable[[Any], bytes | None]) -> int | bytes | None:
     """Serialize a value. A 64-bit integer stays as it is, so that its owner can increment it."""
-    return value if type(value) is int and -(2**63) <= value < 2**63 else dumps(value)
+    return value if type(value) is int and INT64_MIN <= value <= INT64_MAX else dumps(value)
 
 
 def read(cache: SyncCache, key: str, loads: Callable[[bytes], Any], default: object = None) -> Any:
