@@ -29,7 +29,7 @@ MakeRequest = Callable[[str, bool], Request]
 
 
 class Caller:
-    """The link from tasks and handles to the member of their application, while that runs."""
+    """Sends the requests of tasks and handles through `member`, which is None unless the app is running."""
 
     def __init__(self, config: AppConfig) -> None:
         self.config = config

@@ -31,7 +31,7 @@ class Entity:
     A turn may submit tasks, which are stored together with its state. It cannot call tasks or entities.
 
     Consistency: linearizable. The library's own retries take effect once.
-    An ack means: the new state is flushed to the host's disk.
+    An ack means: the new state is as durable as a submitted call of a `Task`.
     Under pause: a paused worker stores nothing and answers nothing after another one has taken over.
     Tested by: `tests/unit/durable/test_entities.py`, `tests/integration/durable`.
     """

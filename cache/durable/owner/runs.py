@@ -338,9 +338,8 @@ class Runs:
         on_replayed = partial(self._interrupt, run) if run.record.needs_cleanup else None
         if on_replayed is not None:  # A branch that waits for another one never reaches that place.
             seat.limit_cleanup(on_replayed)
-            run.record.crashes += (
-                1  # In advance, because the state of a cancelled run shows no crash.
-            )
+            # Count a crash in advance, because the state of a cancelled run would not show it.
+            run.record.crashes += 1
             run.save()
         execution = run.execution = Execution(run, spec, seat, on_replayed=on_replayed)
         task = self._shard.spawn(self._execute(run, execution, seat), f"run.{spec.name}")

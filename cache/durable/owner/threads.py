@@ -18,7 +18,7 @@ R = TypeVar("R")
 class Threads:
     """Runs up to `limit` calls at once, each in a daemon thread of its own.
 
-    A pool would keep a task that hangs from ever letting the process exit. It would also pass the stale
+    With a pool, a task that hangs would block the exit of the process. A pool would also pass the stale
     database connections of one task to the next, because Django keeps them for each thread.
     """
 
