@@ -168,13 +168,11 @@ class Plan:
         return replace(loaded, value=value, store=loaded.store and self._has_same_key(call))
 
     def _has_same_key(self, call: Call) -> bool:
-        """Return whether a default key still describes the arguments. Models among them are not copied."""
+        """Return whether the key still describes the arguments. Objects among them are not copied."""
         try:
-            return (
-                self.settings.key is not None or self.call(call.args, call.kwargs).key == call.key
-            )
-        except CodecError:
-            return False
+            return self.call(call.args, call.kwargs).key == call.key
+        except Exception:  # noqa: BLE001  # A custom key may read a request or session that has closed.
+            return self.settings.key is not None
 
     def count_error(self, error: Exception) -> None:
         """Count an error of the function, and record it so that `is_fault` does not blame the cache."""

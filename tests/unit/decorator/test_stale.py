@@ -6,6 +6,7 @@ import asyncio
 import math
 from collections.abc import AsyncIterator
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -34,6 +35,31 @@ def tasks() -> list[str]:
 
 
 # -- stale ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("key", ["rows:{query.page}", lambda query: query.page])
+async def test_a_reload_stores_nothing_if_the_caller_changed_its_key(here: World, key: Any) -> None:
+    @cached(here.cache, key=key, ttl="1m", stale="1h")
+    async def rows(query: Any) -> Any:
+        return query.page
+
+    query = SimpleNamespace(page=1)
+    await rows(query)
+    await here.pass_time(MINUTE + 1)
+
+    await rows(query)
+    query.page = 2
+    await turns()
+
+    assert await rows(SimpleNamespace(page=1)) == 1
+
+
+async def test_a_result_is_stored_if_its_key_can_no_longer_be_read(here: World) -> None:
+    @cached(here.cache, key="rows:{request.page}")
+    async def rows(request: Any) -> Any:
+        return vars(request).pop("page")
+
+    assert await rows(SimpleNamespace(page=1)) == await here.cache.get("rows:1") == 1
 
 
 async def test_a_stale_value_is_given_at_once_and_reloaded_once(here: World) -> None:
