@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import datetime as dt
 import enum
+from array import array
 from collections import deque
 from collections.abc import AsyncIterator, Coroutine, Iterator
 from copy import copy, deepcopy
@@ -36,11 +37,13 @@ def check_reusable(value: object) -> None:
     """Raise `CodecError` for an iterator, a generator, a coroutine, a file or a streaming response."""
     kind = type(value)
     if _is_response(kind):
+        payload = getattr(getattr(value, "_body", None), "_value", b"")  # aiohttp wraps a stream.
         is_consumed = (
             hasattr(value, "body_iterator")  # Starlette
             or getattr(value, "streaming", False)  # Django
             or getattr(value, "is_streamed", False)  # Werkzeug
             or kind.__name__ == "StreamResponse"  # aiohttp, whose other responses inherit from it
+            or not isinstance(payload, (bytes, bytearray, memoryview))
         )
     elif kind.__module__ == "tempfile":
         is_consumed = isinstance(getattr(value, "file", value), IOBase)
@@ -129,7 +132,14 @@ def _copy_object(value: Any, copies: Copies) -> Any:
     is_record = any(hasattr(kind, mark) for mark in RECORD_MARKS)
     if _is_response(kind) or (is_record and kind.__eq__ is not object.__eq__):
         return _copy_attributes(value, copies)
-    if issubclass(kind, (dict, list, deque, set, bytearray)) or hasattr(kind, "__array__"):
+    if hasattr(kind, "__struct_fields__") and kind.__struct_config__.eq:  # msgspec
+        made = copies[id(value)] = copy(value)
+        for name in kind.__struct_fields__:  # The descriptor also writes to a frozen struct.
+            getattr(kind, name).__set__(made, private_copy(getattr(value, name), copies))
+        if hasattr(value, "__dict__"):  # `copy` omits it.
+            vars(made).update(private_copy(vars(value), copies))
+        return made
+    if issubclass(kind, (dict, list, deque, set, bytearray, array)) or hasattr(kind, "__array__"):
         try:
             made = copies[id(value)] = copy(value)
         except (TypeError, KeyError):  # A subclass is read-only, or maps attributes to its keys.

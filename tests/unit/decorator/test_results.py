@@ -6,12 +6,16 @@ import asyncio
 import copy
 import io
 import threading
+from array import array
 from collections import OrderedDict, defaultdict, deque
+from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, make_dataclass
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import flask
+import msgspec
 import pytest
 from aiohttp import web
 from pydantic import BaseModel
@@ -29,6 +33,10 @@ class Slotted:
 
 
 class Model(BaseModel):
+    rows: list[int]
+
+
+class Struct(msgspec.Struct, frozen=True):
     rows: list[int]
 
 
@@ -52,6 +60,8 @@ def returning(value: object, **options: Any) -> Any:
         Slotted([1]),
         Model(rows=[1]),
         Pair([1]),
+        Struct([1]),
+        [array("i", [1])],
     ],
 )
 def test_a_change_of_a_result_reaches_no_other_caller(value: Any) -> None:
@@ -63,7 +73,7 @@ def test_a_change_of_a_result_reaches_no_other_caller(value: Any) -> None:
     assert (type(expected), expected) == (type(read()), read())
 
 
-@pytest.mark.parametrize("base", [dict, list, set])
+@pytest.mark.parametrize("base", [dict, list, set, msgspec.defstruct("Open", [], dict=True)])
 def test_a_change_of_a_containers_attribute_reaches_no_other_caller(base: type) -> None:
     value = type("Page", (base,), {})()
     value.rows = [1]
@@ -142,6 +152,19 @@ def test_a_response_never_collects_cookies(response: Any) -> None:
 def test_a_result_that_works_once_is_rejected(value: object) -> None:
     with pytest.raises(CodecError, match=r"lambda.*only once"):
         returning(value)()
+
+
+async def chunks() -> AsyncIterator[bytes]:
+    yield b"a"
+
+
+def test_an_aiohttp_response_is_rejected_if_its_body_is_a_stream() -> None:
+    with Path(__file__).open("rb") as file:
+        for body in (file, chunks()):
+            with pytest.raises(CodecError, match="only once"):
+                returning(web.Response(body=body))()
+
+    assert returning(web.Response(body="a"))().text == "a"
 
 
 class RowError(OSError):
