@@ -315,3 +315,29 @@ def test_a_delete_removes_a_row_that_is_not_in_memory(
 
     stores = {"resp:0": StoreConfig(store=store, read=False, write=write)}
     run_cluster(scenario, size=1, partition_count=8, stores=stores)
+
+
+@cluster_test("simulated", size=1)
+async def test_a_change_of_one_watched_key_aborts_the_transaction(cluster: TestCluster) -> None:
+    reply = await Session(cluster, 0).ask(f"WATCH {{t}}a {{t}}b; SET {{t}}b 1; {TRANSFER}")
+
+    assert NullArray() == reply
+
+
+@cluster_test("simulated", size=1)
+async def test_a_set_in_a_transaction_removes_the_tags(cluster: TestCluster) -> None:
+    shared = node_of(cluster, 0).map("resp:0")
+    await run_on(cluster, 0, lambda: shared.set("a", 1, tags=["old"]))
+
+    await Session(cluster, 0).ask("MULTI; MSET a 2; EXEC")
+
+    assert 0 == await run_on(cluster, 0, lambda: shared.invalidate_tags("old"))
+
+
+@cluster_test("simulated", size=1)
+async def test_only_the_holder_extends_a_lock(cluster: TestCluster) -> None:
+    session = Session(cluster, 0)
+    extend = "EVALSHA f335028e570b0f7f958d558097d9857b8dd9b09b 1 lock {} 1000 0"
+    await session.ask("SET lock ada EX 100")
+
+    assert [0, 1] == [await session.ask(extend.format(token)) for token in ("bob", "ada")]

@@ -99,6 +99,28 @@ async def test_host_path_and_query_select_the_response() -> None:
     assert [1, 2, 3, 4, 1] == [await site.get(url) for url in ("/", "/?a", "/a", "http://b/", "/")]
 
 
+async def test_the_scheme_selects_the_response() -> None:
+    site = Site()
+
+    assert [1, 2] == [await site.get("http://a/"), await site.get("https://a/")]
+
+
+async def test_a_store_does_not_undo_an_invalidation(monkeypatch: pytest.MonkeyPatch) -> None:
+    site = Site({"vary": "Accept"})
+    await site.get(accept="a")
+    get = site.cache.get
+
+    async def get_then_write(key: str, default: object = None) -> object:
+        index = await get(key, default)
+        if site.calls == 2:
+            await site.client.put("/")
+        return index
+
+    monkeypatch.setattr(site.cache, "get", get_then_write)
+
+    assert [2, 4] == [await site.get(accept=kind) for kind in "ba"]
+
+
 async def test_a_write_invalidates_all_variants() -> None:
     site = Site({"vary": "Accept"})
 

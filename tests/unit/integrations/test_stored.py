@@ -28,6 +28,10 @@ def _fresh_process() -> Iterator[None]:
     stored.unusable_pickles.cache_clear()
 
 
+def test_a_boolean_is_pickled_although_it_is_an_integer() -> None:
+    assert b"pickled" == stored.pack(True, lambda _: b"pickled")
+
+
 def test_django_misses_and_replaces_a_pickle_whose_class_is_gone(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
