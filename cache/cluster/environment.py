@@ -28,6 +28,9 @@ class Environment:
     clock: Clock
     """Monotonic and wall time."""
 
+    clock_origin: str
+    """Identifies the origin of the monotonic clock. Processes with the same one can compare its readings."""
+
     seed: Callable[[str], Random]
     """Return the random stream of that name; each name is an independent stream of this node."""
 

@@ -277,7 +277,7 @@ def _dumps(
         config=context.config,
         folder=dump_folder(context.config, context.environment, context.finder),
         is_only_host=context.finder.is_only_host,
-        boot=host_label(),
+        boot=context.environment.clock_origin,
         clock=context.environment.clock,
         membership=membership,
         replication=replication,

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from cache.clock import SystemClock
 from cache.cluster.config import TlsConfig
+from cache.cluster.discovery.siblings import clock_origin
 from cache.cluster.environment import Environment
 from cache.cluster.transport.base import StreamPaths
 from cache.cluster.transport.sockets import SocketTransport
@@ -28,6 +29,7 @@ def system_environment(
     """Return the real environment. The arguments configure its `SocketTransport`."""
     return Environment(
         clock=SystemClock(),
+        clock_origin=clock_origin(),
         seed=_entropy,
         transport=partial(SocketTransport, tls=tls, metrics=metrics, paths=paths, ports=ports),
         storage=_storage,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -43,12 +44,14 @@ async def test_a_local_cache_sees_a_move_within_one_turn_of_the_loop() -> None:
 IN_A_TIME_NAMESPACE = ("unshare", "--time", "--boottime", "100000")
 """Runs a command as if the machine had been suspended for so many seconds."""
 
-
-@pytest.mark.skipif(
+needs_time_namespaces = pytest.mark.skipif(
     shutil.which("unshare") is None
     or subprocess.call([*IN_A_TIME_NAMESPACE, "true"], stderr=subprocess.DEVNULL) != 0,
     reason="needs Linux, and the right to make a time namespace",
 )
+
+
+@needs_time_namespaces
 def test_instants_count_the_time_for_which_the_machine_was_suspended() -> None:
     """Entries expire during a suspend, and the member knows that others may have taken over."""
     code = "import time; from cache.clock import SystemClock as C; print(C.monotonic() - time.monotonic())"
@@ -56,3 +59,25 @@ def test_instants_count_the_time_for_which_the_machine_was_suspended() -> None:
     asleep = subprocess.check_output([*IN_A_TIME_NAMESPACE, sys.executable, "-c", code], text=True)
 
     assert 100_000 == pytest.approx(float(asleep))
+
+
+RESTART = """
+import asyncio, sys
+from cache.cluster import ClusterConfig, Node
+
+async def main():
+    async with Node(ClusterConfig.local(dump_dir=sys.argv[1], partition_count=8)) as node:
+        print(await node.map("shop").incr("starts"))
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+@needs_time_namespaces
+def test_a_dump_does_not_age_by_the_offset_of_a_time_namespace(tmp_path: Path) -> None:
+    """Containers share the boot id, but their monotonic clocks may have different origins."""
+    start = [sys.executable, "-c", RESTART, str(tmp_path)]
+    subprocess.check_output(start)
+
+    assert 2 == int(subprocess.check_output([*IN_A_TIME_NAMESPACE, *start]))

@@ -117,7 +117,7 @@ class Siblings(Discovery):
             if not ours.fullmatch(path.parent.name) or not is_dump(path):
                 continue
             with suppress(OSError), path.open("rb") as file:
-                age = age_of(file, next(records(file), None), host_label(), SystemClock())
+                age = age_of(file, next(records(file), None), clock_origin(), SystemClock())
                 if age > lifetime and (claimed := claim(path)) is not None:
                     with claimed:
                         path.unlink()
@@ -381,3 +381,15 @@ def host_label() -> str:
     except (OSError, ValueError):
         boot = socket.gethostname()
     return f"host-{hashlib.blake2b(boot.encode(), digest_size=6).hexdigest()}"
+
+
+def clock_origin() -> str:
+    """Return a name for the origin of this process's monotonic clock.
+
+    The clock counts from the boot, plus the offsets of the time namespace that a container may have.
+    """
+    with suppress(OSError):
+        offsets = re.findall(r"-?\d+", Path("/proc/self/timens_offsets").read_text("ascii"))
+        if any(map(int, offsets)):
+            return "/".join([host_label(), *offsets])
+    return host_label()

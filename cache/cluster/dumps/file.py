@@ -61,7 +61,7 @@ class Header(_Record, frozen=True, tag=1):
     cluster: str
     partition_count: int
     boot: str
-    """Identifies the boot of the machine from which `monotonic` counts."""
+    """Identifies the boot and the time namespace from which `monotonic` counts."""
     monotonic: float
     wall: float
     """The two clocks of the machine. Times to live count from here."""

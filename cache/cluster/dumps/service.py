@@ -202,7 +202,7 @@ class Dumps:
     Args:
         folder: the folder of the dumps; None if this member has none.
         is_only_host: whether all members are siblings, because this host has no address for other hosts.
-        boot: identifies the current boot of this machine.
+        boot: identifies the origin of the monotonic clock; see `Environment.clock_origin`.
         clock: the machine's clock, because the cluster's agreed time is unknown at the next start.
     """
 

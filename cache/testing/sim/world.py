@@ -81,6 +81,7 @@ class SimProcess:
         """Return the world as a node in this process sees it."""
         return Environment(
             clock=self.clock,
+            clock_origin=self.name,
             seed=self._seed,
             transport=self._transport,
             storage=self._storage,

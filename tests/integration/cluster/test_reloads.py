@@ -29,13 +29,6 @@ async def add_hosts(cluster: TestCluster, folder: Path, count: int) -> None:
     await cluster.wait_for_convergence()
 
 
-@pytest.fixture(autouse=True)
-def _boots(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Simulated processes share no monotonic clock, so each counts as another boot."""
-    boots = map(str, range(100))
-    monkeypatch.setattr("cache.cluster.services.host_label", lambda: next(boots))
-
-
 def test_two_hosts_with_every_partition_wait_for_the_last_write_of_the_third(
     tmp_path: Path,
 ) -> None:
@@ -190,3 +183,19 @@ def test_the_dump_of_a_late_host_is_loaded_only_while_deletes_are_remembered(
     run_cluster(scenario, size=0, partition_count=8, tombstone_lifetime=60.0)
 
     assert is_loaded != ("dumps.outlived" in caplog.text)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_simulated_restart_keeps_the_time_to_live(seed: int, tmp_path: Path) -> None:
+    """The monotonic clock of each simulated process has its own origin."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("shop").set("k", 1, ttl=100)
+
+        await cluster.remove_member(0)
+        await cluster.sleep(30)
+        await cluster.restart(0)
+
+        assert pytest.approx(70, abs=1) == await cluster.member(0).map("shop").ttl("k")
+
+    run_cluster(scenario, size=1, seed=seed, dump_dir=str(tmp_path))

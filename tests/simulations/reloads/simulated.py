@@ -36,9 +36,7 @@ def run(seed: int, folder: Path, reload_count: int) -> list[str]:
     root.addHandler(handler)
     root.setLevel(logging.INFO)
     try:
-        # Simulated processes share no monotonic clock, so each counts as another boot.
-        boots = patch("cache.cluster.services.host_label", side_effect=map(str, itertools.count()))
-        with boots, patch.object(handler, "format", format_line):
+        with patch.object(handler, "format", format_line):
             world.run(_Deployment(world, folder).run(reload_count))
     finally:
         root.setLevel(level)
