@@ -87,6 +87,11 @@ class HybridClock:
     def __init__(self) -> None:
         self._last = 0
 
+    @property
+    def last(self) -> int:
+        """The latest timestamp that was issued or observed; 0 if there is none."""
+        return self._last
+
     def stamp(self, wall: float) -> int:
         """Return a timestamp later than all previous ones. `wall` is the wall time in seconds."""
         physical = int(wall * 1000) << COUNTER_BITS

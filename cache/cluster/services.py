@@ -135,9 +135,9 @@ def build_services(context: NodeContext) -> Services:
         config=config, membership=membership, rpc=rpc, metrics=metrics, scope=scope
     )
     agreed = AgreedClock(clock)
-    timekeeping = _timekeeping(context, agreed, membership, partitions)
     replicating = _replicating(context, partitions, agreed)
     replication, repair = replicating.service, replicating.repair
+    timekeeping = _timekeeping(context, agreed, membership, replication)
     consensus = _consensus(context, membership, agreed)
     inspection = Inspection(
         config=config,
@@ -290,13 +290,14 @@ def _timekeeping(
     context: NodeContext,
     clock: AgreedClock,
     membership: MembershipService,
-    partitions: PartitionService,
+    replication: ReplicationService,
 ) -> Timekeeping:
     return Timekeeping(
         member=context.member,
         clock=clock,
+        hlc=replication.hlc,
         membership=membership,
-        partitions=partitions,
+        partitions=replication.partitions,
         rpc=context.rpc,
         metrics=context.metrics,
         scope=context.scope,

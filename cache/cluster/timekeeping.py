@@ -1,6 +1,8 @@
 """Compares the members' wall clocks, keeps the agreed time, and warns about wrong clocks.
 
 The rules are in `agreed_time.py`. The coordinator keeps the time, and other members request it periodically.
+They also exchange their latest timestamps. A new member therefore issues later versions than its
+predecessors, even if the time has moved back and only a store still has the earlier versions.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from cache.cluster.agreed_time import AgreedClock, Readings, distance
+from cache.cluster.hlc import HybridClock
 from cache.cluster.ids import MemberId
 from cache.cluster.membership.messages import ClocksCompared, CompareClocks
 from cache.cluster.membership.service import MembershipService
@@ -38,6 +41,7 @@ class Timekeeping:
         *,
         member: MemberId,
         clock: AgreedClock,
+        hlc: HybridClock,
         membership: MembershipService,
         partitions: PartitionService,
         rpc: RpcEndpoint,
@@ -46,6 +50,7 @@ class Timekeeping:
     ) -> None:
         self._me = member
         self._clock = clock
+        self._hlc = hlc
         self._membership = membership
         self._partitions = partitions
         self._rpc = rpc
@@ -75,7 +80,8 @@ class Timekeeping:
             self._keep_time()
             return
         found = self._found
-        question = CompareClocks(found[1] if found and found[0] == coordinator.id else None)
+        known = found[1] if found and found[0] == coordinator.id else None
+        question = CompareClocks(known, self._hlc.last)
         asked_at = self._clock.monotonic()
         try:
             answer = await self._rpc.call(coordinator.address, question, timeout=CALL_TIMEOUT)
@@ -87,6 +93,7 @@ class Timekeeping:
         ahead = self._clock.ahead_of(answer.steady + halfway)
         self._found, self._has_had_company = (coordinator.id, ahead), True
         self._wrong_by = self._clock.follow(ahead - answer.agreed, uncertainty=halfway)
+        self._hlc.observe(answer.hlc, self._clock.wall())
         self._complain(answer.wrong)
 
     def _keep_time(self) -> None:
@@ -109,8 +116,10 @@ class Timekeeping:
     def _on_compare(self, message: CompareClocks, peer: Peer) -> Reply:
         if peer.member is not None and message.ahead is not None:
             self._readings.note(peer.member, message.ahead)
+        self._hlc.observe(message.hlc, self._clock.wall())
         agreed = self._agreed()
-        return ClocksCompared(self._clock.steady(), agreed, self._readings.wrong(agreed))
+        wrong = self._readings.wrong(agreed)
+        return ClocksCompared(self._clock.steady(), agreed, wrong, self._hlc.last)
 
     def _complain(self, wrong: Mapping[str, float]) -> None:
         """Warn once about each wrong clock."""

@@ -75,6 +75,8 @@ class Header(_Record, frozen=True, tag=1):
     """The `AwaitedDumps.report` of the writer. Downtime does not count against its seconds."""
     footprint: Footprint = Footprint()
     """The size of the cluster when the writer began to leave."""
+    hlc: int = 0
+    """The writer's latest timestamp. A store may have it although no entry does."""
 
     def age(self, boot: str, clock: Clock) -> float:
         """Return the seconds since the dump was written.

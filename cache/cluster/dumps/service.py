@@ -57,6 +57,7 @@ from cache.cluster.dumps.messages import UNSETTLED, FetchProgress, Share, Stage,
 from cache.cluster.dumps.rules import DeleteHistory, reach_at_start
 from cache.cluster.dumps.start import Phase, Start, knows_last_run
 from cache.cluster.environment import Environment
+from cache.cluster.hlc import wall_of
 from cache.cluster.ids import GENERATION_SEPARATOR, MemberId
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
@@ -323,6 +324,7 @@ class Dumps:
             self._ignore(path, f"it has {theirs}, this member has other settings")
         else:
             self._names.append(path.stem)
+            self._replication.hlc.observe(header.hlc, self._replication.clock.wall())
             self._owned.update(header.owned)
             self._last_run += header.others
             self._awaited.merge(header.awaited, self._clock.monotonic())
@@ -772,11 +774,15 @@ class Dumps:
     async def note(self) -> None:
         """Write a dump after a complete migration, so that the next start here waits for the other hosts.
 
-        The dump is empty if another member stays. Siblings without other hosts write none.
+        The dump is empty if another member stays. Siblings without other hosts write one only if their
+        timestamps are ahead of the clock, to keep versions rising.
         """
         others = self._others()
-        if self._folder is not None and not self._is_only_host:
-            if not all(member.leaving for member in others):
+        is_last = all(member.leaving for member in others)
+        if is_last and wall_of(self._replication.hlc.last) > self._clock.wall():
+            await self.write()
+        elif self._folder is not None and not self._is_only_host:
+            if not is_last:
                 await self._write(self._folder, {})
             elif others or self._config.peers:
                 await self.write()
@@ -816,6 +822,7 @@ class Dumps:
             others=sorted(self._this_run),
             awaited=self._awaited.report(now),
             footprint=self._footprint if copies else Footprint(),
+            hlc=self._replication.hlc.last,
         )
         try:
             with create(folder, name) as file:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cache.cluster.wire.messages import Ahead, WireMessage
+from cache.cluster.wire.messages import Ahead, Stamp, WireMessage
 
 
 class StreamPing(WireMessage, frozen=True, tag=12):
@@ -59,6 +59,8 @@ class CompareClocks(WireMessage, frozen=True, tag=210):
 
     ahead: Ahead | None
     """Seconds by which the sender's wall clock was ahead of the coordinator's steady clock. None at first."""
+    hlc: Stamp
+    """The latest timestamp of the sender."""
 
 
 class ClocksCompared(WireMessage, frozen=True, tag=211):
@@ -70,3 +72,5 @@ class ClocksCompared(WireMessage, frozen=True, tag=211):
     """Seconds by which the cluster time is ahead of `steady`."""
     wrong: dict[str, Ahead]
     """Members whose clocks are wrong, and by how many seconds each is ahead."""
+    hlc: Stamp
+    """The latest timestamp of the coordinator."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import logging
+from pathlib import Path
 
 import pytest
 
-from cache.testing import TestCluster, cluster_test
+from cache.cluster import StoreConfig
+from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of
 
 DAY = 86_400.0
@@ -101,3 +103,31 @@ async def test_the_first_member_is_overruled_by_two_others(cluster: TestCluster)
 
     readings = [node_of(cluster, index).stats().readings for index in range(3)]
     assert [pytest.approx(-DAY), 0.0, 0.0] == [r["clock.wrong_by"] for r in readings]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [1, 3], ids=["through_a_dump", "rolling"])
+def test_versions_rise_across_restarts_after_the_clocks_were_set_back(
+    size: int, tmp_path: Path
+) -> None:
+    """Only the store still has the key's version, and it ignores a lower one."""
+    store = RecordingStore(compares=True)
+
+    async def scenario(cluster: TestCluster) -> None:
+        for index in range(size):
+            cluster.clock(index, jump=3600)
+        await cluster.sleep(COMPARED)
+        await cluster.member(0).map("users").set("ada", "old", ttl=1)
+        for index in range(size):
+            cluster.clock(index, jump=-3600)
+        await cluster.sleep(200)  # The entry, its tombstone and its intent are gone.
+        for index in range(size):
+            await cluster.remove_member(index)
+            await cluster.restart(index)
+
+        await cluster.member(0).map("users").set("ada", "new")
+
+        assert {"ada": "new"} == store.rows
+
+    stores = {"users": StoreConfig(store=store)}
+    run_cluster(scenario, size=size, dump_dir=str(tmp_path), tombstone_lifetime=30, stores=stores)
