@@ -19,6 +19,9 @@ from cache.forks import watch
 OUTPUT_BYTES_MAX: Final = 256 * 1024
 """Bytes that are kept of the end of a command's stdout, and of its stderr."""
 
+KILL_DELAY: Final = 5.0
+"""Seconds between SIGTERM and SIGKILL for a command that is stopped."""
+
 BODY_BYTES_MAX: Final = 1024 * 1024
 """Size of the largest HTTP response."""
 
@@ -26,7 +29,8 @@ RETRIED_STATUSES: Final = frozenset({408, 409, 425, 429})
 """The client errors that may pass. An API answers 409 while it still works on the same idempotency key."""
 
 _WATCHED: Final = (
-    'exec 3<&0 </dev/null; ( (read _ <&3; kill -KILL 0) >/dev/null 2>&1 & ); exec "$@" 3<&-'
+    'exec 3<&0 </dev/null; (trap "" TERM; (read _ <&3; kill -KILL 0) >/dev/null 2>&1 & );'
+    ' exec "$@" 3<&-'
 )
 """Runs a command beside a process that kills their group when the worker's end of a pipe closes. A worker
 that is killed therefore leaves no command running beside its repetition. The outer subshell keeps that
@@ -59,7 +63,10 @@ async def shell(
     env: dict[str, str] | None = None,
     check: bool = True,
 ) -> CommandResult:
-    """Run a command. Its whole process group is killed when it ends, times out or loses its worker.
+    """Run a command. Its whole process group is killed when it ends or loses its worker.
+
+    After a timeout or a cancellation the group gets SIGTERM, and SIGKILL once the command has ended or 5 s
+    have passed.
 
     Args:
         command: a program with its arguments, or a line for `sh`. Never build a line from a user's input.
@@ -92,13 +99,23 @@ async def shell(
         except TimeoutError:
             raise TimeoutError(f"the command took over timeout={limit:g} s") from None
         finally:
-            with suppress(ProcessLookupError, PermissionError):
-                os.killpg(process.pid, signal.SIGKILL)
-            await process.wait()
+            await _stop(process)
         result = CommandResult(code, _tail(stdout), _tail(stderr))
     if check and code:
         raise CommandError(code, result.stderr)
     return result
+
+
+async def _stop(process: asyncio.subprocess.Process) -> None:
+    try:
+        if process.returncode is None:
+            with suppress(ProcessLookupError, PermissionError, TimeoutError):
+                os.killpg(process.pid, signal.SIGTERM)
+                await asyncio.wait_for(process.wait(), KILL_DELAY)
+    finally:
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(process.pid, signal.SIGKILL)
+        await process.wait()
 
 
 def _tail(file: IO[bytes]) -> str:

@@ -311,6 +311,22 @@ async def test_a_command_reports_its_outcome_and_leaves_no_process(tmp_path: Pat
         await shell("sleep 600", timeout=0.01)
 
 
+@pytest.mark.parametrize("reaction", ["exit", ":"])
+async def test_a_cancelled_command_gets_sigterm_and_then_sigkill(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reaction: str
+) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")
+    monkeypatch.setattr("cache.durable.ready.KILL_DELAY", 600 if reaction == "exit" else 3)
+    line = f"trap 'echo term; {reaction}' TERM; exec >{pipe}; while :; do sleep 0.1; done"
+    running = asyncio.create_task(shell(line))
+
+    with await asyncio.to_thread(pipe.open, "rb") as output:
+        running.cancel()
+        assert b"term\n" == await asyncio.to_thread(output.read)
+    with pytest.raises(asyncio.CancelledError):
+        await running
+
+
 @pytest.mark.parametrize("timeout", ["10ms", timedelta(milliseconds=10)])
 async def test_the_timeout_of_a_command_is_a_duration(timeout: str | timedelta) -> None:
     app = App("local://")
