@@ -77,6 +77,7 @@ nav:
       - Background jobs: jobs.md
       - workflows.md
       - jobs_on_hosts.md
+      - placing_tasks.md
       - job_guarantees.md
       - From other job runners: from_job_runners.md
   - Run in production:

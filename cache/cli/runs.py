@@ -246,7 +246,12 @@ def _detail(status: RunStatus, length_max: int | None = ERROR_LENGTH_MAX) -> str
     error = " ".join((status.error or "").split())[:length_max]
     if status.why is None:
         return error
-    reasons = {"queue": "a free slot", "code": "a worker that knows the task", "run": "another run"}
+    reasons = {
+        "queue": "a free slot",
+        "code": "a worker that knows the task",
+        "run": "another run",
+        "worker": "a free slot in a worker that on= selects",
+    }
     reason = reasons.get(status.why, " ".join((status.why, *status.signals)))
     until = "" if status.until is None else f" until {_time(status.until)}"
     return f"for {reason}{until}  {error}".rstrip()

@@ -14,6 +14,7 @@ from cache.durable.errors import (
     UnknownRunError,
     UsageError,
 )
+from cache.durable.placement import Workers
 from cache.durable.ready import (
     CommandError,
     CommandResult,
@@ -61,6 +62,7 @@ __all__ = [
     "UnknownRunError",
     "UsageError",
     "Why",
+    "Workers",
     "call_id",
     "gather",
     "http",

@@ -27,6 +27,7 @@ from cache.durable.config import AppConfig, Duration, seconds
 from cache.durable.entities import TASK_MARK, E, Entities, Entity
 from cache.durable.host.store import HostStore
 from cache.durable.member import Member
+from cache.durable.placement import Workers, check_priority
 from cache.durable.places import place_of
 from cache.durable.records import decode_shard
 from cache.durable.reports import Report
@@ -61,6 +62,10 @@ class TaskOptions(TypedDict, total=False):
     """Runs of one queue start in the order of their submission, and all in one worker."""
     concurrency: int | None
     """Number of runs of the queue that execute at once. Without `queue`, the task gets one of its own."""
+    priority: int
+    """From -100 to 100; 0 by default. Of the runs that wait for the same slot, a higher one starts first."""
+    on: Workers
+    """Lets the task run on any of these workers that has a free slot. Such a task makes no steps."""
 
 
 class TaskDecorator(Protocol):
@@ -250,6 +255,9 @@ class App:
             require(
                 ":" not in check_name("queue", queue), "queue", queue, "must not contain a colon"
             )
+        on = options.get("on")
+        require(isinstance(on, Workers | None), "on", on, "must be Workers(…)")
+        check_priority(options.get("priority", 0))
         return TaskSpec(
             name=name,
             function=function,
@@ -258,6 +266,8 @@ class App:
             timeout=None if timeout is None else seconds("timeout", timeout),
             version=options.get("version", 1),
             queue=queue or (name if limit else None),
+            on=on,
+            priority=options.get("priority", 0),
         )
 
     def _check_declarable(self, name: str, *, is_taken: bool) -> None:

@@ -14,12 +14,12 @@ from cache.durable.config import AppConfig
 from cache.durable.errors import RunCancelledError, TaskFailedError, UsageError
 from cache.durable.frames import CURRENT, Blocking, Turn
 from cache.durable.member import Member
-from cache.durable.messages import Answer, CallEntity, Request, Send, Submit, Watch
+from cache.durable.messages import Answer, CallEntity, Cancel, Request, Send, Submit, Watch
 from cache.durable.owner.branch import Branch, Step
 from cache.durable.owner.execution import Wait
 from cache.durable.records import RunRecord, RunState, StepKind, Why
 from cache.durable.values import Failure
-from cache.errors import ClosedError, IndeterminateError, RejectedError, WrongLoopError
+from cache.errors import CacheError, ClosedError, IndeterminateError, RejectedError, WrongLoopError
 
 STEP_RETRY_INTERVAL: Final = 1.0
 """Seconds for which a step pauses after its request has run out of time."""
@@ -76,6 +76,33 @@ class Caller:
             with suppress(RejectedError, IndeterminateError):
                 return await self.running().ask(request)
             await execution.pause(Why.RETRY, execution.workplace.clock.wall() + STEP_RETRY_INTERVAL)
+
+    async def delegate(
+        self, branch: Branch, make: Callable[[bytes, str], Submit], arguments: bytes, step: Step
+    ) -> bytes | Failure:
+        """Do the work of a step in a run of its own, which ends if the step is cancelled or times out.
+
+        The step records that run first, so a replay finds it. A retry discards the record, and gets another.
+        """
+        execution = branch.execution
+        step.record.operation = step.record.operation or self.new_id()
+        step.save()
+        await execution.commit()
+        request = make(arguments, step.record.operation)
+        try:
+            if (failure := (await self._insist(branch, request)).failure) is not None:
+                return failure
+            outcome = await execution.wait(Wait(Why.RUN, 0.0), self._outcome(request.target))
+        except asyncio.CancelledError:
+            execution.check()  # The replay of a halted execution still needs the run.
+            with suppress(CacheError):
+                await self.running().ask(Cancel(request.target, self.new_id(), is_keyed=False))
+            raise
+        if isinstance(outcome, bytes):
+            return outcome
+        return Failure.of(
+            outcome.__cause__ if isinstance(outcome.__cause__, Exception) else outcome
+        )
 
     async def record(self, run_id: str) -> RunRecord:
         """Return the current record of a run."""
@@ -141,8 +168,8 @@ def check_may_await_run() -> None:
     """Raise in a blocking task. Enough waiting ones would hold all the threads or slots that runs need."""
     if isinstance(CURRENT.get(), Blocking):
         raise UsageError(
-            "a blocking task cannot wait for a run, which may need its thread or its slot; call the other"
-            " task as a function, or wait in a task with async def"
+            "a blocking task cannot wait for a run, which may need its thread or its slot, and neither can"
+            " one with on=; call the other task as a function, or wait in a task with async def"
         )
 
 

@@ -17,6 +17,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 from cronsim import CronSim
 
+from cache.durable.placement import Workers
 from cache.durable.values import PLAIN, Codec, Signature, check_size, digest_of
 
 # Any: the application's functions and values, in this whole module.
@@ -54,6 +55,8 @@ class TaskSpec:
     timeout: float | None
     version: int
     queue: str | None
+    on: Workers | None = None
+    priority: int = 0
 
     @cached_property
     def signature(self) -> Signature:
@@ -71,6 +74,14 @@ class TaskSpec:
         with suppress(OSError, TypeError):
             return digest_of(inspect.getsource(self.function))
         return 0
+
+    def timeout_error(self) -> TimeoutError:
+        """Return the error of an attempt that took too long."""
+        return TimeoutError(f"{self.name} took over timeout={self.timeout:g} s")
+
+    def cancelled_error(self) -> RuntimeError:
+        """Return the error of an attempt that the library did not cancel itself."""
+        return RuntimeError(f"other code cancelled the asyncio task of {self.name}")
 
 
 @dataclass(frozen=True, slots=True)

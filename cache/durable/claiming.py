@@ -20,7 +20,8 @@ from cache.clock import Clock
 from cache.cluster.ids import Address
 from cache.cluster.scope import Scope
 from cache.durable.errors import FencedError
-from cache.durable.grants import NOBODY, Claim, Grant, Offer, Rank, plan
+from cache.durable.grants import NOBODY, Claim, Grant, plan
+from cache.durable.placement import Offer, Rank
 from cache.durable.store import SHARD_COUNT, Contents, ShardWrite
 from cache.errors import CacheError
 
@@ -91,9 +92,9 @@ class ClaimingStore(ABC):
 
     # -- ownership -------------------------------------------------------------------------------
 
-    async def join(self, address: Address, *, is_worker: bool, weight: int = 1) -> None:
+    async def join(self, offer: Offer) -> None:
         """See `Keeper.join`."""
-        self._offer = Offer(address, Rank.WORKER if is_worker else Rank.CALLER, weight)
+        self._offer = offer
         self._has_joined = True
         await self._first_look()
         self._scope.spawn(self._poll(), name="poll")
@@ -113,6 +114,10 @@ class ClaimingStore(ABC):
         """See `Keeper.owner`."""
         offer = self._view.members.get(self._view.grants.get(shard, NOBODY).member)
         return None if offer is None else offer.address
+
+    def members(self) -> Mapping[str, Offer]:
+        """See `Keeper.members`."""
+        return self._view.members
 
     def unwanted(self) -> Collection[int]:
         """See `Keeper.unwanted`."""

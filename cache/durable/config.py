@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Final
 
 from cache.cluster.config.checks import require, require_at_most, require_numbers
 from cache.cluster.config.limits import MIB
 from cache.cluster.transport.inbound import AGE_MAX
-from cache.durable.grants import WEIGHT_MAX
+from cache.durable.placement import WEIGHT_MAX, check_labels, check_resources
 from cache.durations import parse_ttl
 from cache.errors import ConfigError
 
@@ -22,7 +23,10 @@ Duration = float | timedelta | str
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AppConfig:
-    """Timeouts and limits of durable work. Durations are seconds. Give all workers the same values."""
+    """Timeouts and limits of durable work. Durations are seconds.
+
+    Give all workers the same values, except for `weight`, `worker_name`, `tags` and `resources`.
+    """
 
     operation_timeout: float = 10.0
     """Time for `submit` or another call to reach the disk. It outlasts `session_ttl`, so that a call
@@ -44,7 +48,18 @@ class AppConfig:
     """Runs that execute at once in one worker. A run that sleeps or waits for a signal does not count."""
 
     weight: int = 1
-    """This worker's share of the work, relative to the others: 1 to 100. Workers may differ in it."""
+    """This worker's share of the work, relative to the others: 1 to 100."""
+
+    worker_name: str | None = None
+    """The name by which `Workers` selects this worker; the host's name by default. Several may share one."""
+
+    tags: Collection[str] = ()
+    """Properties by which `Workers` selects this worker, such as "gpu"."""
+
+    resources: Mapping[str, int] = field(default_factory=dict)
+    """Amounts that the runs in this worker share, in any units: `{"cpu": 8, "memory": 32_000}`.
+    They are counted, not measured or enforced.
+    """
 
     threads_max: int = 16
     """Calls of blocking tasks that execute at once in one worker."""
@@ -79,10 +94,18 @@ class AppConfig:
     def __post_init__(self) -> None:
         require_numbers(self)
         require_at_most(self, payload_bytes_max=32 * MIB, operation_timeout=3600, weight=WEIGHT_MAX)
+        check_labels("worker_name", () if self.worker_name is None else [self.worker_name])
+        object.__setattr__(self, "tags", check_labels("tags", self.tags))
+        object.__setattr__(self, "resources", check_resources(self.resources))
         least = AGE_MAX + 2 * self.operation_timeout
         rule = f"must be at least {least:g} s, or a delayed retry of a call could take effect twice"
         for name in ("keep_finished", "keep_keyed", "keep_failed"):
             require(getattr(self, name) >= least, name, getattr(self, name), rule)
+
+    @property
+    def reservation_lease(self) -> float:
+        """Seconds after which a worker and an owner that hear nothing of each other give up a placed run."""
+        return 1.5 * self.session_ttl
 
 
 def seconds(name: str, duration: Duration) -> float:

@@ -22,7 +22,7 @@ class Frame:
 
 @dataclass(slots=True)
 class Blocking(Frame):
-    """A call of a task without `async`, in its thread."""
+    """A call that keeps its slot and makes no steps: that of a task without `async`, or with `on=`."""
 
 
 @dataclass(slots=True)

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from enum import IntEnum
-from typing import Annotated, Final
+from typing import Final
 
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from cache.cluster.ids import Address
+from cache.durable.placement import Offer
 from cache.durable.store import SHARD_COUNT
-
-WEIGHT_MAX: Final = 100
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -26,22 +23,6 @@ NOBODY: Final = Grant(0, "")
 
 Claim = tuple[int, int, Grant]
 """A shard, the token that the writer last saw for it, and its next grant."""
-
-
-class Rank(IntEnum):
-    """The fitness of a member to own shards. The members of the highest rank share all of them."""
-
-    LEAVING = 0
-    CALLER = 1
-    WORKER = 2
-
-
-class Offer(msgspec.Struct, frozen=True, array_like=True):
-    """The state that a living member publishes."""
-
-    address: Address
-    rank: Rank
-    weight: Annotated[int, msgspec.Meta(ge=1, le=WEIGHT_MAX)] = 1
 
 
 def plan(offers: Mapping[str, Offer]) -> list[str]:

@@ -4,25 +4,38 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 from collections.abc import Coroutine
 from contextlib import AsyncExitStack, suppress
 from contextvars import Context
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from cache.cluster.client.messages import Called
 from cache.cluster.ids import Address
 from cache.cluster.scope import Scope
 from cache.cluster.wire.registry import Reply
 from cache.durable.catalog import Catalog
+from cache.durable.computing import Computations
 from cache.durable.config import AppConfig
-from cache.durable.messages import ANSWERS, REQUESTS, Answer, Request
+from cache.durable.messages import (
+    ANSWERS,
+    PROGRESS,
+    REQUESTS,
+    Answer,
+    Progress,
+    Request,
+    WorkerRequest,
+)
 from cache.durable.owner.committer import Committer
+from cache.durable.owner.dispatch import Dispatcher
 from cache.durable.owner.gates import Gate
 from cache.durable.owner.owner import Owner
 from cache.durable.owner.shard import Workplace
 from cache.durable.owner.threads import Threads
+from cache.durable.placement import Offer, Profile, Rank
 from cache.durable.places import Opened
 from cache.durable.records import decode_shard
 from cache.durable.store import shard_of
@@ -71,7 +84,6 @@ class Member:
         self.loop = asyncio.get_running_loop()
         self.clock = environment.clock
         self.rng = environment.seed(f"durable/{name}")
-        self._is_worker = is_worker
         self._is_leaving = False
         self._scope = Scope(name)
         self._workplace = Workplace(
@@ -85,16 +97,23 @@ class Member:
             threads=Threads(config.threads_max),
             bodies=Gate(config.bodies_max if is_worker else 0),
         )
+        self._computations = Computations(self._workplace)
+        self._dispatcher = Dispatcher(self._workplace, self._call_worker)
+        profile = Profile(
+            config.worker_name or socket.gethostname(), tuple(config.tags), dict(config.resources)
+        )
+        self._offer = Offer(
+            ALONE, Rank.WORKER if is_worker else Rank.CALLER, config.weight, profile
+        )
         self._owners: dict[int, Owner] = {}
         self._fenced: dict[int, int] = {}
         """The lost token of each shard. It is never served again, even if the keeper lists it."""
-        self._address = ALONE
         self._calls: dict[asyncio.Future[Reply], tuple[int, Address]] = {}
         """The calls to other members that are under way, each with its shard and that shard's owner."""
         self._problem = ""
         """The reason why shards cannot be read; empty if there is none."""
         self._idle = asyncio.Event()
-        """Set when no shard executes the application's code."""
+        """Set when none of the application's code executes here, or for this member's shards."""
         self._moving = asyncio.Lock()
         """Held while shards retire. Until their last write, nobody may give them, read them, or stop."""
 
@@ -114,10 +133,11 @@ class Member:
         try:
             self._spawn(self._workplace.committer.run(), "commit")
             if self._network is not None:
-                self._address = await self._network.listen(self._on_call)
-            await self.store.join(
-                self._address, is_worker=self._is_worker, weight=self.config.weight
-            )
+                self._offer = replace(
+                    self._offer, address=await self._network.listen(self._on_call)
+                )
+            await self.store.join(self._offer)
+            self._follow_members()
             await self._reconcile()
             self._spawn(self._watch_keeper(), "watch")
             self._spawn(self._follow(), "follow")
@@ -143,7 +163,7 @@ class Member:
             owner.schedules.stop()
         with suppress(TimeoutError):
             async with asyncio.timeout(self.config.leave_timeout):
-                while not all(owner.shard.is_idle for owner in self._owners.values()):
+                while not self._is_idle():
                     self._idle.clear()
                     self._workplace.attention.set()
                     await self._idle.wait()
@@ -152,6 +172,10 @@ class Member:
         with suppress(TimeoutError):
             async with asyncio.timeout(FAREWELL_TIMEOUT), self._moving:
                 await self._retire(list(self._owners))
+
+    def _is_idle(self) -> bool:
+        shards = (owner.shard for owner in self._owners.values())
+        return all(shard.is_idle for shard in shards) and self._computations.is_idle
 
     async def abort(self) -> None:
         """Stop at once, as a crash would. Idempotent."""
@@ -164,6 +188,7 @@ class Member:
             steps.push_async_callback(self._scope.close)
             while self._owners:
                 self._owners.popitem()[1].close()
+            self._computations.close()
 
     # -- shards ----------------------------------------------------------------------------------
 
@@ -171,11 +196,16 @@ class Member:
         while True:
             await self.store.changed()
             self._drop_lost()
+            self._follow_members()
             self._workplace.attention.set()
             # A call to a paused member would otherwise wait until its deadline.
             for call, (shard, address) in self._calls.items():
                 if self.store.owner(shard) != address and not call.done():
                     call.set_exception(IndeterminateError(f"shard {shard} has left {address}"))
+
+    def _follow_members(self) -> None:
+        members = {self._workplace.member: self._offer, **self.store.members()}
+        self._computations.drop_of(self._dispatcher.follow(members))
 
     async def _follow(self) -> None:
         attention = self._workplace.attention
@@ -206,7 +236,7 @@ class Member:
         unwanted = set(self.store.unwanted())
         for number, owner in self._owners.items():
             owner.shard.should_move = self._is_leaving or number in unwanted
-        if all(owner.shard.is_idle for owner in self._owners.values()):
+        if self._is_idle():
             self._idle.set()
         busy = {number for number, owner in self._owners.items() if not owner.shard.is_idle}
         owned = self.store.owned()
@@ -231,7 +261,9 @@ class Member:
             except (msgspec.DecodeError, ValueError) as error:
                 unreadable[number] = error
                 continue
-            self._owners[number] = Owner(number, tokens[number], records, self._workplace)
+            self._owners[number] = Owner(
+                number, tokens[number], records, self._workplace, self._dispatcher
+            )
             if stored:
                 await asyncio.sleep(0)
         if unreadable:
@@ -289,7 +321,7 @@ class Member:
 
     async def _ask_once(self, number: int, request: Request, deadline: float) -> Answer:
         address = self.store.owner(number)
-        if self._network is None or address in (None, self._address):
+        if self._network is None or address in (None, self._offer.address):
             return await self._serve(number, request, deadline)
         assert address is not None
         encoded, timeout = msgspec.msgpack.encode(request), deadline - self.loop.time()
@@ -301,8 +333,19 @@ class Member:
         assert isinstance(reply, Called)
         return ANSWERS.decode(reply.result)
 
+    async def _call_worker(
+        self, address: Address, request: WorkerRequest, timeout: float
+    ) -> Progress:
+        if self._network is None or address == self._offer.address:
+            return await self._computations.serve(request)
+        reply = await self._network.call(address, msgspec.msgpack.encode(request), timeout)
+        assert isinstance(reply, Called)
+        return PROGRESS.decode(reply.result)
+
     async def _on_call(self, encoded: bytes) -> Called:
         request = REQUESTS.decode(encoded)
+        if isinstance(request, WorkerRequest):
+            return Called(msgspec.msgpack.encode(await self._computations.serve(request)))
         deadline = self.loop.time() + self.config.operation_timeout
         answer = await self._serve(shard_of(request.target), request, deadline)
         return Called(msgspec.msgpack.encode(answer))

@@ -1,4 +1,4 @@
-"""The requests that callers send to the owner of a shard, and its answer. Pure.
+"""The requests that callers send to the owner of a shard, and that owners send to workers. Pure.
 
 The name in `target` selects the shard. A caller may repeat any request. `operation` is the same in all
 attempts, and the owner remembers the result under it. `is_step` marks the request of a stored run.
@@ -7,10 +7,12 @@ A full store accepts such requests for longer, so that the run can end.
 
 from __future__ import annotations
 
+from enum import IntEnum
 from typing import Final
 
 import msgspec
 
+from cache.durable.placement import Workers
 from cache.durable.records import RunRecord
 from cache.durable.values import Failure
 
@@ -30,6 +32,8 @@ class Submit(_Request, frozen=True, tag=1):
     is_keyed: bool
     delay: float
     is_step: bool = False
+    on: Workers | None = None
+    priority: int | None = None
 
 
 class Watch(_Request, frozen=True, tag=2):
@@ -91,5 +95,60 @@ class Answer(msgspec.Struct, frozen=True, array_like=True):
         return self
 
 
-REQUESTS: Final = msgspec.msgpack.Decoder(Request)
+class _ToWorker(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    id: str
+    """The random id of a reservation."""
+
+
+class Reserve(_ToWorker, frozen=True, tag=7):
+    """Queue for a slot. Another process at the address of `worker` refuses it."""
+
+    owner: str
+    worker: str
+    task: str
+    on: Workers
+    priority: int
+    is_suspect: bool
+    """Whether another crash would fail the run, see `Workplace.suspects`."""
+
+
+class Compute(_ToWorker, frozen=True, tag=8):
+    """Call the task in the reserved slot, unless that has happened, and wait a little for its end."""
+
+    call_id: str
+    token: int
+    version: int
+    arguments: bytes
+
+
+class Release(_ToWorker, frozen=True, tag=9):
+    """End a reservation, and cancel its call."""
+
+
+WorkerRequest = Reserve | Compute | Release
+
+
+class Stage(IntEnum):
+    """The state of a reservation. The numbers are on the wire."""
+
+    GONE = 0
+    QUEUED = 1
+    RESERVED = 2
+    RUNNING = 3
+    ENDED = 4
+    CHANGED = 5
+    """The worker's code cannot decode the arguments."""
+
+
+class Progress(msgspec.Struct, frozen=True, array_like=True):
+    """The answer of a worker."""
+
+    stage: Stage
+    value: bytes = b""
+    """The result, or the reason for `CHANGED`."""
+    failure: Failure | None = None
+
+
+REQUESTS: Final = msgspec.msgpack.Decoder(Request | WorkerRequest)
+PROGRESS: Final = msgspec.msgpack.Decoder(Progress)
 ANSWERS: Final = msgspec.msgpack.Decoder(Answer)

@@ -34,7 +34,8 @@ from cache.cluster.ids import MemberId
 from cache.cluster.node import Node
 from cache.durable.claiming import ClaimingStore, View
 from cache.durable.config import AppConfig
-from cache.durable.grants import Claim, Grant, Offer
+from cache.durable.grants import Claim, Grant
+from cache.durable.placement import Offer
 from cache.durable.store import Contents, ShardWrite
 from cache.errors import CacheError, OverloadedError
 

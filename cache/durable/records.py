@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from cache.durable.placement import Workers
 from cache.durable.values import Failure
 
 RUN: Final = b"r"
@@ -60,6 +61,8 @@ class Why(StrEnum):
     """It waits for the result of another run."""
     CODE = auto()
     """Its worker does not know the task."""
+    WORKER = auto()
+    """It is due, and no worker that `on=` selects has a free slot, or its queue has none."""
 
 
 class RunRecord(msgspec.Struct, array_like=True):
@@ -98,6 +101,9 @@ class RunRecord(msgspec.Struct, array_like=True):
     ended: float | None = None
     needs_cleanup: bool = False
     """Whether it was cancelled, and its body has yet to react."""
+    on: Workers | None = None
+    priority: int | None = None
+    """Like `on`, an option of the submission. None leaves it to the task's current code."""
 
 
 class StepKind(StrEnum):
@@ -135,6 +141,8 @@ class StepRecord(msgspec.Struct, array_like=True):
     """The end of its sleep, of its wait for a signal, or of its pause before a retry."""
     failures: int = 0
     attempts: tuple[Attempt, ...] = ()
+    operation: str = ""
+    """Identifies the run that does the step's work, if its task has `on=`."""
 
     @property
     def has_ended(self) -> bool:

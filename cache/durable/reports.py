@@ -98,7 +98,7 @@ class SingletonStatus:
 def status_of(record: RunRecord, now: float) -> RunStatus:
     """Describe a run at the wall time `now`."""
     is_waiting = record.state is RunState.WAITING
-    is_due = record.due <= now and record.why not in (Why.CODE, Why.RUN)
+    is_due = record.due <= now and record.why not in (Why.CODE, Why.RUN, Why.WORKER)
     failure = (
         None if record.failure is None or record.state is RunState.DONE else str(record.failure)
     )

@@ -176,7 +176,7 @@ def _branch(name: str, otherwise: str) -> Branch:
         raise turn_error(frame, name)
     if not isinstance(frame, Branch):
         raise UsageError(
-            f"{name} is a step, and works only in an async task that was submitted; submit the task instead"
-            f" of calling it, or use {otherwise}"
+            f"{name} is a step, and works only in an async task without on= that was submitted; submit the"
+            f" task instead of calling it, or use {otherwise}"
         )
     return frame

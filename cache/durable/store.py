@@ -14,6 +14,7 @@ from xxhash import xxh3_64_intdigest
 
 from cache.cluster.ids import Address
 from cache.durable.errors import FencedError
+from cache.durable.placement import Offer
 
 SHARD_COUNT: Final = 256
 
@@ -54,7 +55,7 @@ class Keeper(Protocol):
         """The reason why the view cannot be updated, if there is one."""
         ...
 
-    async def join(self, address: Address, *, is_worker: bool, weight: int = 1) -> None:
+    async def join(self, offer: Offer) -> None:
         """Offer to own a share of the shards. A member that is no worker gets some only while none lives."""
         ...
 
@@ -69,12 +70,16 @@ class Keeper(Protocol):
         """Return the address of a shard's owner, or None if it has none."""
         ...
 
+    def members(self) -> Mapping[str, Offer]:
+        """Return the living members by name. This one may be missing."""
+        ...
+
     def unwanted(self) -> Collection[int]:
         """Return the shards of this member that another one should have."""
         ...
 
     async def changed(self) -> None:
-        """Return when the owners may have changed."""
+        """Return when the owners or the members may have changed."""
         ...
 
     def hurry(self) -> None:
@@ -152,9 +157,9 @@ class MemoryStore:
         self._token += 1
         self._changed.set()
 
-    async def join(self, address: Address, *, is_worker: bool, weight: int = 1) -> None:
+    async def join(self, offer: Offer) -> None:
         """See `Keeper.join`."""
-        self._address, self._changed = address, asyncio.Event()
+        self._address, self._changed = offer.address, asyncio.Event()
         self.renew()
 
     def owned(self) -> Mapping[int, int]:
@@ -164,6 +169,10 @@ class MemoryStore:
     def owner(self, shard: int) -> Address | None:
         """Return the address of the only member."""
         return self._address
+
+    def members(self) -> Mapping[str, Offer]:
+        """Return no other member."""
+        return {}
 
     def unwanted(self) -> Collection[int]:
         """Return no shard."""

@@ -11,6 +11,7 @@ from typing import Any, Final, Generic, ParamSpec, Self, TypeVar
 
 import msgspec
 
+from cache.cluster.config.checks import require
 from cache.codec import decode_value
 from cache.durable.caller import Caller, MakeRequest, turn_error
 from cache.durable.catalog import TaskSpec
@@ -19,6 +20,7 @@ from cache.durable.errors import UsageError
 from cache.durable.frames import CURRENT, Turn, plain_call
 from cache.durable.messages import Cancel, Retry, Send, Submit
 from cache.durable.owner.branch import Branch, decode_result
+from cache.durable.placement import Workers, check_priority
 from cache.durable.records import StepKind
 from cache.durable.reports import RunStatus, status_of
 from cache.durable.values import PLAIN, Codec, digest_of
@@ -110,6 +112,8 @@ class BaseTask(Generic[P, R]):
         self._caller = caller
         self._key: str | None = None
         self._delay = 0.0
+        self._on: Workers | None = None
+        self._priority: int | None = None
 
     def __repr__(self) -> str:
         return f"<Task {self.name}>"
@@ -119,15 +123,31 @@ class BaseTask(Generic[P, R]):
         """A hash of the function's source, to compare with `RunStatus.code` before a retry."""
         return self._spec.code
 
-    def options(self, *, key: str | None = None, delay: Duration = 0) -> Self:
+    def options(
+        self,
+        *,
+        key: str | None = None,
+        delay: Duration = 0,
+        priority: int | None = None,
+        on: Workers | None = None,
+    ) -> Self:
         """Return this task with options for `submit`.
 
         Args:
             key: the id of the run. While a run with this key is remembered, `submit` returns that run.
                 All runs whose ids agree up to the first colon execute in one worker.
             delay: the time before the run starts.
+            priority: replaces the task's own priority.
+            on: replaces the task's own `on=`, which it must have. It also applies to a call inside a run.
         """
+        if priority is not None:
+            check_priority(priority)
+        if on is not None:
+            require(isinstance(on, Workers), "on", on, "must be Workers(…)")
+            rule = f"declare {self.name} with on=Workers(), because a placed task makes no steps"
+            require(self._spec.on is not None, "on", on, rule)
         other = copy.copy(self)
+        other._on, other._priority = on, priority
         other._key = None if key is None else check_name("key", key)
         other._delay = seconds("delay", delay)
         return other
@@ -145,13 +165,7 @@ class BaseTask(Generic[P, R]):
         spec, frame = self._spec, CURRENT.get()
         codec = spec.signature.result  # It may raise, which must come before the write.
         arguments = spec.signature.encode(args, kwargs, self._caller.config.payload_bytes_max)
-
-        def make(operation: str, is_keyed: bool) -> Submit:
-            run_id, is_keyed = self._id(operation), is_keyed or self._key is not None
-            return Submit(
-                run_id, spec.name, spec.version, arguments, spec.queue, is_keyed, self._delay
-            )
-
+        make = functools.partial(self._request, arguments)
         if isinstance(frame, Turn):
             run_id = self._submit_in(frame, make(self._caller.new_id(), is_keyed=False))
         else:
@@ -162,6 +176,20 @@ class BaseTask(Generic[P, R]):
     def run(self, run_id: str) -> Run[R]:
         """Return the handle of a run of this task. Unlike `App.run`, it rebuilds a result's class."""
         return Run(self._caller, check_run_id(run_id), self._spec.signature.result)
+
+    def _request(self, arguments: bytes, operation: str, is_keyed: bool = True) -> Submit:
+        spec, is_keyed = self._spec, is_keyed or self._key is not None
+        return Submit(
+            self._id(operation),
+            spec.name,
+            spec.version,
+            arguments,
+            spec.queue,
+            is_keyed,
+            self._delay,
+            on=self._on,
+            priority=self._priority,
+        )
 
     def _id(self, operation: str) -> str:
         own = self._key or operation
@@ -183,11 +211,16 @@ class BaseTask(Generic[P, R]):
         return run_id
 
     async def _call(self, args: tuple[object, ...], kwargs: dict[str, object]) -> R:
-        if self._key is not None or self._delay:
-            raise UsageError(f"{self.name}.options(…) applies only to submit; add .submit(…)")
         frame, spec = CURRENT.get(), self._spec
+        is_placed = spec.on is not None and isinstance(frame, Branch)
+        is_directed = self._on is not None or self._priority is not None
+        if self._key is not None or self._delay or (is_directed and not is_placed):
+            raise UsageError(f"{self.name}.options(…) applies only to submit; add .submit(…)")
         result: R
-        if isinstance(frame, Branch):
+        if isinstance(frame, Branch) and is_placed:
+            elsewhere = functools.partial(self._caller.delegate, frame, self._request)
+            result = await frame.call(spec, args, kwargs, elsewhere)
+        elif isinstance(frame, Branch):
             result = await frame.call(spec, args, kwargs)
         elif isinstance(frame, Turn):
             raise turn_error(frame, self.name)

@@ -26,6 +26,7 @@ from cache.durable import (
     AppConfig,
     Entity,
     Tick,
+    Workers,
     call_id,
     gather,
     signal,
@@ -57,6 +58,8 @@ class Ledger:
     """The nonces that the attempts of each step returned, by call id."""
     observed: dict[str, set[int]] = field(default_factory=lambda: defaultdict(set))
     """The results of each step that a workflow has seen. A recorded step has only one."""
+    placed: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
+    """The call ids with which each order's placed step has run."""
     ticks: dict[float, int] = field(default_factory=dict)
     singletons: dict[int, set[int]] = field(default_factory=lambda: defaultdict(set))
     """The processes that ran the singleton, by token."""
@@ -91,6 +94,12 @@ class Shop:
             await asyncio.sleep(0.05)
             return nonce
 
+        @app.task(on=Workers(), retries=0)
+        async def placed(name: str) -> int:
+            ledger.placed[name].add(call_id())
+            await asyncio.sleep(0.2)
+            return next(ledger.counter)
+
         async def observe(place: str) -> None:
             nonce = await effect()
             ledger.observed[f"{call_id().partition('/')[0]}/{place}"].add(nonce)
@@ -102,6 +111,7 @@ class Shop:
             await sleep(0.3)
             await gather(observe("4/0/1"), observe("4/1/1"))
             await (await effect.submit()).result()
+            ledger.observed[f"{name}/placed"].add(await placed(name))
             return await signal("go", str)
 
         @app.cron("* * * * * *")
@@ -233,6 +243,7 @@ async def check(shop: Shop, ledger: Ledger) -> None:
         for place in ("1", "4/0/1", "4/1/1"):
             (nonce,) = ledger.observed[f"{name}/{place}"]  # A replay saw no other result.
             assert nonce in ledger.effects[f"{name}/{place}"]
+        assert 1 == len(ledger.placed[name]) == len(ledger.observed[f"{name}/placed"])
     report = await shop.app.report()
     assert len(orders) == len(report.runs(task="effect")), "a step submitted twice"
     assert sorted(orders) == sorted(await shop.lists["orders"].all()), "a turn was lost or repeated"

@@ -50,6 +50,7 @@ PURE: Final = (
     "cache.durable.host.entries",
     "cache.durable.messages",
     "cache.durable.owner.gates",
+    "cache.durable.placement",
     "cache.durable.postgres.statements",
     "cache.durable.records",
     "cache.durations",

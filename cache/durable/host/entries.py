@@ -6,7 +6,8 @@ from collections.abc import Mapping
 
 import msgspec
 
-from cache.durable.grants import NOBODY, Claim, Grant, Offer
+from cache.durable.grants import NOBODY, Claim, Grant
+from cache.durable.placement import Offer
 
 EncodedWrite = tuple[int, int, msgspec.Raw]
 """A `ShardWrite` whose changes only the shard's next owner decodes."""

@@ -17,16 +17,20 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from cache.cluster.discovery.private import read_private, write_private
 from cache.cluster.ids import Address
-from cache.durable.grants import Offer, Rank
 from cache.durable.host.entries import Heartbeat
 from cache.durable.host.files import DRAFT, publish
+from cache.durable.placement import Offer, Profile, Rank
 from cache.file_locks import lock_file
 
 SUFFIX: Final = ".member"
 _HEAD: Final = struct.Struct(">QBB")
-"""The count, rank and weight of a heartbeat. The address follows. It never changes, so no read tears it."""
+"""The count, rank and weight of a heartbeat. The rest never changes, so no read tears it."""
+
+_RESTS: Final = msgspec.msgpack.Decoder(tuple[Address, Profile])
 
 
 class MemberFiles:
@@ -51,7 +55,8 @@ class MemberFiles:
     def beat(self, heartbeat: Heartbeat) -> None:
         """Publish this member's heartbeat. Create its file if that is missing."""
         offer = heartbeat.offer
-        data = _HEAD.pack(heartbeat.count, offer.rank, offer.weight) + offer.address.encode()
+        rest = msgspec.msgpack.encode((offer.address, offer.profile))
+        data = _HEAD.pack(heartbeat.count, offer.rank, offer.weight) + rest
         if self._file is not None and os.fstat(self._file).st_nlink:
             os.pwrite(self._file, data, 0)
             return
@@ -80,8 +85,10 @@ class MemberFiles:
                     else:
                         data = file.read()
                         count, rank, weight = _HEAD.unpack_from(data)
-                        address = Address(data[_HEAD.size :].decode())
-                        found[member] = Heartbeat(Offer(address, Rank(rank), weight), count)
+                        address, profile = _RESTS.decode(data[_HEAD.size :])
+                        found[member] = Heartbeat(
+                            Offer(address, Rank(rank), weight, profile), count
+                        )
         return found
 
     def close(self) -> None:

@@ -22,10 +22,11 @@ from cache.cluster.discovery.private import make_private_folder
 from cache.cluster.discovery.siblings import SOCKET_PATH_BYTES_MAX
 from cache.cluster.ids import Address
 from cache.durable.claiming import ClaimingStore, View
-from cache.durable.grants import Claim, Grant, Offer
+from cache.durable.grants import Claim, Grant
 from cache.durable.host import journal
 from cache.durable.host.entries import Heartbeat, Silences
 from cache.durable.host.presence import MemberFiles
+from cache.durable.placement import Offer
 from cache.durable.store import Contents, ShardWrite
 from cache.errors import ConfigError, StorageError, StorageFailedError, StorageFullError
 from cache.folders import sync_folder

@@ -158,7 +158,7 @@ class Branch(Frame):
         except TimeoutError as error:
             if spec.timeout is None or not own.expired():
                 raise
-            raise TimeoutError(f"{spec.name} took over timeout={spec.timeout:g} s") from error
+            raise spec.timeout_error() from error
         finally:
             # The garbage collector closes a coroutine in another context.
             with suppress(ValueError):
@@ -272,13 +272,17 @@ class Branch(Frame):
         raise asyncio.CancelledError
 
     async def call(
-        self, spec: TaskSpec, args: tuple[object, ...], kwargs: Mapping[str, object]
+        self,
+        spec: TaskSpec,
+        args: tuple[object, ...],
+        kwargs: Mapping[str, object],
+        elsewhere: Callable[[bytes, Step], Awaitable[bytes | Failure]] | None = None,
     ) -> Any:
-        """Call a task as a step."""
+        """Call a task as a step. If `elsewhere` is given, it gets the arguments and makes the call."""
         arguments = spec.signature.encode(
             args, kwargs, self.execution.workplace.config.payload_bytes_max
         )
-        work = partial(self._attempts, spec, arguments)
+        work = partial(elsewhere or partial(self._attempts, spec), arguments)
         result = await self.step(StepKind.CALL, spec.name, digest_of(arguments), work)
         return decode_result(spec.signature.result.decode, result, spec.name)
 

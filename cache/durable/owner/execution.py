@@ -46,7 +46,14 @@ class Restarted:
     arguments: bytes
 
 
-Outcome = bytes | Failure | Changed | Restarted | None
+@dataclass(frozen=True, slots=True)
+class Interrupted:
+    """An outcome: the worker of a placed run has died, left or fallen silent."""
+
+    is_crash: bool
+
+
+Outcome = bytes | Failure | Changed | Restarted | Interrupted | None
 """The end of an execution. Bytes are its result. None means that it was cancelled or halted."""
 
 
@@ -113,12 +120,12 @@ class Execution:
         """Whether the body has begun, and has not ended."""
         return self._task is not None
 
-    async def conclude(self, body: Callable[[], Awaitable[bytes]]) -> Outcome:
+    async def conclude(self, body: Callable[[], Awaitable[Outcome]]) -> Outcome:
         """Run the body in the current task, and return how it ended."""
         self._task = asyncio.current_task()
         try:
             self.check()
-            outcome: Outcome = await body()
+            outcome = await body()
         except asyncio.CancelledError:
             outcome = None
         except Exception as error:  # noqa: BLE001  # The root of the application's code.

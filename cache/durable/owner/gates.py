@@ -3,48 +3,112 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 
 class Gate:
-    """Admits `limit` holders at once, and the others in the order of their arrival."""
+    """Has `limit` places. It admits waiting slots by priority, and then in the order of their arrival.
+
+    No slot passes an earlier one that needs more places, or that one could wait for ever.
+    """
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
-        self.holder_count = 0
-        self.waiting: OrderedDict[Slot, None] = OrderedDict()
+        self._taken = 0
+        self._waiting: dict[int, OrderedDict[Slot, None]] = {}
+        """The waiting slots of each priority that has some."""
+
+    def first(self) -> Slot | None:
+        """Return the slot that is admitted next."""
+        return next(iter(self._waiting[max(self._waiting)])) if self._waiting else None
+
+    def enter(self, slot: Slot) -> None:
+        """Let `slot` pass, now or later."""
+        if not self._waiting and self._has_room(slot):
+            self._pass(slot)
+        else:
+            self._waiting.setdefault(slot.priority, OrderedDict())[slot] = None
+            self._admit()
+
+    def withdraw(self, slot: Slot) -> None:
+        """End the wait of `slot`, if it waits."""
+        if slot in self._waiting.get(slot.priority, ()):
+            self._remove(slot)
+            self._admit()
+
+    def leave(self, slot: Slot) -> None:
+        """Pass the places of `slot` on."""
+        self._taken -= slot.amount_at(self)
+        self._admit()
+
+    def admit(self, slot: Slot) -> None:
+        """Let a waiting slot pass, even beyond the limit."""
+        self._remove(slot)
+        self._pass(slot)
+
+    def _admit(self) -> None:
+        while (slot := self.first()) is not None and self._has_room(slot):
+            self.admit(slot)
+
+    def _has_room(self, slot: Slot) -> bool:
+        return self._taken + slot.amount_at(self) <= self.limit
+
+    def _pass(self, slot: Slot) -> None:
+        self._taken += slot.amount_at(self)
+        slot.advance()
+
+    def _remove(self, slot: Slot) -> None:
+        del self._waiting[slot.priority][slot]
+        if not self._waiting[slot.priority]:
+            del self._waiting[slot.priority]
 
 
 class Slot:
-    """The permission to execute, which needs a place at each of several gates, in their order."""
+    """The permission to execute, which needs places at each of several gates, in their order.
 
-    __slots__ = ("_gates", "_held", "_on_granted")
+    Args:
+        amounts: the number of places at those gates at which it needs more than one.
+    """
 
-    def __init__(self, gates: Sequence[Gate], on_granted: Callable[[], object]) -> None:
+    __slots__ = ("_amounts", "_gates", "_held", "_on_granted", "priority")
+
+    def __init__(
+        self,
+        gates: Sequence[Gate],
+        on_granted: Callable[[], object],
+        priority: int = 0,
+        amounts: Mapping[Gate, int] | None = None,
+    ) -> None:
+        self.priority = priority
         self._gates = gates
+        self._amounts = amounts
         self._held = 0
         self._on_granted = on_granted
 
+    def amount_at(self, gate: Gate) -> int:
+        """Return the number of places that this slot needs at a gate."""
+        return 1 if self._amounts is None else self._amounts.get(gate, 1)
+
     def request(self) -> None:
         """Pass the gates. `on_granted` is called after the last one, possibly during this call."""
-        for gate in self._gates[self._held :]:
-            if gate.holder_count >= gate.limit:
-                gate.waiting[self] = None
-                return
-            gate.holder_count += 1
-            self._held += 1
-        self._on_granted()
+        if self._held < len(self._gates):
+            self._gates[self._held].enter(self)
+        else:
+            self._on_granted()
+
+    def advance(self) -> None:
+        """Go on to the next gate. Only the gate that has admitted this slot calls it."""
+        self._held += 1
+        self.request()
 
     def withdraw(self) -> None:
         """Stop waiting, and keep the places that were granted."""
         if self._held < len(self._gates):
-            self._gates[self._held].waiting.pop(self, None)
+            self._gates[self._held].withdraw(self)
 
     def release(self) -> None:
         """Stop waiting, and pass the places on. Idempotent."""
         self.withdraw()
         held, self._gates, self._held = self._gates[: self._held], (), 0
         for gate in reversed(held):
-            gate.holder_count -= 1
-            while gate.waiting and gate.holder_count < gate.limit:
-                gate.waiting.popitem(last=False)[0].request()
+            gate.leave(self)

@@ -7,6 +7,7 @@ from typing import assert_never
 from cache.codec import encode_value
 from cache.durable.errors import KeyConflictError, TooLargeError, UnknownRunError
 from cache.durable.messages import Answer, CallEntity, Cancel, Request, Retry, Send, Submit, Watch
+from cache.durable.owner.dispatch import Dispatcher
 from cache.durable.owner.replies import Replies
 from cache.durable.owner.runs import Runs
 from cache.durable.owner.schedules import Schedules
@@ -21,10 +22,15 @@ class Owner:
     """Continues from the records of a shard: due runs start at once."""
 
     def __init__(
-        self, number: int, token: int, records: ShardRecords, workplace: Workplace
+        self,
+        number: int,
+        token: int,
+        records: ShardRecords,
+        workplace: Workplace,
+        dispatcher: Dispatcher,
     ) -> None:
         self.shard = Shard(number, token, workplace)
-        self.runs = Runs(self.shard)
+        self.runs = Runs(self.shard, dispatcher)
         self.schedules = Schedules(self.shard, self.runs)
         self._replies = Replies(self.shard, records.replies)
         self._turns = Turns(self.shard, records.entities, self.runs, self._replies)

@@ -20,7 +20,8 @@ from cache.durable.catalog import TaskSpec, backoff
 from cache.durable.errors import Fatal, KeyConflictError, UnknownRunError
 from cache.durable.messages import Send, Submit, Watch
 from cache.durable.owner.branch import execute
-from cache.durable.owner.execution import Changed, Execution, Outcome, Restarted, Wait
+from cache.durable.owner.dispatch import Dispatcher, Lane, Reservation
+from cache.durable.owner.execution import Changed, Execution, Interrupted, Outcome, Restarted, Wait
 from cache.durable.owner.gates import Gate, Slot
 from cache.durable.owner.shard import Shard
 from cache.durable.owner.stored_run import StoredRun
@@ -38,13 +39,13 @@ class CrashLoopError(Fatal):
 class _Seat:
     """The slot of one execution. It keeps the run's state in step with that slot."""
 
-    def __init__(self, run: StoredRun, queue: Gate | None, threads: Gate | None) -> None:
+    def __init__(self, run: StoredRun, gates: Callable[[], list[Gate]], priority: int) -> None:
         self.slot: Slot | None = None
         self.is_detached = False
         """Whether the run's state no longer depends on this execution."""
         self._run = run
-        self._queue = queue
-        self._threads = threads
+        self._gates = gates
+        self._priority = priority
         self._is_taken = False
         self._on_late: Callable[[], None] | None = None
 
@@ -59,17 +60,9 @@ class _Seat:
 
     def request(self, on_granted: Callable[[], None]) -> None:
         """Wait for a slot."""
-        record, workplace = self._run.record, self._run.shard.workplace
-        is_suspect = record.crashes >= max(1, workplace.config.crashes_max - 1)
-        gates = (
-            self._queue,
-            workplace.suspects if is_suspect else None,
-            self._threads,
-            workplace.bodies,
-        )
         self.free()
         self._run.shard.cancel_timer(self)
-        self.slot = Slot([gate for gate in gates if gate is not None], on_granted)
+        self.slot = Slot(self._gates(), on_granted, self._priority)
         self.slot.request()
 
     def take(self) -> None:
@@ -141,8 +134,9 @@ class _Run(StoredRun):
 class Runs:
     """Schedules and executes the runs of a shard. The caller commits before it shows a result."""
 
-    def __init__(self, shard: Shard) -> None:
+    def __init__(self, shard: Shard, dispatcher: Dispatcher) -> None:
         self._shard = shard
+        self._dispatcher = dispatcher
         self._workplace = shard.workplace
         self._runs: dict[str, _Run] = {}
         self._queues: dict[str, Gate] = {}
@@ -151,7 +145,7 @@ class Runs:
     def restore(self, stored: Iterable[RunParts]) -> None:
         """Continue the runs of an earlier owner."""
         grace = self._workplace.clock.wall() + self._workplace.config.keep_finished
-        for parts in sorted(stored, key=lambda one: (one.record.due, one.record.sequence)):
+        for parts in sorted(stored, key=self._order):
             record = parts.record
             run = self._runs[record.id] = _Run(parts, self._shard)
             self._sequence = max(self._sequence, record.sequence)
@@ -166,6 +160,15 @@ class Runs:
                 self._count_crash(run)
             else:
                 self._schedule(run)
+
+    def _order(self, parts: RunParts) -> tuple[int, float, int]:
+        return -self._priority(parts.record), parts.record.due, parts.record.sequence
+
+    def _priority(self, record: RunRecord) -> int:
+        if record.priority is not None:
+            return record.priority
+        spec = self._workplace.catalog.tasks.get(record.task)
+        return 0 if spec is None else spec.priority
 
     def _count_crash(self, run: _Run) -> None:
         record, limit = run.record, self._workplace.config.crashes_max
@@ -218,6 +221,8 @@ class Runs:
             submitted=now,
             sequence=self._sequence,
             due=0.0,
+            on=request.on,
+            priority=request.priority,
         )
         run = self._runs[record.id] = _Run(RunParts(record), self._shard)
         run.set_arguments(request.arguments)
@@ -317,23 +322,55 @@ class Runs:
                 record.why = Why.CODE
                 run.save()
             return
-        queue = None
+        lane = None
+        # Only the owner can replay the steps that older code has made.
+        if spec.on is not None and not run.steps:
+            if (
+                record.needs_cleanup
+            ):  # Its worker has cancelled the call, which has no steps to undo.
+                self._end_cleanup(run)
+                return
+            on, is_suspect = record.on or spec.on, self._is_suspect(record)
+            lane = self._dispatcher.lane(spec.name, on, is_suspect=is_suspect)
+            record.why = Why.WORKER
+            run.save()
+        run.seat = _Seat(run, partial(self._gates, record, spec, lane), self._priority(record))
+        run.seat.is_detached = record.needs_cleanup
+        run.seat.request(partial(self._start, run, spec, run.seat, lane))
+
+    def _is_suspect(self, record: RunRecord) -> bool:
+        return record.crashes >= max(1, self._workplace.config.crashes_max - 1)
+
+    def _gates(self, record: RunRecord, spec: TaskSpec, lane: Lane | None) -> list[Gate]:
+        """Return the gates that a run has to pass now."""
+        workplace, catalog = self._workplace, self._workplace.catalog
+        gates = []
         if record.queue in catalog.concurrency:
-            queue = self._queues.setdefault(record.queue, Gate(catalog.concurrency[record.queue]))
+            gates.append(
+                self._queues.setdefault(record.queue, Gate(catalog.concurrency[record.queue]))
+            )
         elif record.task in catalog.schedules:
             # The schedule awaits only its latest tick, but `retry` can continue any earlier one.
-            queue = self._queues.setdefault(f"{record.task}:", Gate(1))  # No queue has a colon.
+            name = f"{record.task}:"  # No queue has a colon.
+            gates.append(self._queues.setdefault(name, Gate(1)))
+        if lane is not None:
+            return [*gates, lane]
+        if self._is_suspect(record):
+            gates.append(workplace.suspects)
         # In a queue, an async run could pass a blocking one that waits at this gate.
-        threads = None if spec.is_async or record.queue else self._workplace.threads.gate
-        run.seat = _Seat(run, queue, threads)
-        run.seat.is_detached = record.needs_cleanup
-        run.seat.request(partial(self._start, run, spec, run.seat))
+        if not (spec.is_async or record.queue):
+            gates.append(workplace.threads.gate)
+        return [*gates, workplace.bodies]
 
-    def _start(self, run: _Run, spec: TaskSpec, seat: _Seat) -> None:
+    def _start(self, run: _Run, spec: TaskSpec, seat: _Seat, lane: Lane | None) -> None:
         if self._shard.is_lost:
             return
         run.record.difference = ""
         seat.take()
+        reservation = None if lane is None else lane.take()
+        if reservation is not None:
+            run.record.member = reservation.worker
+            run.save()
         # A run that was cancelled in storage first replays its steps, to reach the place where it waited.
         on_replayed = partial(self._interrupt, run) if run.record.needs_cleanup else None
         if on_replayed is not None:  # A branch that waits for another one never reaches that place.
@@ -342,13 +379,20 @@ class Runs:
             run.record.crashes += 1
             run.save()
         execution = run.execution = Execution(run, spec, seat, on_replayed=on_replayed)
-        task = self._shard.spawn(self._execute(run, execution, seat), f"run.{spec.name}")
+        task = self._shard.spawn(self._execute(run, execution, reservation), f"run.{spec.name}")
+        if reservation is not None:
+            task.add_done_callback(lambda _: self._dispatcher.release(reservation))
         task.add_done_callback(lambda _: seat.free())
 
-    async def _execute(self, run: _Run, execution: Execution, seat: _Seat) -> None:
+    async def _execute(
+        self, run: _Run, execution: Execution, reservation: Reservation | None
+    ) -> None:
         with suppress(CacheError):  # The shard is lost, which the execution notices.
             await self._shard.commit()
-        outcome = await execute(execution)
+        if reservation is None:
+            outcome = await execute(execution)
+        else:
+            outcome = await execution.conclude(partial(self._dispatcher.compute, reservation, run))
         if run.execution is execution and not self._shard.is_lost:
             self._detach(run)
             self._conclude(run, execution.spec, outcome)
@@ -386,8 +430,13 @@ class Runs:
         if record.needs_cleanup:
             self._end_cleanup(run)
             return
-        record.crashes = 0
+        if not isinstance(outcome, Interrupted):
+            record.crashes = 0
         match outcome:
+            case Interrupted(is_crash=True):
+                self._count_crash(run)
+            case Interrupted():
+                self._wait(run, Why.QUEUE, 0.0)
             case bytes():
                 record.result = outcome
                 run.set_arguments(b"")
@@ -405,8 +454,7 @@ class Runs:
             case Failure():
                 self._retry_or_fail(run, spec, outcome)
             case None:
-                cancelled = RuntimeError(f"other code cancelled the asyncio task of {spec.name}")
-                self._retry_or_fail(run, spec, Failure.of(cancelled))
+                self._retry_or_fail(run, spec, Failure.of(spec.cancelled_error()))
 
     def _retry_or_fail(self, run: _Run, spec: TaskSpec, failure: Failure) -> None:
         record = run.record

@@ -18,7 +18,8 @@ from cache.clock import Clock
 from cache.cluster.discovery.etcd import EtcdPeers
 from cache.durable.claiming import ClaimingStore, View
 from cache.durable.config import AppConfig
-from cache.durable.grants import Claim, Grant, Offer
+from cache.durable.grants import Claim, Grant
+from cache.durable.placement import Offer
 from cache.durable.postgres import statements
 from cache.durable.postgres.connection import Database
 from cache.durable.postgres.rosters import EtcdRoster, Roster, TableRoster

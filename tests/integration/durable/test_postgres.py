@@ -13,6 +13,7 @@ import pytest
 
 from cache.cluster.ids import Address
 from cache.durable import App, AppConfig, Entities
+from cache.durable.placement import Offer, Rank
 from cache.durable.postgres import statements
 from cache.durable.postgres.connection import Database
 from cache.durable.postgres.store import PostgresStore
@@ -57,7 +58,7 @@ async def joined(app: App, config: AppConfig) -> AsyncIterator[PostgresStore]:
     assert isinstance(store, PostgresStore)
     async with asyncio.timeout(60):
         try:
-            await store.join(Address("127.0.0.1:1"), is_worker=True)
+            await store.join(Offer(Address("127.0.0.1:1"), Rank.WORKER))
             yield store
         finally:
             await store.close()
@@ -97,7 +98,7 @@ async def test_a_write_that_its_sender_gave_up_cannot_overwrite_a_later_one(
     store = (await load(postgres.url)[0]._place.open(AppConfig(), is_worker=True)).store
     assert isinstance(store, PostgresStore)
     try:
-        await store.join(Address("127.0.0.1:1"), is_worker=True)
+        await store.join(Offer(Address("127.0.0.1:1"), Rank.WORKER))
         token, store._numbers = store.owned()[0], itertools.count(2, -1)
 
         await store._write([ShardWrite(0, token, {b"key": b"later"})])

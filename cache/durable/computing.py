@@ -1,0 +1,156 @@
+"""`Computations`: executes the runs that owners place on this worker. `owner/dispatch.py` is their side.
+
+A *reservation* holds a slot, then the running call, then its outcome. It ends when its owner releases it, is
+gone, or stops asking. Nothing here is stored: the owner records the outcome, or repeats the run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from contextlib import suppress
+from contextvars import Context
+from functools import partial
+
+from cache.durable.catalog import TaskSpec
+from cache.durable.frames import CURRENT, Blocking
+from cache.durable.messages import Compute, Progress, Release, Reserve, Stage, WorkerRequest
+from cache.durable.owner.branch import call_function
+from cache.durable.owner.gates import Gate, Slot
+from cache.durable.owner.shard import Workplace
+from cache.durable.values import Failure
+from cache.errors import CodecError
+
+
+class _Reservation:
+    """The state of one reservation."""
+
+    def __init__(self, request: Reserve, spec: TaskSpec, gates: dict[Gate, int]) -> None:
+        self.owner = request.owner
+        self.spec = spec
+        self.progress = Progress(Stage.QUEUED)
+        self.changed = asyncio.Event()
+        granted = partial(self.advance, Progress(Stage.RESERVED))
+        self.slot = Slot(list(gates), granted, request.priority, gates)
+        self.task: asyncio.Task[None] | None = None
+        self.lease: asyncio.TimerHandle | None = None
+
+    def advance(self, progress: Progress) -> None:
+        """Wake the requests that wait for the next stage."""
+        self.progress = progress
+        self.changed.set()
+        self.changed = asyncio.Event()
+
+
+class Computations:
+    """Serves the requests of owners. Each may be repeated."""
+
+    def __init__(self, workplace: Workplace) -> None:
+        self._workplace = workplace
+        self._resources = {name: Gate(size) for name, size in workplace.config.resources.items()}
+        self._reservations: dict[str, _Reservation] = {}
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no call executes here, and no outcome waits for its owner."""
+        return all(one.progress.stage is Stage.QUEUED for one in self._reservations.values())
+
+    async def serve(self, request: WorkerRequest) -> Progress:
+        """Apply a request. While the reservation is queued or running, wait a little for the next stage."""
+        if isinstance(request, Release):
+            self._drop(request.id)
+        elif isinstance(request, Reserve) and request.id not in self._reservations:
+            self._reserve(request)
+        if (reservation := self._reservations.get(request.id)) is None:
+            return Progress(Stage.GONE)
+        config = self._workplace.config
+        if reservation.lease is not None:
+            reservation.lease.cancel()
+        loop = asyncio.get_running_loop()
+        reservation.lease = loop.call_later(config.reservation_lease, self._drop, request.id)
+        if isinstance(request, Compute) and reservation.progress.stage is Stage.RESERVED:
+            self._start(reservation, request)
+        if reservation.progress.stage in (Stage.QUEUED, Stage.RUNNING):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(config.reservation_lease - config.session_ttl):
+                    await reservation.changed.wait()
+        return reservation.progress
+
+    def drop_of(self, owners: Collection[str]) -> None:
+        """End the reservations of owners that are gone. Their successors repeat the runs."""
+        for name in [name for name, one in self._reservations.items() if one.owner in owners]:
+            self._drop(name)
+
+    def close(self) -> None:
+        """End all reservations."""
+        self.drop_of({one.owner for one in self._reservations.values()})
+
+    def _reserve(self, request: Reserve) -> None:
+        workplace = self._workplace
+        spec = workplace.catalog.tasks.get(request.task)
+        if request.worker != workplace.member or spec is None or not workplace.bodies.limit:
+            return
+        # All slots take their resources in the order of the names, so none waits for another in a circle.
+        gates = {workplace.suspects: 1} if request.is_suspect else {}
+        gates |= {self._resources[name]: amount for name, amount in request.on.resources.items()}
+        if not spec.is_async:
+            gates[workplace.threads.gate] = 1
+        gates[workplace.bodies] = 1
+        reservation = self._reservations[request.id] = _Reservation(request, spec, gates)
+        reservation.slot.request()
+
+    def _start(self, reservation: _Reservation, request: Compute) -> None:
+        async def compute() -> None:
+            outcome = await self._call(reservation.spec, request)
+            if reservation.progress.stage is Stage.RUNNING:
+                reservation.advance(outcome)
+
+        def end(_: object) -> None:
+            reservation.slot.release()
+            if reservation.progress.stage is Stage.RUNNING:
+                failure = Failure.of(reservation.spec.cancelled_error())
+                reservation.advance(Progress(Stage.ENDED, failure=failure))
+
+        reservation.advance(Progress(Stage.RUNNING))
+        name = f"compute.{reservation.spec.name}"
+        reservation.task = Context().run(self._workplace.scope.spawn, compute(), name=name)
+        reservation.task.add_done_callback(end)
+
+    async def _call(self, spec: TaskSpec, request: Compute) -> Progress:
+        try:
+            args, kwargs = spec.signature.decode(request.arguments)
+        except CodecError as error:
+            return Progress(Stage.CHANGED, str(error).encode())
+        CURRENT.set(Blocking(request.call_id, request.token, request.version))
+        threads, limit = self._workplace.threads, None
+        try:
+            codec = (
+                spec.signature.result
+            )  # It may raise, which must come before the body's effects.
+            if not spec.is_async:
+                await threads.reserve()
+            async with asyncio.timeout(spec.timeout) as limit:
+                result = await call_function(spec, args, kwargs, threads)
+            size_max = self._workplace.config.payload_bytes_max
+            return Progress(
+                Stage.ENDED, codec.encode(result, f"the result of {spec.name}", size_max)
+            )
+        except Exception as error:  # noqa: BLE001  # The root of the application's code.
+            is_late = isinstance(error, TimeoutError) and limit is not None and limit.expired()
+            return Progress(
+                Stage.ENDED, failure=Failure.of(spec.timeout_error() if is_late else error)
+            )
+
+    def _drop(self, name: str) -> None:
+        """End a reservation. A body that ignores the cancellation keeps its slot until it ends."""
+        if (reservation := self._reservations.pop(name, None)) is None:
+            return
+        reservation.advance(Progress(Stage.GONE))
+        if reservation.lease is not None:
+            reservation.lease.cancel()
+        if reservation.task is None:
+            reservation.slot.release()
+        else:
+            reservation.task.cancel()
+        if not self._workplace.bodies.limit:
+            self._workplace.attention.set()

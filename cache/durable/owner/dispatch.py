@@ -1,0 +1,172 @@
+"""`Dispatcher`: finds workers for the runs of tasks that have `on=`. `computing.py` is the workers' side.
+
+The runs of one task and one selection wait in a *lane*. While any waits, the lane queues for one slot at each
+selected worker. Whichever worker has a free slot first gets the first run, so nobody polls a busy worker.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
+from contextlib import suppress
+from contextvars import Context
+from dataclasses import dataclass
+from typing import Any, Final
+from weakref import WeakValueDictionary
+
+from msgspec.structs import replace
+
+from cache.cluster.ids import Address
+from cache.durable.messages import Compute, Progress, Release, Reserve, Stage, WorkerRequest
+from cache.durable.owner.execution import Changed, Interrupted, Outcome
+from cache.durable.owner.gates import Gate, Slot
+from cache.durable.owner.shard import Workplace
+from cache.durable.owner.stored_run import StoredRun
+from cache.durable.placement import Offer, Rank, Workers
+from cache.errors import CacheError
+
+RETRY_INTERVAL: Final = 0.1
+"""Seconds before a request to a worker is repeated."""
+
+REFUSAL_INTERVAL: Final = 1.0
+"""Seconds before a worker is asked again after it refused a task, or did not respond."""
+
+Send = Callable[[Address, WorkerRequest, float], Awaitable[Progress]]
+"""Sends a request to a worker, which may be this one, with a timeout in seconds."""
+
+
+@dataclass(eq=False, slots=True)
+class Reservation:
+    """A slot in a worker."""
+
+    id: str
+    worker: str
+    offer: Offer
+    """The last state that the worker has published."""
+    limit: asyncio.Timeout | None = None
+    """Ends the current request."""
+
+
+class Lane(Gate):
+    """The last gate of a placed run. It admits a run for each slot that a worker grants."""
+
+    def __init__(self, wish: Reserve, on_waiting: Callable[[Lane], None]) -> None:
+        super().__init__(0)
+        self.wish = wish
+        """The request for a slot, without its id, worker and priority."""
+        self.asked: set[str] = set()
+        """The workers at which it queues."""
+        self.granted: Reservation | None = None
+        self._on_waiting = on_waiting
+
+    def enter(self, slot: Slot) -> None:
+        """See `Gate.enter`."""
+        is_first = self.first() is None
+        super().enter(slot)
+        if is_first:
+            self._on_waiting(self)
+
+    def take(self) -> Reservation | None:
+        """Return the slot for the run that is being admitted. That run must release it."""
+        granted, self.granted = self.granted, None
+        return granted
+
+
+class Dispatcher:
+    """Places the runs of all shards of a member."""
+
+    def __init__(self, workplace: Workplace, send: Send) -> None:
+        self._workplace = workplace
+        self._send = send
+        self._members: Mapping[str, Offer] = {}
+        self._lanes: WeakValueDictionary[str, Lane] = WeakValueDictionary()
+        self._reservations: dict[Reservation, None] = {}
+
+    def lane(self, task: str, on: Workers, *, is_suspect: bool) -> Lane:
+        """Return the gate for the runs of a task with this selection."""
+        wish = Reserve("", self._workplace.member, "", task, on, 0, is_suspect)
+        return self._lanes.setdefault(repr(wish), Lane(wish, self._ask_workers))
+
+    def follow(self, members: Mapping[str, Offer]) -> Collection[str]:
+        """Learn of the living members, of which this one is the first; return those that are gone."""
+        gone, self._members = self._members.keys() - members.keys(), members
+        for one in self._reservations:
+            one.offer = members.get(one.worker, one.offer)
+            if one.worker in gone and one.limit is not None and not one.limit.expired():
+                one.limit.reschedule(0)
+        for lane in list(self._lanes.values()):
+            self._ask_workers(lane)
+        return gone
+
+    async def compute(self, reservation: Reservation, run: StoredRun) -> Outcome:
+        """Let a worker execute one attempt of a run. The caller releases the reservation."""
+        record = run.record
+        request = Compute(reservation.id, record.id, run.shard.token, record.version, run.arguments)
+        while (progress := await self._ask(reservation, request)).stage is Stage.RUNNING:
+            request = replace(request, arguments=b"")
+        if progress.stage is Stage.ENDED:
+            return progress.failure or progress.value
+        if progress.stage is Stage.CHANGED:
+            return Changed(progress.value.decode())
+        return Interrupted(is_crash=reservation.offer.rank is not Rank.LEAVING)
+
+    def release(self, reservation: Reservation) -> None:
+        """Tell the worker to cancel the call and to forget it. Its lease does so if this fails."""
+        del self._reservations[reservation]
+        self._spawn(self._release(reservation), "release")
+
+    async def _release(self, reservation: Reservation) -> None:
+        await self._ask(reservation, Release(reservation.id))
+
+    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        Context().run(self._workplace.scope.spawn_if_open, work, name=name)
+
+    def _ask_workers(self, lane: Lane) -> None:
+        for worker, offer in self._members.items():
+            if (
+                worker not in lane.asked
+                and offer.profile.fits(lane.wish.on)
+                and self._next(lane, worker)
+            ):
+                lane.asked.add(worker)
+                self._spawn(self._feed(lane, worker), "feed")
+
+    def _next(self, lane: Lane, worker: str) -> Slot | None:
+        """Return the run that `worker` should get next, unless it or this member takes no work."""
+        offer = self._members.get(worker)
+        is_open = offer is not None and offer.rank is Rank.WORKER and self._workplace.bodies.limit
+        return lane.first() if is_open else None
+
+    async def _feed(self, lane: Lane, worker: str) -> None:
+        """Pass the runs of a lane to one worker, as its slots become free."""
+        rng = self._workplace.rng
+        while (slot := self._next(lane, worker)) is not None:
+            reservation = Reservation(f"{rng.getrandbits(96):024x}", worker, self._members[worker])
+            self._reservations[reservation] = None
+            request = replace(lane.wish, id=reservation.id, worker=worker, priority=slot.priority)
+            stage = Stage.QUEUED
+            while stage is Stage.QUEUED and self._next(lane, worker):
+                stage = (await self._ask(reservation, request)).stage
+            lane.granted = reservation
+            if stage is Stage.RESERVED and (slot := self._next(lane, worker)) is not None:
+                lane.admit(slot)
+            if lane.take() is not None:
+                self.release(reservation)
+            if stage is Stage.GONE:
+                await asyncio.sleep(REFUSAL_INTERVAL)
+        lane.asked.discard(worker)
+
+    async def _ask(self, reservation: Reservation, request: WorkerRequest) -> Progress:
+        """Repeat a request until the worker responds, is gone, or has let the lease expire."""
+        lease = self._workplace.config.reservation_lease
+        try:
+            async with asyncio.timeout(lease) as reservation.limit:
+                while reservation.worker in self._members:
+                    with suppress(CacheError):
+                        return await self._send(reservation.offer.address, request, lease)
+                    await asyncio.sleep(RETRY_INTERVAL)
+        except TimeoutError:
+            pass
+        finally:
+            reservation.limit = None
+        return Progress(Stage.GONE)

@@ -1,0 +1,409 @@
+"""Tasks with `on=`, which run in any selected worker that has a free slot, and priorities."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cache.durable import (
+    App,
+    AppConfig,
+    Fatal,
+    RunState,
+    TaskFailedError,
+    UsageError,
+    Why,
+    Workers,
+    call_id,
+    sleep,
+)
+from cache.durable.store import shard_of
+from cache.errors import ConfigError
+from tests.unit.durable.worlds import (
+    Host,
+    Worker,
+    crash,
+    deploy,
+    elapsed,
+    simulate,
+    simulate_crashes,
+    simulate_host,
+    wait,
+)
+
+ANY = Workers()
+GPU = Workers(tags=["gpu"])
+
+
+class Code:
+    """The tasks of one worker. `events` has the start and the end of each call, with the worker's name."""
+
+    def __init__(self, events: list[str], config: AppConfig) -> None:
+        app = self.app = App("local://", config)
+        name = config.worker_name or ""
+
+        @app.task(on=ANY, retries=0)
+        async def work(seconds: float) -> str:
+            events.append(f"{name} starts")
+            try:
+                await wait(seconds)
+            except asyncio.CancelledError:
+                events.append(f"{name} is cancelled")
+                raise
+            events.append(f"{name} ends")
+            return name
+
+        @app.task(retries=0)
+        async def flow(seconds: float) -> list[str]:
+            return [await work.options(on=GPU)(seconds), name]
+
+        self.work, self.flow = work, flow
+
+
+@dataclass
+class Site:
+    """Workers on one host, each with settings of its own."""
+
+    events: list[str] = field(default_factory=list)
+    config: AppConfig = field(default_factory=AppConfig)
+    host: Host[Code] = field(init=False)
+
+    async def start(self, name: str, **settings: Any) -> Worker[Code]:
+        self.config = AppConfig(worker_name=name, session_ttl=2, **settings)
+        worker = await self.host.start()
+        await wait(1)
+        return worker
+
+    def key_of(self, worker: Worker[Code]) -> str:
+        """Return a key whose run the worker owns."""
+        owned = worker.owned()
+        return next(key for key in map(str, range(1000)) if shard_of(key) in owned)
+
+
+def on_host(scenario: Callable[[Site], Coroutine[Any, Any, None]]) -> Callable[[Path], None]:
+    def test(tmp_path: Path) -> None:
+        site = Site()
+
+        async def run(host: Host[Code]) -> None:
+            site.host = host
+            await scenario(site)
+
+        simulate_host(tmp_path, lambda: Code(site.events, site.config), run)
+
+    return pytest.mark.slow(test)
+
+
+async def results(worker: Worker[Code], on: Workers, count: int, seconds: float = 1) -> list[str]:
+    async def all_of() -> list[str]:
+        runs = [await worker.code.work.options(on=on).submit(seconds) for _ in range(count)]
+        return [await run.result() for run in runs]
+
+    return await worker.run(all_of())
+
+
+@on_host
+async def test_a_run_executes_only_in_the_selected_workers(site: Site) -> None:
+    a = await site.start("a", bodies_max=1)
+    await site.start("b", bodies_max=1, tags=["gpu"], resources={"cpu": 2})
+    await site.start("c", bodies_max=1, tags=["gpu", "ssd"], resources={"cpu": 8})
+
+    for on, expected in [
+        (ANY, "abc"),
+        (GPU, "bc"),
+        (Workers(tags=["gpu", "ssd"]), "c"),
+        (Workers(names=["a", "b"]), "ab"),
+        (Workers(excluded=["b"]), "ac"),
+        (Workers(resources={"cpu": 4}), "c"),
+        (Workers(tags=["gpu"], excluded=["c"]), "b"),
+    ]:
+        assert set(expected) == set(await results(a, on, 6)), on
+
+
+@on_host
+async def test_a_run_waits_for_a_worker_that_fits_and_holds_up_no_other(site: Site) -> None:
+    a = await site.start("a", bodies_max=1)
+    run = await a.run(a.code.work.options(on=GPU).submit(0))
+    await wait(60)
+
+    assert ["a"] == await results(a, ANY, 1)
+    assert Why.WORKER == (await a.run(run.status())).why
+    await site.start("b", tags=["gpu"])
+    assert "b" == await a.run(run.result())
+
+
+@on_host
+async def test_an_owner_without_a_free_slot_lets_another_worker_compute(site: Site) -> None:
+    a = await site.start("a", bodies_max=1)
+    await site.start("b", bodies_max=1)
+    prefix = site.key_of(a)
+
+    runs = [await a.run(a.code.work.options(key=f"{prefix}:{one}").submit(9)) for one in "12"]
+
+    assert ["a", "b"] == [await a.run(run.result()) for run in runs]
+    assert ["a starts", "b starts", "a ends", "b ends"] == site.events
+
+
+@on_host
+async def test_runs_of_all_owners_share_the_resources_of_a_worker(site: Site) -> None:
+    a = await site.start("a")
+    await site.start("b", resources={"cpu": 5})
+
+    await results(a, Workers(resources={"cpu": 2}), 12, seconds=10)
+
+    levels = [
+        site.events[:end].count("b starts") - site.events[:end].count("b ends") for end in range(25)
+    ]
+    assert (2, 0) == (max(levels), levels[-1])
+
+
+@on_host
+async def test_the_run_of_a_killed_worker_starts_elsewhere_within_a_second(site: Site) -> None:
+    a, b = await site.start("a"), await site.start("b", tags=["gpu"])
+    run = await a.run(a.code.work.options(key=site.key_of(a), on=GPU).submit(100))
+    await site.start("c", tags=["gpu"])
+
+    b.kill()
+    await wait(1)
+
+    assert ["b starts", "c starts"] == site.events
+    assert "c" == await a.run(run.result())
+    assert 0 == (await a.run(run.status())).failures
+
+
+@on_host
+async def test_a_worker_cancels_the_call_of_a_killed_owner(site: Site) -> None:
+    a, b = await site.start("a"), await site.start("b", tags=["gpu"])
+    run = await a.run(a.code.work.options(key=site.key_of(a), on=GPU).submit(100))
+    await wait(1)
+
+    a.kill()
+
+    assert "b" == await b.run(b.code.work.run(run.id).result())
+    assert ["b starts", "b is cancelled", "b starts", "b ends"] == site.events
+
+
+@on_host
+async def test_a_run_that_kills_three_workers_fails(site: Site) -> None:
+    a = await site.start("a")
+    run = await a.run(a.code.work.options(on=GPU).submit(100))
+
+    for name in "bcd":
+        (await site.start(name, tags=["gpu"])).kill()
+        await wait(1)
+
+    with pytest.raises(TaskFailedError, match="died or hung 3 times"):
+        await a.run(run.result())
+
+
+@on_host
+async def test_a_leaving_worker_finishes_its_calls_and_takes_no_more(site: Site) -> None:
+    a, b = await site.start("a"), await site.start("b", tags=["gpu"], bodies_max=1)
+    task, key = a.code.work, site.key_of(a)
+    runs = [await a.run(task.options(key=f"{key}:{one}", on=GPU).submit(10)) for one in "12"]
+    await wait(1)
+
+    await b.close()
+
+    assert ["b starts", "b ends"] == site.events
+    assert [RunState.DONE, RunState.WAITING] == [(await a.run(run.status())).state for run in runs]
+
+
+@on_host
+async def test_deploys_that_interrupt_a_long_call_do_not_count_as_crashes(site: Site) -> None:
+    a = await site.start("a", weight=100)
+    run = await a.run(a.code.work.options(key=site.key_of(a), on=GPU).submit(1000))
+
+    for name in "bcde":
+        await (await site.start(name, tags=["gpu"])).close()
+    await site.start("f", tags=["gpu"])
+
+    assert "f" == await a.run(run.result())
+
+
+@on_host
+async def test_a_workflow_calls_a_placed_task_as_a_step_and_cancels_it(site: Site) -> None:
+    a = await site.start("a")
+    await site.start("b", tags=["gpu"])
+    key = site.key_of(a)
+    run = await a.run(a.code.flow.options(key=f"{key}:1").submit(1))
+    assert ["b", "a"] == await a.run(run.result())
+
+    run = await a.run(a.code.flow.options(key=f"{key}:2").submit(100))
+    await wait(1)
+    await a.run(run.cancel())
+    await wait(1)
+
+    assert ["b starts", "b ends", "b starts", "b is cancelled"] == site.events
+
+
+def test_a_placed_step_has_one_run_whichever_write_is_lost() -> None:
+    app, ids = App("local://"), set[str]()
+
+    @app.task(on=ANY)
+    async def double(number: int) -> int:
+        ids.add(call_id())
+        return 2 * number
+
+    @app.task
+    async def flow() -> int:
+        return await double(21)
+
+    async def scenario() -> tuple[int, int]:
+        ids.clear()
+        return await (await flow.submit()).result(), len(ids)
+
+    assert {(42, 1)} == set(simulate_crashes(app, scenario))
+
+
+def test_a_placed_step_raises_its_own_error_and_runs_anew_in_a_retry() -> None:
+    app, errors = App("local://"), [KeyError("first"), Fatal("second")]
+    seen: list[str] = []
+
+    @app.task(on=ANY, retries=0)
+    async def flaky() -> str:
+        if errors:
+            raise errors.pop(0)
+        return "done"
+
+    @app.task
+    async def flow() -> str:
+        try:
+            return await flaky()
+        except KeyError as error:
+            seen.append(repr(error))
+            raise
+
+    async def scenario() -> str:
+        run = await flow.submit()
+        with pytest.raises(TaskFailedError, match="second"):
+            await run.result()
+        await run.retry()
+        return await run.result()
+
+    assert "done" == simulate(app, scenario)
+    assert ["KeyError('first')"] == seen
+
+
+def test_a_placed_task_times_out_may_block_and_makes_no_steps() -> None:
+    app = App("local://")
+
+    @app.task(on=ANY, timeout=3, retries=0)
+    async def hang() -> None:
+        await wait(100)
+
+    @app.task(on=ANY)
+    async def nap() -> None:
+        await sleep(1)
+
+    @app.task(on=ANY)
+    def block() -> str:
+        return call_id()
+
+    async def scenario() -> None:
+        with pytest.raises(TaskFailedError, match="hang took over timeout=3 s"):
+            await (await hang.submit()).result()
+        assert 3 == round(elapsed())
+        with pytest.raises(TaskFailedError, match="without on="):
+            await (await nap.submit()).result()
+        assert "key" == await (await block.options(key="key").submit()).result()
+
+    simulate(app, scenario)
+
+
+def test_a_run_with_steps_keeps_them_when_its_task_gains_a_selection() -> None:
+    calls: list[str] = []
+
+    def load(**options: Any) -> tuple[App, Any]:
+        app = App("local://")
+
+        @app.task
+        async def charge() -> None:
+            calls.append("charge")
+
+        async def flow() -> None:
+            await charge()
+            await sleep(100)
+
+        return app, app.task(flow, **options)
+
+    (old, flow), (new, _) = load(), load(on=ANY)
+
+    async def scenario() -> None:
+        run = await flow.submit()
+        await wait(1)
+        await deploy(old, new)
+        await new.run(run.id).result()
+        await new.close()
+
+    simulate(old, scenario)
+    assert ["charge"] == calls
+
+
+@pytest.mark.parametrize("options", [{}, {"on": ANY}])
+@pytest.mark.parametrize("crashes", [False, True])
+def test_waiting_runs_start_by_priority_and_then_in_order(options: Any, crashes: bool) -> None:
+    app, started = App("local://"), list[str]()
+
+    @app.task(concurrency=1, priority=1, **options)
+    async def work(name: str) -> None:
+        started.append(name)
+        await wait(1)
+
+    async def scenario() -> None:
+        await work.options(priority=9).submit("first")
+        for name, priority in [("low", -1), ("a", None), ("high", 5), ("b", None), ("zero", 0)]:
+            await work.options(priority=priority).submit(name)
+        if crashes:
+            await crash(app)
+        await wait(10)
+
+    simulate(app, scenario)
+    assert ["first"] * (1 + crashes) + ["high", "a", "b", "zero", "low"] == started
+
+
+def test_a_run_that_needs_much_is_not_passed_by_later_ones() -> None:
+    app, started = App("local://", AppConfig(resources={"cpu": 4})), list[str]()
+
+    @app.task(on=Workers(resources={"cpu": 1}))
+    async def work(name: str) -> None:
+        started.append(name)
+        await wait(1)
+
+    async def scenario() -> None:
+        await work.submit("small")
+        await work.options(on=Workers(resources={"cpu": 4})).submit("large")
+        await wait(0.1)
+        await work.submit("later")
+        await wait(10)
+
+    simulate(app, scenario)
+    assert ["small", "large", "later"] == started
+
+
+@pytest.mark.parametrize(
+    ("make", "message"),
+    [
+        (lambda _: Workers(tags="gpu"), "tags='gpu': must be a list"),
+        (lambda _: Workers(names=[""]), "names=.*1 to 256 characters"),
+        (lambda _: Workers(resources={"cpu": 0.5}), "whole numbers of at least 1"),  # type: ignore[dict-item]  # The mistake.
+        (lambda _: AppConfig(tags="gpu"), "tags='gpu': must be a list"),
+        (lambda app: app.task(print, on="gpu"), r"on='gpu': must be Workers\(…\)"),
+        (lambda app: app.task(print, priority=101), "from -100 to 100"),
+        (lambda app: app.task(print).options(on=GPU), r"declare print with on=Workers\(\)"),
+    ],
+)
+def test_a_malformed_selection_is_refused(make: Callable[[App], object], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        make(App("local://"))
+
+
+def test_a_direct_call_cannot_choose_its_worker() -> None:
+    code = Code([], AppConfig())
+
+    with pytest.raises(UsageError, match="applies only to submit"):
+        simulate(code.app, lambda: code.work.options(on=GPU)(0))
