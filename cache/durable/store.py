@@ -26,8 +26,12 @@ Contents = dict[int, dict[bytes, bytes]]
 
 
 def shard_of(name: str) -> int:
-    """Return the shard of a run or an entity. Only the part of `name` before the first colon counts."""
-    return xxh3_64_intdigest(name.partition(":")[0].encode()) % SHARD_COUNT
+    """Return the shard of a run or an entity. Only the part of `name` before the first "::" counts.
+
+    A single colon would put keys such as "order:17" into one shard. Colons at the end do not count, so that
+    `name` and `name::key` always agree.
+    """
+    return xxh3_64_intdigest(name.partition("::")[0].rstrip(":").encode()) % SHARD_COUNT
 
 
 def apply_changes(records: dict[bytes, bytes], changes: Changes) -> None:

@@ -48,7 +48,7 @@ class Run(Generic[R]):
 
     def __init__(self, caller: Caller, run_id: str, codec: Codec = PLAIN) -> None:
         self.id = run_id
-        """The key that was given, behind "queue:" if the task has a queue; otherwise a random id."""
+        """The key that was given, behind "queue::" if the task has a queue; otherwise a random id."""
         self._caller = caller
         self._codec = codec
 
@@ -135,7 +135,7 @@ class BaseTask(Generic[P, R]):
 
         Args:
             key: the id of the run. While a run with this key is remembered, `submit` returns that run.
-                All runs whose ids agree up to the first colon execute in one worker.
+                All runs whose ids agree up to the first "::" execute in one worker.
             delay: the time before the run starts.
             priority: replaces the task's own priority.
             on: replaces the task's own `on=`, which it must have. It also applies to a call inside a run.
@@ -193,7 +193,7 @@ class BaseTask(Generic[P, R]):
 
     def _id(self, operation: str) -> str:
         own = self._key or operation
-        return own if self._spec.queue is None else f"{self._spec.queue}:{own}"
+        return own if self._spec.queue is None else f"{self._spec.queue}::{own}"
 
     def _submit_in(self, turn: Turn, submit: Submit) -> str:
         """Add a run to the write of a turn. Its id puts it into the entity's shard."""
@@ -204,9 +204,9 @@ class BaseTask(Generic[P, R]):
                 f"a plain method of {turn.entity} cannot submit {self.name}, because its queue is stored"
                 " elsewhere; mark the method with @task"
             )
-        if ":" in submit.target:  # Entity "a" with key "b:c" would meet entity "a:b" with key "c".
+        if ":" in submit.target:  # Entity "a" with key ":b" would meet entity "a:" with key "b".
             raise UsageError(f"key={submit.target!r}: a key in a turn must not contain a colon")
-        run_id = f"{turn.entity}:{submit.target}"
+        run_id = f"{turn.entity}::{submit.target}"
         turn.submits.append(msgspec.structs.replace(submit, target=run_id))
         return run_id
 

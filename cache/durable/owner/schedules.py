@@ -77,7 +77,7 @@ class Schedules:
             if self._shard.is_lost:
                 return
             # The run and the progress of the schedule are in one write.
-            run = f"{spec.name}:{due.isoformat()}"
+            run = f"{spec.name}::{due.isoformat()}"
             arguments = spec.signature.encode((Tick(due, missed),), {}, limit)
             submit = Submit(run, spec.name, spec.version, arguments, None, is_keyed=True, delay=0.0)
             if not self._runs.has(run):

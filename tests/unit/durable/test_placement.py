@@ -142,7 +142,7 @@ async def test_an_owner_without_a_free_slot_lets_another_worker_compute(site: Si
     await site.start("b", bodies_max=1)
     prefix = site.key_of(a)
 
-    runs = [await a.run(a.code.work.options(key=f"{prefix}:{one}").submit(9)) for one in "12"]
+    runs = [await a.run(a.code.work.options(key=f"{prefix}::{one}").submit(9)) for one in "12"]
 
     assert ["a", "b"] == [await a.run(run.result()) for run in runs]
     assert ["a starts", "b starts", "a ends", "b ends"] == site.events
@@ -204,7 +204,7 @@ async def test_a_run_that_kills_three_workers_fails(site: Site) -> None:
 async def test_a_leaving_worker_finishes_its_calls_and_takes_no_more(site: Site) -> None:
     a, b = await site.start("a"), await site.start("b", tags=["gpu"], bodies_max=1)
     task, key = a.code.work, site.key_of(a)
-    runs = [await a.run(task.options(key=f"{key}:{one}", on=GPU).submit(10)) for one in "12"]
+    runs = [await a.run(task.options(key=f"{key}::{one}", on=GPU).submit(10)) for one in "12"]
     await wait(1)
 
     await b.close()
@@ -230,10 +230,10 @@ async def test_a_workflow_calls_a_placed_task_as_a_step_and_cancels_it(site: Sit
     a = await site.start("a")
     await site.start("b", tags=["gpu"])
     key = site.key_of(a)
-    run = await a.run(a.code.flow.options(key=f"{key}:1").submit(1))
+    run = await a.run(a.code.flow.options(key=f"{key}::1").submit(1))
     assert ["b", "a"] == await a.run(run.result())
 
-    run = await a.run(a.code.flow.options(key=f"{key}:2").submit(100))
+    run = await a.run(a.code.flow.options(key=f"{key}::2").submit(100))
     await wait(1)
     await a.run(run.cancel())
     await wait(1)

@@ -40,7 +40,7 @@ def test_each_tick_has_one_run_whichever_write_is_lost() -> None:
 
     passes = simulate_crashes(app, scenario)
 
-    runs = [(f"report:2023-11-{at}:00:00+00:00", "done") for at in ("14T23", "15T00")]
+    runs = [(f"report::2023-11-{at}:00:00+00:00", "done") for at in ("14T23", "15T00")]
     assert [(runs, [(23, 0), (0, 0)])] * len(passes) == passes
 
 

@@ -31,7 +31,7 @@ from cache.durable import (
     task,
     token,
 )
-from cache.durable.store import MemoryStore
+from cache.durable.store import MemoryStore, shard_of
 from cache.errors import CacheError, ClosedError, CodecError, ConfigError, OverloadedError
 from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, simulate_crashes, wait
 
@@ -388,7 +388,7 @@ def test_a_queue_keeps_its_order_and_limit_through_a_crash() -> None:
         await runs[-1].result()
         return runs[0].id
 
-    assert "mail:k9" == simulate(app, scenario)
+    assert "mail::k9" == simulate(app, scenario)
     assert [(0, 0), (1, 1), (1, 1.5), (2, 2.5), (3, 3.5)] == starts
 
 
@@ -790,3 +790,9 @@ def test_a_queue_keeps_the_order_of_runs_that_different_owners_accepted() -> Non
     simulate(app, scenario)
 
     assert [0, 1, 2, 3] == ends
+
+
+def test_only_two_colons_keep_keys_in_one_shard() -> None:
+    assert 36 == len({shard_of(f"order:{number}") for number in range(40)})
+    for name in ("mail", "mail:", "a:b", "a::b", ""):
+        assert shard_of(name) == shard_of(f"{name}::key")
