@@ -124,9 +124,7 @@ class Computations:
         CURRENT.set(Blocking(request.call_id, request.token, request.version))
         threads, limit = self._workplace.threads, None
         try:
-            codec = (
-                spec.signature.result
-            )  # It may raise, which must come before the body's effects.
+            codec = spec.signature.result  # It may raise, which must precede the body's effects.
             if not spec.is_async:
                 await threads.reserve()
             async with asyncio.timeout(spec.timeout) as limit:

@@ -325,9 +325,7 @@ class Runs:
         lane = None
         # Only the owner can replay the steps that older code has made.
         if spec.on is not None and not run.steps:
-            if (
-                record.needs_cleanup
-            ):  # Its worker has cancelled the call, which has no steps to undo.
+            if record.needs_cleanup:  # Its worker has cancelled the call.
                 self._end_cleanup(run)
                 return
             on, is_suspect = record.on or spec.on, self._is_suspect(record)
