@@ -1,0 +1,351 @@
+"""Twenty scenarios of a task cluster, on three simulated hosts. `CACHE_SEED` varies the timing."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any
+
+import pytest
+
+from cache.cluster import MemberJoined, MemberLeft, Node
+from cache.cluster.raft.status import GroupInfo
+from cache.durable import (
+    App,
+    AppConfig,
+    RunCancelledError,
+    RunState,
+    TaskFailedError,
+    Workers,
+)
+from cache.durable.store import shard_of
+from cache.testing.running import default_seed
+from tests.unit.durable.worlds import Cluster, Worker, simulate_cluster, wait
+
+pytestmark = pytest.mark.slow
+
+
+class Code:
+    """The tasks of one worker. `log` is shared by all, and has each start and cancellation."""
+
+    def __init__(self, log: list[str], numbers: itertools.count[int]) -> None:
+        name = self.name = f"w{next(numbers)}"
+        app = self.app = App("local://", AppConfig(worker_name=name, session_ttl=2))
+
+        @app.task(on=Workers(), retries=0, timeout=60)
+        async def work(seconds: float) -> str:
+            log.append(f"{name} starts")
+            try:
+                await wait(seconds)
+            except asyncio.CancelledError:
+                log.append(f"{name} stops")
+                raise
+            return name
+
+        @app.task
+        async def flaky() -> int:
+            log.append("attempt")
+            if len(log) == 1:
+                raise OSError("first attempt")
+            return len(log)
+
+        @app.task
+        async def flow() -> int:
+            return await flaky()
+
+        self.work, self.flow = work, flow
+        self.recorder: asyncio.Task[None] | None = None
+
+
+Site = Cluster[Code]
+Scenario = Callable[[Site, list[str]], Coroutine[Any, Any, None]]
+
+
+def scenario(**settings: Any) -> Callable[[Scenario], Callable[[], None]]:
+    """Start three workers, and leave a fourth host free."""
+
+    def decorate(play: Scenario) -> Callable[[], None]:
+        def test() -> None:
+            log: list[str] = []
+
+            async def start_and_play(site: Site) -> None:
+                await site.start_all()
+                site.hosts.append("127.9.0.4")
+                await play(site, log)
+
+            load = partial(Code, log, itertools.count())
+            simulate_cluster(load, start_and_play, seed=default_seed(), **settings)
+
+        return test
+
+    return decorate
+
+
+def node(worker: Worker[Code]) -> Node:
+    assert worker.node is not None
+    return worker.node
+
+
+def group(worker: Worker[Code]) -> GroupInfo:
+    return node(worker).consistent.info()["main"]
+
+
+def reign(site: Site) -> set[tuple[str | None, int]]:
+    """Return the leaders and terms that the running workers know."""
+    return {(group(one).leader, group(one).term) for one in site.running}
+
+
+def leader(site: Site) -> Worker[Code]:
+    (found,) = [one for one in site.running if group(one).role == "leader"]
+    return found
+
+
+def members(worker: Worker[Code]) -> set[str]:
+    return {one.id for one in node(worker).members()}
+
+
+def ids(site: Site) -> set[str]:
+    return {node(one).id for one in site.running}
+
+
+def key_of(worker: Worker[Code]) -> str:
+    """Return a key whose run the worker owns."""
+    owned = worker.owned()
+    return next(key for key in map(str, itertools.count()) if shard_of(key) in owned)
+
+
+async def record_events(site: Site) -> list[list[tuple[str, str]]]:
+    """Return, for each running worker, a list that receives its joins and leaves from now on."""
+
+    async def record(worker: Worker[Code], seen: list[tuple[str, str]]) -> None:
+        async with node(worker).events() as events:
+            async for event in events:
+                if not isinstance(event, MemberJoined | MemberLeft):
+                    continue
+                seen.append((type(event).__name__, event.member.id))
+
+    async def begin(worker: Worker[Code], seen: list[tuple[str, str]]) -> None:
+        worker.code.recorder = asyncio.create_task(record(worker, seen))
+
+    lists: list[list[tuple[str, str]]] = [[] for _ in site.running]
+    for worker, seen in zip(site.running, lists, strict=True):
+        await worker.run(begin(worker, seen))
+    return lists
+
+
+# -- formation -----------------------------------------------------------------------------------
+
+
+@scenario()
+async def test_three_members_elect_one_leader(site: Site, log: list[str]) -> None:
+    info = group(leader(site))
+
+    assert {(info.replica, info.term)} == reign(site)
+
+
+@scenario()
+async def test_a_later_member_follows_the_present_leader(site: Site, log: list[str]) -> None:
+    before = reign(site)
+
+    await site.start_all()
+
+    assert (4, before) == (len(site.running), reign(site))
+
+
+@scenario()
+async def test_every_member_lists_a_new_one(site: Site, log: list[str]) -> None:
+    await site.start_all()
+
+    assert [ids(site)] * 4 == [members(one) for one in site.running]
+
+
+# -- tasks ---------------------------------------------------------------------------------------
+
+
+@scenario()
+async def test_a_task_is_tracked_to_its_result(site: Site, log: list[str]) -> None:
+    first, _, last = site.running
+    run = await first.run(first.code.work.options(on=Workers(names=["w2"]), delay=5).submit(10))
+    states = []
+    for _ in range(3):
+        states.append((status := await first.run(run.status())).state)
+        await wait(8)
+
+    assert [RunState.WAITING, RunState.RUNNING, RunState.DONE] == states
+    assert (f"{node(last).id}/1", 15) == (
+        status.member,
+        int((status.ended or 0) - status.submitted),
+    )
+    assert "w2" == await first.run(run.result())
+
+
+@scenario()
+async def test_a_task_with_targets_runs_on_exactly_those(site: Site, log: list[str]) -> None:
+    first = site.running[0]
+
+    for name in ("w2", "w1", "w2", "w0"):
+        run = await first.run(first.code.work.options(on=Workers(names=[name])).submit(0))
+        assert name == await first.run(run.result())
+
+    assert ["w2 starts", "w1 starts", "w2 starts", "w0 starts"] == log
+
+
+@scenario()
+async def test_a_second_attempt_succeeds_and_both_are_recorded(site: Site, log: list[str]) -> None:
+    first = site.running[0]
+    run = await first.run(first.code.flow.submit())
+
+    assert 2 == await first.run(run.result())
+    (step,) = (await first.run(first.code.app.report())).steps(run.id)
+    assert ["OSError: first attempt", None] == [one.error for one in step.attempts]
+
+
+@scenario()
+async def test_a_running_task_is_cancelled_in_its_worker(site: Site, log: list[str]) -> None:
+    first = site.running[0]
+    task = first.code.work.options(key=key_of(first), on=Workers(names=["w1"]))
+    run = await first.run(task.submit(50))
+    await wait(1)
+
+    assert await first.run(run.cancel())
+    await wait(1)
+
+    assert ["w1 starts", "w1 stops"] == log
+    with pytest.raises(RunCancelledError):
+        await first.run(run.result())
+
+
+@scenario()
+async def test_a_hanging_task_times_out_within_a_second(site: Site, log: list[str]) -> None:
+    first, began_at = site.running[0], site.world.now
+    run = await first.run(first.code.work.options(on=Workers(names=["w1"])).submit(1000))
+
+    with pytest.raises(TaskFailedError, match="TimeoutError: work took over timeout=60 s"):
+        await first.run(run.result())
+
+    assert (60, ["w1 starts", "w1 stops"]) == (int(site.world.now - began_at), log)
+
+
+# -- state ---------------------------------------------------------------------------------------
+
+
+@scenario()
+async def test_a_submitted_task_is_on_the_disks_of_a_majority(site: Site, log: list[str]) -> None:
+    first = leader(site)
+    run = await first.run(first.code.work.options(key=key_of(first), delay=30).submit(0))
+    for one in site.running:
+        one.kill()
+
+    site.hosts[:] = [one for one in site.hosts[:3] if one != first.process.host]
+    survivor, _ = await site.start_all()
+
+    assert await survivor.run(survivor.code.work.run(run.id).result()) in ("w3", "w4")
+
+
+@scenario()
+async def test_all_members_report_one_status_at_one_index(site: Site, log: list[str]) -> None:
+    first = site.running[0]
+    run = await first.run(first.code.work.submit(0))
+    await first.run(run.result())
+
+    await site.until(lambda: len({group(one).applied for one in site.running}) == 1)
+
+    reports = [(await one.run(one.code.app.report())).run(run.id) for one in site.running]
+    assert [await first.run(run.status())] * 3 == reports
+
+
+@scenario()
+async def test_the_task_of_a_dead_leader_is_finished(site: Site, log: list[str]) -> None:
+    first = leader(site)
+    run = await first.run(first.code.work.options(key=key_of(first), delay=1).submit(0))
+
+    first.kill()
+
+    other = site.running[0]
+    assert [f"{await other.run(other.code.work.run(run.id).result())} starts"] == log
+
+
+# -- recovery ------------------------------------------------------------------------------------
+
+
+@scenario()
+async def test_only_a_silent_member_is_reported_and_only_once(site: Site, log: list[str]) -> None:
+    *others, silent = site.running
+    events = await record_events(site)
+
+    silent.process.pause()
+    await wait(30)
+
+    assert [[("MemberLeft", node(silent).id)]] * len(others) == events[:2]
+
+
+@scenario()
+async def test_the_task_of_a_dead_member_runs_elsewhere(site: Site, log: list[str]) -> None:
+    first = site.running[0]
+    task = first.code.work.options(key=key_of(first), on=Workers(excluded=["w0"]))
+    run = await first.run(task.submit(10))
+    await wait(1)
+    (victim,) = [one for one in site.running if log == [f"{one.code.name} starts"]]
+
+    victim.kill()
+
+    assert site.running[1].code.name == await first.run(run.result())
+    assert 0 == (await first.run(run.status())).failures
+
+
+@scenario()
+async def test_a_dead_leader_has_a_successor_in_a_higher_term(site: Site, log: list[str]) -> None:
+    before = group(leader(site))
+
+    leader(site).kill()
+    await wait(5)
+
+    after = group(leader(site))
+    assert ({(after.replica, after.term)}, True) == (reign(site), after.term > before.term)
+
+
+# -- events --------------------------------------------------------------------------------------
+
+
+@scenario()
+async def test_every_member_sees_an_election_and_a_change_of_state(
+    site: Site, log: list[str]
+) -> None:
+    """Raft has no events, so each member is asked."""
+    first = site.running[0]
+    run = await first.run(first.code.work.options(delay=20).submit(0))
+    leader(site).kill()
+
+    seen = []
+    for _ in range(2):
+        await wait(12)
+        seen.append(
+            {(await one.run(one.code.app.run(run.id).status())).state for one in site.running}
+        )
+
+    assert [{RunState.WAITING}, {RunState.DONE}] == seen
+    assert {group(leader(site)).replica} == {name for name, _ in reign(site)}
+
+
+@scenario()
+async def test_the_submitter_gets_the_result_from_elsewhere(site: Site, log: list[str]) -> None:
+    first, owner, _ = site.running
+    task = first.code.work.options(key=key_of(owner), on=Workers(names=["w2"]))
+
+    run = await first.run(task.submit(1))
+
+    assert "w2" == await first.run(run.result())
+
+
+@scenario()
+async def test_every_member_reports_a_join_and_a_leave_once(site: Site, log: list[str]) -> None:
+    events = await record_events(site)
+
+    last = (await site.start_all())[-1]
+    name = node(last).id
+    await last.close()
+    await wait(30)
+
+    assert [[("MemberJoined", name), ("MemberLeft", name)]] * 3 == events
