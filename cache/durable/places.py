@@ -107,7 +107,8 @@ class OnCluster:
         """See `Place.open`."""
         source, close = self.source, None
         if is_worker:
-            _refuse_stranded_work(source if isinstance(source, ClusterConfig) else source.config)
+            settings = source if isinstance(source, ClusterConfig) else source.config
+            _refuse_stranded_work(settings, self.name)
         if isinstance(source, ClusterCache) and source.loop is None and not is_worker:
             source = source.config  # The workers of this host may have its port and its folder.
         if isinstance(source, ClusterConfig):
@@ -134,9 +135,9 @@ def _own_settings(config: ClusterConfig, *, is_worker: bool) -> ClusterConfig:
     )
 
 
-def _refuse_stranded_work(config: ClusterConfig) -> None:
+def _refuse_stranded_work(config: ClusterConfig, name: str) -> None:
     """Raise `ConfigError` if this host has stored work from before it had peers."""
-    if isinstance(config.discovery, Siblings) and (folder := _host_folder(config)).is_dir():
+    if isinstance(config.discovery, Siblings) and (folder := _host_folder(config, name)).is_dir():
         raise ConfigError(
             f"{folder} has work from before this host had peers, which the cluster does not take over; let"
             " it finish without peers, then move that folder away"

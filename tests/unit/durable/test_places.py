@@ -60,8 +60,13 @@ def test_a_cache_and_its_url_name_the_same_application() -> None:
     )
 
 
-async def test_peers_do_not_strand_the_work_of_a_single_host(tmp_path: Path) -> None:
-    (tmp_path / "shop" / "work").mkdir(parents=True)
+@pytest.mark.parametrize("name", [None, "billing"])
+async def test_peers_do_not_strand_the_work_of_a_single_host(
+    tmp_path: Path, name: str | None
+) -> None:
+    (tmp_path / (name or "shop") / "work").mkdir(parents=True)
 
     with pytest.raises(ConfigError, match="has work from before this host had peers"):
-        await App(f"cluster://siblings/shop?data_dir={tmp_path}&peers=127.0.0.1:1").start()
+        await App(
+            f"cluster://siblings/shop?data_dir={tmp_path}&peers=127.0.0.1:1", name=name
+        ).start()
