@@ -6,6 +6,7 @@ import itertools
 import uuid
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -15,8 +16,9 @@ import pytest
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.config import ConsistentConfig, RaftConfig
 from cache.cluster.ids import Address
-from cache.durable import App, AppConfig, Entity, signal
+from cache.durable import App, AppConfig, Entity, Workers, signal
 from cache.durable.errors import FencedError
+from cache.durable.placement import Offer, Rank
 from cache.durable.store import SHARD_COUNT, ShardWrite, Store
 from tests.integration.etcd_server import etcd_server
 from tests.integration.waiting import eventually
@@ -45,9 +47,8 @@ class Place:
 
     async def join(self, *, is_worker: bool = True, weight: int = 1) -> Store:
         store = await self.open()
-        await store.join(
-            Address(f"127.0.0.1:{next(self._ports)}"), is_worker=is_worker, weight=weight
-        )
+        address = Address(f"127.0.0.1:{next(self._ports)}")
+        await store.join(Offer(address, Rank.WORKER if is_worker else Rank.CALLER, weight))
         return store
 
     async def first(self) -> Store:
@@ -216,3 +217,17 @@ async def test_another_process_continues_a_workflow(place: Place) -> None:
     async with load() as app:
         await app.run("k").send("by", 10)
         assert [1, 11] == await app.run("k").result()
+
+
+@shared_only
+async def test_a_placed_task_runs_in_the_selected_worker(place: Place) -> None:
+    def load(name: str) -> tuple[App, Any]:
+        app = place.create()
+        app.config = replace(CONFIG, worker_name=name, tags=[name.upper()])
+        return app, app.task(lambda: name, name="where", on=Workers())
+
+    (first, where), (second, _) = load("a"), load("b")
+    async with first, second:
+        runs = [await where.options(on=Workers(tags=[tag])).submit() for tag in "BABABBAA"]
+
+        assert list("bababbaa") == [await run.result() for run in runs]
