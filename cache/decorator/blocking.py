@@ -6,7 +6,6 @@ calls the function itself.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterable
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from functools import partial
@@ -19,6 +18,7 @@ from cache.decorator.policy import FAULTS, MISSING, REFRESHES_MAX, Freshness
 from cache.durations import DEFAULT
 from cache.entries import CacheEntry
 from cache.flights import Loaded
+from cache.forks import watch
 from cache.keys import Key, Ttl
 from cache.sharing import IMMUTABLE, private_copy
 from cache.waits import detached_context
@@ -69,7 +69,11 @@ class BlockingCalls(Decisions[Future[Any]]):
         self._peeks = hasattr(cache, "_peek")
         self._refreshes: dict[Key | None, Future[Any]] = {}
         self._threads: ThreadPoolExecutor | None = None
-        self._process = 0
+        watch(self, BlockingCalls._in_child)
+
+    def _in_child(self) -> None:
+        """Discard what belongs to the parent's threads. One of them may hold the lock."""
+        self._lock, self._refreshes, self._threads = RLock(), {}, None
 
     def value(self, args: Args, kwargs: Kwargs) -> Any:
         """Return the value of a call, from the cache or from the function."""
@@ -146,9 +150,6 @@ class BlockingCalls(Decisions[Future[Any]]):
 
     def _run_soon(self, key: Key | None, work: Work) -> Future[Any] | None:
         with self._lock:
-            if self._process != os.getpid():  # A forked child has none of its parent's threads.
-                self._process = os.getpid()
-                self._refreshes, self._threads = {}, None
             refresh = self._refreshes.get(key)
             if refresh is not None:
                 return refresh
@@ -176,8 +177,7 @@ class BlockingCalls(Decisions[Future[Any]]):
         """Cancel queued reloads and wait for running ones. The function stays usable."""
         with self._lock:
             threads, self._threads = self._threads, None
-            process = self._process
-        if threads is not None and process == os.getpid():
+        if threads is not None:
             threads.shutdown(cancel_futures=True)
 
     # -- explicit requests -------------------------------------------------------------------

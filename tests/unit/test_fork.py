@@ -308,3 +308,50 @@ with SyncCache.open("cluster://127.0.0.1:0/users?partitions=16&preset=local") as
 """)
 
     assert [0, 1, 1] == ended
+
+
+@pytest.mark.slow
+def test_a_child_calls_and_reloads_a_cached_function_that_other_threads_were_using() -> None:
+    """One thread of the parent holds the function's lock, and another one reloads the same key."""
+    values = run("""
+class Clock:
+    now = 0.0
+    def monotonic(self):
+        return self.now
+
+clock, parent, meeting = Clock(), os.getpid(), threading.Barrier(2)
+
+def pause():
+    meeting.wait()
+    threading.Event().wait()
+
+@SyncCache("local://", clock=clock).cached(ttl=10, stale=100)
+def read():
+    if clock.now and os.getpid() == parent:
+        pause()
+    return clock.now
+
+def hold():
+    with read._calls._lock:
+        pause()
+
+def body():
+    signal.alarm(5)
+    stale = read()
+    for reload in list(read._calls._refreshes.values()):
+        reload.result()
+    return [stale, read()]
+
+read()
+clock.now = 11.0
+read()
+meeting.wait()
+threading.Thread(target=hold).start()
+meeting.wait()
+try:
+    print(json.dumps(result(fork(body))), flush=True)
+finally:
+    os._exit(0)
+""")
+
+    assert [0.0, 11.0] == values

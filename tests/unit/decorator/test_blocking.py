@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
@@ -238,27 +237,6 @@ def test_a_cache_that_blocks_bounds_its_waits_itself(here: World) -> None:
     """Nobody can end a wait from outside."""
     with pytest.raises(ConfigError, match=r"^timeout: .* operation_timeout"):
         cached(here.cache, timeout=1)
-
-
-def test_a_forked_child_has_threads_of_its_own(
-    here: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The parent's threads do not exist in the child, so a reload that used them would hang."""
-    read = here.reading(ttl=10, stale=100)
-    read()
-    here.cache.clock.now += 11
-    here.gate.clear()
-    read()
-    assert here.entered.acquire(timeout=WAIT)
-    parents = read._calls._threads
-
-    pid = os.getpid() + 1
-    monkeypatch.setattr("cache.decorator.blocking.os.getpid", lambda: pid)
-    read()
-
-    assert read._calls._threads is not parents
-    here.gate.set()
-    parents.shutdown()
 
 
 def test_the_fake_is_what_the_decorator_needs() -> None:
