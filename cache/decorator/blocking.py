@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from threading import RLock
 from typing import Any, Final, Protocol, runtime_checkable
@@ -157,9 +158,14 @@ class BlockingCalls(Decisions[Future[Any]]):
                 return None
             if self._threads is None:
                 self._threads = ThreadPoolExecutor(REFRESH_THREADS, "cache.refresh")
-            refresh = self._threads.submit(detached_context().run, lambda: run_at_once(work()))
-            self._refreshes[key] = refresh
-        refresh.add_done_callback(partial(self._forget, key))
+            with suppress(RuntimeError):
+                refresh = self._threads.submit(detached_context().run, lambda: run_at_once(work()))
+                self._refreshes[key] = refresh
+                refresh.add_done_callback(partial(self._forget, key))
+                return refresh
+        # No thread can start, for example after the main thread has ended, so the caller does the work.
+        refresh = Future()
+        refresh.set_result(run_at_once(work()))
         return refresh
 
     async def _wait_for(self, refresh: Future[Any], seconds: float) -> Any:

@@ -275,3 +275,16 @@ def test_a_reload_has_the_context_variables_of_its_caller(here: World) -> None:
     tenant.set("acme")
 
     assert read() == ["acme"]
+
+
+def test_the_caller_reloads_while_the_interpreter_exits(
+    here: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Thread pools reject work once the main thread has ended, although other threads still run."""
+    read = here.reading(ttl=10, stale=100)
+    read()
+    here.cache.clock.now += 11
+
+    monkeypatch.setattr("concurrent.futures.thread._shutdown", True)
+
+    assert ["it#1", "it#2"] == [read(), read()]
