@@ -229,6 +229,10 @@ class Cache(ABC, Generic[V]):
         """Return whether the cache encodes values without a serializer, and so rejects unknown classes."""
         return False
 
+    def _allows_local_keys(self) -> bool:
+        """Return whether default keys may identify objects that exist only in this process."""
+        return False
+
     def _root(self) -> Cache[V]:
         """Return the cache behind any namespaces."""
         return self

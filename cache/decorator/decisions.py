@@ -82,7 +82,7 @@ class Plan:
         inner: Any = getattr(cache, "cache", cache)  # A `SyncCache` has an async one.
         self.root: Any = inner._root() if hasattr(inner, "_root") else None
         """The cache behind any `SyncCache` and namespaces. None for a cache of another library."""
-        is_local = hasattr(self.root, "copies_values")
+        is_local = self.root is not None and self.root._allows_local_keys()
         self.copies_hits = settings.copy and not getattr(
             self.root, "copies_values", self.root is not None
         )

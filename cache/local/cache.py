@@ -80,7 +80,7 @@ class LocalCache(Cache[V]):
         clock: the source of time.
         rng: the randomness for `jitter`.
         copy: deep-copy values on writes and reads. Costs approximately 5 µs per small dict.
-        strict: accept and return values as a cluster with default limits does, for tests.
+        strict: treat values and default keys as a cluster with default limits does, for tests.
         serializer: the serializer of that cluster's map. It has no effect without `strict`.
 
     Raises:
@@ -490,6 +490,9 @@ class LocalCache(Cache[V]):
 
     def _needs_types(self) -> bool:
         return self._is_strict and self._serializer is None
+
+    def _allows_local_keys(self) -> bool:
+        return not self._is_strict
 
     def _outdate_loads(self, prefix: str) -> None:
         with self._lock:

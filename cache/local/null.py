@@ -184,6 +184,9 @@ class NullCache(Cache[V]):
         self.flights.invalidate(tags)
         return 0
 
+    def _allows_local_keys(self) -> bool:
+        return True
+
     def _outdate_loads(self, prefix: str) -> None:
         self.flights.outdate_all(prefix)
 

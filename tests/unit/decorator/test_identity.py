@@ -136,6 +136,12 @@ def test_a_shared_cache_rejects_an_instance_without_a_key() -> None:
         cached(SHARED)(Shop(1).plain)
 
 
+def test_a_strict_local_cache_rejects_the_instances_that_a_shared_one_rejects() -> None:
+    """Otherwise an application passes its tests, and each call fails in production."""
+    with pytest.raises(ConfigError, match="__cache_key__"):
+        cached(cache.open("local://?strict=true"))(Shop(1).plain)
+
+
 def test_a_key_does_not_keep_its_instance_alive() -> None:
     shop = Shop(1)
     shop.price(1)
