@@ -160,7 +160,7 @@ class Unstorable:
 
 
 def naming_key(key: object, error: CodecError) -> CodecError:
-    """Return the error of a value with its key, if that is not None, in the message."""
+    """Return a new error whose message begins with `key`. A key of None adds nothing."""
     return CodecError(str(error) if key is None else f"key {key!r:.200}: {error}")
 
 

@@ -12,7 +12,7 @@ COUNT_HIT: Final = "cache.count_hit"
 """The name of the entry processor that runs `slide` on a key's owner."""
 
 SLOT_COUNT: Final = 100
-"""With a higher limit than this, the hits in each such part of the window share one record."""
+"""Slots in a window. If the limit is above this number, the hits in one slot share a record."""
 
 Hits = Sequence[tuple[float, int]]
 """(instant, cost) of the allowed hits, oldest first."""

@@ -172,7 +172,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
         return refresh.result() if refresh.done() and not refresh.cancelled() else MISSING
 
     async def close(self) -> None:
-        """Cancel background reloads and wait until they have stopped. The function stays usable."""
+        """Cancel background reloads and loads that bypass a failing cache, and wait until they stop."""
         flights, self._flights = self._flights, SingleFlight()
         tasks = list(self._refreshes.pop(asyncio.get_running_loop(), {}).values())
         for task in tasks:

@@ -62,7 +62,7 @@ class Call:
 
 
 class Plan:
-    """Builds the keys and tags for the calls of one function, and holds its policy.
+    """Builds the keys and tags of one function's calls, converts its results, and holds its policy.
 
     Args:
         function: the decorated function.
@@ -142,7 +142,7 @@ class Plan:
         return tags
 
     def for_caller(self, value: Any) -> Any:
-        """Return a value that several callers may have received, as the result of one of them."""
+        """Return one caller's own copy of a shared value, or the value itself with `copy=False`."""
         return private_copy(value) if self.settings.copy else value
 
     def for_cache(self, call: Call, made: Any) -> Loaded[Any]:

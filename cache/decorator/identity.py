@@ -18,7 +18,7 @@ from cache.errors import CodecError
 SCRIPTS: Final = ("__main__", "__mp_main__")
 """The module names of a script, and of the same script in a worker of `multiprocessing`."""
 PROMPT: Final = "__main__@"
-"""Begins the module name of a notebook or a prompt."""
+"""The prefix of the random module name that a notebook or an interactive prompt has in keys."""
 MODEL_STATE: Final = ("__pydantic_extra__", "__pydantic_private__", "__pydantic_fields_set__")
 
 

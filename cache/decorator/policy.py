@@ -32,7 +32,7 @@ FAULTS: Final = (RejectedError, IndeterminateError, UnusableKeyError)
 """Errors that mean the cache failed. The decorator then calls the function without the cache."""
 
 NO_RESPONSE: Final = (UnavailableError, NotOwnerError, IndeterminateError)
-"""The faults that a caller has usually waited for."""
+"""The faults that usually follow a timeout. Only these make calls skip the cache."""
 UNANSWERED_MAX: Final = 3
 """Consecutive reads without a response after which calls skip the cache."""
 PROBE_PAUSE: Final = 1.0
@@ -151,7 +151,7 @@ class Policy:
         return Loaded(result.value, ttl=ttl, tags=result.tags, store=result.store)
 
     def row_ttl(self) -> Ttl:
-        """Return the time to live of a row that a map's store provides in place of the function."""
+        """Return the `ttl` for `get_or_set`. It applies only to rows that a map loads from its store."""
         ttl = self.settings.ttl
         return ttl + self.settings.grace if isinstance(ttl, float) else ttl
 

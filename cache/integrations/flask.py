@@ -1,4 +1,7 @@
-"""A backend for Flask-Caching, which hides its settings from any module with "cachelib" in its name."""
+"""A backend for Flask-Caching.
+
+It has a module of its own, because Flask-Caching passes no settings to a module with "cachelib" in its name.
+"""
 
 from __future__ import annotations
 

@@ -90,11 +90,11 @@ def is_read(words: list[bytes]) -> bool:
 
 def _unknown(words: list[bytes]) -> str:
     name = _shown(words[0], SHOWN_BYTES_MAX)
-    arguments, room = "", SHOWN_BYTES_MAX
+    arguments = ""
     for word in words[1:]:
         if len(arguments) >= SHOWN_BYTES_MAX:
             break
-        arguments += f"'{_shown(word, room - len(arguments))}' "
+        arguments += f"'{_shown(word, SHOWN_BYTES_MAX - len(arguments))}' "
     return f"ERR unknown command '{name}', with args beginning with: {arguments}"
 
 

@@ -21,6 +21,7 @@ class Transaction:
 
     is_open: bool = False
     is_rejected: bool = False
+    """Whether `WATCH` or a queued command failed, so that `EXEC` runs nothing."""
     watched: dict[tuple[int, bytes], bytes] = field(default_factory=dict)
     """Versions, by database and key."""
     commands: list[tuple[list[bytes], list[int]]] = field(default_factory=list)
@@ -29,6 +30,6 @@ class Transaction:
     indivisible: str = ""
     """Name of a command that restricts the transaction to one partition."""
     needs_hash_tag: bool = False
-    """Whether the commands would not work without `MULTI` either."""
+    """Whether a hash tag is the only remedy for `CROSSSLOT`, because a plain pipeline would not help."""
     word_count: int = 0
     size_bytes: int = 0
