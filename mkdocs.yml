@@ -86,6 +86,7 @@ nav:
       - Discovery: discovery.md
       - client.md
       - consensus.md
+      - approval.md
       - resp.md
       - redis_adapter.md
       - performance.md

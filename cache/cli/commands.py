@@ -9,6 +9,7 @@ import click
 
 from cache.cli.data import delete, get, incr, set_
 from cache.cli.inspecting import drain, members, ready, stats
+from cache.cli.joins import approve, pending, reject
 from cache.cli.raft import raft
 from cache.cli.runs import check, runs
 from cache.cli.serving import node
@@ -45,4 +46,6 @@ def demo(key_count: int, *, as_json: bool) -> None:
 
 
 for command in (node, members, stats, raft, ready, drain, get, set_, delete, incr, runs, check):
+    cli.add_command(command)
+for command in (pending, approve, reject):
     cli.add_command(command)

@@ -95,6 +95,17 @@ def _map_ttls(_: object, __: object, texts: tuple[str, ...]) -> dict[str, Any]:
     metavar="MEMBERS",
     help="Members that form the Raft groups, the same on all.  [default: 3]",
 )
+@click.option(
+    "--admit",
+    type=click.Choice(["all", "ask"]),
+    help="With ask, a new member waits for `cache approve`; the same on all.  [default: all]",
+)
+@click.option(
+    "--admit-timeout",
+    type=float,
+    metavar="SECONDS",
+    help="Limit for waiting for approval.  [default: 300]",
+)
 @click.option("--write-quorum", type=int, help="Replicas that acknowledge a write.  [default: all]")
 @click.option("--member-quorum", type=int, help="Members in view needed to serve.  [default: 1]")
 @click.option(

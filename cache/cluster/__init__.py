@@ -1,11 +1,14 @@
 """The clustered part: an embedded node and the structures it shares with other members."""
 
+from cache.cluster.admission.requests import JoinRequest
 from cache.cluster.client.client import ClientStats, ClusterClient
 from cache.cluster.client.member import RemoteMember
 from cache.cluster.cluster_events import (
     ClusterEvent,
     ClusterEvents,
     EventsMissed,
+    JoinDecided,
+    JoinRequested,
     MemberJoined,
     MemberLeft,
     MemberSuspect,
@@ -92,6 +95,9 @@ __all__ = [
     "EventsMissed",
     "GossipConfig",
     "GroupInfo",
+    "JoinDecided",
+    "JoinRequest",
+    "JoinRequested",
     "Leader",
     "LessThan",
     "LimitsConfig",

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Self
 
+from cache.cluster.admission.requests import JoinRequest
 from cache.cluster.feed import BYTES_MAX, COUNT_MAX, Feed
 from cache.cluster.ids import MemberId
 from cache.cluster.membership.members import Member
@@ -37,6 +38,20 @@ class MemberSuspect:
     """A member is not responding. `MemberLeft` follows if it is dead; no event follows if it recovers."""
 
     member: Member
+
+
+@dataclass(frozen=True, slots=True)
+class JoinRequested:
+    """A node asked to join a cluster with `admit="ask"`, and waits for `Node.approve`."""
+
+    request: JoinRequest
+
+
+@dataclass(frozen=True, slots=True)
+class JoinDecided:
+    """A request to join ended. `request.state` is "approved", "rejected" or "expired"."""
+
+    request: JoinRequest
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +89,8 @@ ClusterEvent = (
     MemberJoined
     | MemberLeft
     | MemberSuspect
+    | JoinRequested
+    | JoinDecided
     | PartitionMoved
     | PartitionLost
     | SplitMerged
@@ -137,7 +154,7 @@ class ClusterEventSource:
         membership.subscribe(self._on_members)
         membership.on_noted = self._on_noted
         partitions.subscribe(self._on_table)
-        repair.on_merged = lambda report: self._publish(SplitMerged(report))
+        repair.on_merged = lambda report: self.publish(SplitMerged(report))
         self._on_members()
 
     def open(self, queue_max: int) -> ClusterEvents:
@@ -156,7 +173,8 @@ class ClusterEventSource:
         self._readers = [ref for ref, _ in living]
         return [reader for _, reader in living]
 
-    def _publish(self, event: ClusterEvent) -> None:
+    def publish(self, event: ClusterEvent) -> None:
+        """Queue an event for every reader."""
         for reader in self._living():
             reader.push(event)
 
@@ -165,15 +183,15 @@ class ClusterEventSource:
         before, self._known = self._known, live
         for member in before.values():
             if member.id not in live:
-                self._publish(MemberLeft(self._membership.member(member.id) or member))
+                self.publish(MemberLeft(self._membership.member(member.id) or member))
         for member in live.values():
             if member.id not in before:
-                self._publish(MemberJoined(member))
+                self.publish(MemberJoined(member))
 
     def _on_noted(self, event: str, member: MemberId) -> None:
         known = self._membership.member(member)
         if event == "member.suspect" and known is not None:
-            self._publish(MemberSuspect(known))
+            self.publish(MemberSuspect(known))
 
     def _on_table(self, old: Table, new: Table) -> None:
         if not self._readers or not old.id.version:
@@ -186,6 +204,6 @@ class ClusterEventSource:
             if now.lost > before.lost:
                 lost.append(partition)
         for (giver, taker), partitions in moved.items():
-            self._publish(PartitionMoved(tuple(partitions), giver, taker))
+            self.publish(PartitionMoved(tuple(partitions), giver, taker))
         if lost:
-            self._publish(PartitionLost(tuple(lost)))
+            self.publish(PartitionLost(tuple(lost)))

@@ -14,8 +14,9 @@ import math
 from contextlib import AsyncExitStack, suppress
 from dataclasses import asdict
 from enum import StrEnum, auto
-from typing import Any, Final, Literal, Self, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, overload
 
+from cache.cluster.admission.requests import JoinRequest
 from cache.cluster.cluster_events import ClusterEvents
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.checks import port_choices
@@ -63,6 +64,9 @@ from cache.keys import Ttl
 from cache.metrics import Metrics
 from cache.serializers import Serializer
 
+if TYPE_CHECKING:
+    from cache.cluster.admission.approvals import Approvals
+
 logger = logging.getLogger(__name__)
 
 FAREWELL_INTERVAL: Final = 0.25
@@ -91,6 +95,7 @@ class Node:
             runs it as soon as its port is free.
 
     Raises:
+        ConfigError: `admit="ask"` is set for one of several worker processes of a host.
         StorageError: `config` has a `data_dir` and no `name`, and the name cannot be read from there.
     """
 
@@ -122,6 +127,11 @@ class Node:
         self._environment = environment
         self._has_siblings = self._finder.stream_paths is not None
         own = self.config
+        if own.admit == "ask" and (self._has_siblings or host_member is not None):
+            raise ConfigError(
+                'admit="ask" is not for siblings, or workers that share a port: give each member its own'
+                " port, or run `cache node --admit ask` and connect the workers with client://"
+            )
         if self._has_siblings:  # The folder is the host's, see `Presence.host_folder`.
             own = own.with_changes(data_dir=None)
         self._name = member_name(own, environment)
@@ -188,6 +198,7 @@ class Node:
         """Bind the address, join the cluster and wait until the node can serve.
 
         If the cluster has lost members, this waits without a timeout until it has `member_quorum` again.
+        With `admit="ask"`, a new member waits here for its approval.
 
         Raises:
             JoinRefusedError: a peer rejected this node; both sides log the reason.
@@ -240,6 +251,8 @@ class Node:
         services = self._build(transport)
         await self._finder.listening(self._address)
         await services.consensus.open()
+        if services.gate is not None:
+            await services.gate.open()
         services.dumps.prepare()
         services.membership.may_begin = not self._is_beside_port
         # A sibling, or a member that loads dumps, may stall briefly. Wait for it, because it has the data.
@@ -251,6 +264,8 @@ class Node:
         if self._is_beside_port and self._standbys is not None:
             self._standbys.add(self._address)
         await services.timekeeping.start()
+        if services.gate is not None:
+            services.gate.approvals.start(self._scope)
         if has_begun and await services.dumps.load():
             services.partitions.found()
         services.partitions.start()
@@ -364,6 +379,8 @@ class Node:
         self._rpc.detours.members = services.membership.other_addresses
         self._rpc.on_lost = services.membership.report_lost
         services.membership.subscribe(self._on_members)
+        if services.gate is not None:
+            services.gate.on_waiting = self._on_members
         services.partitions.subscribe(lambda old, new: self._fail_calls_to_dead())
         self._on_members()
         return services
@@ -402,7 +419,10 @@ class Node:
         """Fail the calls to members that are gone, and update the member quorum."""
         self._fail_calls_to_dead()
         count = len(self._services.membership.members())
-        self._services.replication.set_quorum(reached=count >= self.config.member_quorum)
+        is_waiting = self._services.gate is not None and self._services.gate.is_waiting
+        self._services.replication.awaits_approval = is_waiting
+        reached = count >= self.config.member_quorum and not is_waiting
+        self._services.replication.set_quorum(reached=reached)
 
     def _fail_calls_to_dead(self) -> None:
         """Fail pending and future calls to members that are gone."""
@@ -670,6 +690,33 @@ class Node:
         """Return the live members, oldest first, this one included."""
         self._require_serving()
         return self._services.membership.members()
+
+    async def pending(self) -> list[JoinRequest]:
+        """Return the requests to join that wait for a decision, oldest first. See docs/approval.md.
+
+        Raises:
+            ConfigError: `admit` is not "ask".
+            NoQuorumError: the Raft group does not exist yet, or has no majority.
+        """
+        return await self._approvals().pending()
+
+    async def approve(self, name: str) -> bool:
+        """Let the waiting node `name` join, now and after its restarts. Return False if none waits.
+
+        It raises the errors of `pending`. After an `IndeterminateError`, call it again: a decision that is
+        repeated within a minute returns True.
+        """
+        return await self._approvals().decide(name, "approved")
+
+    async def reject(self, name: str) -> bool:
+        """Reject the waiting node `name`, which may ask again after a minute. Otherwise like `approve`."""
+        return await self._approvals().decide(name, "rejected")
+
+    def _approvals(self) -> Approvals:
+        self._require_serving()
+        if self._services.gate is None:
+            raise ConfigError('admit="all": nodes join without approval; set admit="ask" on all')
+        return self._services.gate.approvals
 
     def partition_table(self) -> Table:
         """Return the partition table that this member uses."""

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from cache.clock import Clock
+from cache.cluster.admission.messages import ReviewJoins
 from cache.cluster.agreed_time import AgreedClock
 from cache.cluster.client.gateway import Gateway
 from cache.cluster.cluster_events import ClusterEventSource
@@ -65,6 +66,7 @@ from cache.cluster.work_link import ShardCalls, WorkLink
 from cache.metrics import Metrics
 
 if TYPE_CHECKING:
+    from cache.cluster.admission.gate import AdmissionGate
     from cache.storage.base import Storage
 
 
@@ -113,6 +115,8 @@ class Services:
     leaving: Leaving
     inspection: Inspection
     work_link: WorkLink
+    gate: AdmissionGate | None = None
+    """Set if `admit="ask"`."""
 
 
 def build_services(context: NodeContext) -> Services:
@@ -148,9 +152,36 @@ def build_services(context: NodeContext) -> Services:
         consensus=consensus,
         metrics=metrics,
     )
-    return _build_upper_layers(
+    services = _build_upper_layers(
         context, membership, partitions, timekeeping, replicating, consensus, inspection
     )
+    return _with_gate(context, services, agreed) if config.admit == "ask" else services
+
+
+def _with_gate(context: NodeContext, services: Services, agreed: AgreedClock) -> Services:
+    from cache.cluster.admission.approvals import REGISTER, Approvals  # noqa: PLC0415  rarely used
+    from cache.cluster.admission.gate import AdmissionGate  # noqa: PLC0415  rarely used
+
+    approvals = Approvals(
+        services.consistent.register(REGISTER),
+        membership=services.membership,
+        clock=agreed,
+        timeout=context.config.admit_timeout,
+        publish=services.events.publish,
+    )
+    context.rpc.register(ReviewJoins, approvals.on_review)
+    gate = services.membership.gate = AdmissionGate(
+        approvals,
+        config=context.config,
+        group=services.consensus.host.group(services.consensus.group(REGISTER).name),
+        membership=services.membership,
+        finder=context.finder,
+        rpc=context.rpc,
+        storage=context.storage,
+        clock=context.environment.clock,
+        scope=context.scope,
+    )
+    return replace(services, gate=gate)
 
 
 class _Replicating(NamedTuple):

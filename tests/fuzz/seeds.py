@@ -54,6 +54,8 @@ def example(kind: Any, rng: Random) -> Any:  # Any: a type expression, and a val
     origin, arguments = get_origin(kind), get_args(kind)
     if origin in (types.UnionType, typing.Union):
         return example(rng.choice(arguments), rng)
+    if origin is typing.Literal:
+        return rng.choice(arguments)
     if origin is list:
         return [example(arguments[0], rng) for _ in range(rng.randrange(3))]
     if origin is tuple:

@@ -86,6 +86,8 @@ PURE: Final = (
     "cache.cluster.partitions.shares",
     "cache.cluster.partitions.table",
     "cache.cluster.stores.retries",
+    "cache.cluster.admission.messages",
+    "cache.cluster.admission.requests",
     "cache.cluster.client.messages",
     "cache.cluster.dumps.messages",
     "cache.cluster.entry_events.messages",

@@ -6,15 +6,16 @@ reach no other member.
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import msgpack
 
+from cache.cluster.admission.messages import ReviewJoins
 from cache.cluster.client.messages import Call, Called, Drain, Inspect, Inspected
 from cache.cluster.ids import Address
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.registry import Request
-from cache.errors import CodecError, RemoteProtocolError
+from cache.errors import CodecError, ConfigError, RemoteProtocolError
 from cache.msgpack_extensions import pack as pack_value
 from cache.msgpack_extensions import unpack as unpack_value
 
@@ -50,6 +51,19 @@ class RemoteMember:
         """Return a report of the member about itself. `Node.inspect` lists the values of `what`."""
         # Any: MessagePack values.
         return await self._ask(Inspect(what), Inspected, self._timeout)
+
+    async def review_joins(
+        self, action: Literal["pending", "approve", "reject"], name: str = ""
+    ) -> Any:  # Any: a bool, or the fields of each `JoinRequest`
+        """Call `Node.pending`, `Node.approve` or `Node.reject` on the member.
+
+        Raises:
+            ConfigError: the member does not have `admit="ask"`.
+        """
+        try:
+            return await self._ask(ReviewJoins(action, name), Inspected, self._timeout)
+        except RemoteProtocolError as error:
+            raise ConfigError(f'{self.address} has no requests: it needs admit="ask"') from error
 
     async def drain(self, *, timeout: float = DRAIN_TIMEOUT) -> dict[str, Any]:
         """Make the member migrate its data and leave; return the drain result.

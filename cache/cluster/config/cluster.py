@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, Protocol, runtime_checkable
+from typing import Any, Final, Literal, Protocol, runtime_checkable
 
 from cache.cluster.config.checks import (
     check_address,
@@ -98,6 +98,14 @@ class ClusterConfig:
 
     allow_insecure_bind: bool = False
     """Whether to allow a non-loopback address without a secret. Anyone who reaches it can then join."""
+
+    admit: Literal["all", "ask"] = "all"
+    """Which nodes may join; the same on every member. "all", the default: every node that has the secret.
+    "ask": once the Raft group exists, a new node waits in `start` for `Node.approve`. See docs/approval.md.
+    """
+
+    admit_timeout: float = 300.0
+    """Seconds after which a request to join expires. The default gives an operator time to respond."""
 
     partition_count: int = 1024
     """Number of partitions, fixed while the cluster runs. 1024 balances up to 100 members within 10 %."""
@@ -237,6 +245,7 @@ class ClusterConfig:
             self.setup,
             "must be module:function",
         )
+        require(self.admit in ("all", "ask"), "admit", self.admit, 'must be "all" or "ask"')
         self._check_resp()
         self._check_consistent()
         self._check_names()

@@ -61,6 +61,8 @@ class Finder:
         self._failures = metrics.counter("discovery.failures")
         self._found: tuple[Address, ...] = ()
         self._is_failing = False
+        self.contacts: tuple[Address, ...] = ()
+        """Further peers, which this node learnt of while it waited for approval."""
 
     @property
     def is_constant(self) -> bool:
@@ -111,7 +113,7 @@ class Finder:
         else:
             await self._ask()
         standbys = () if self._standbys is None else self._standbys.find()
-        return list(dict.fromkeys((*self._peers, *self._found, *standbys)))
+        return list(dict.fromkeys((*self._peers, *self._found, *standbys, *self.contacts)))
 
     async def _ask(self) -> None:
         try:

@@ -8,11 +8,12 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from random import Random
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 
 from cache.clock import Clock
+from cache.cluster.admission.messages import JoinVerdict
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.driver import Driver
@@ -86,6 +87,28 @@ SIGNS_OF_LIFE: Final = (IndeterminateError, OverloadedError, SilentPeerError)
 WARNINGS: Final = ("member.cannot_refute", "member.name_conflict", "member.no_room")
 """Events that need an operator's attention."""
 
+ADMIT_DIFFERS: Final = 'admit differs: "ask" must be set on every member, or on none'
+
+
+class JoinGate(Protocol):
+    """Restricts the nodes with which a member exchanges its member list; see `admission/gate.py`."""
+
+    async def introduce(self, address: Address) -> bool:
+        """Return whether an exchange with the node at `address` may follow. Raises the call's errors."""
+        ...
+
+    def has_passed(self, member: MemberId) -> bool:
+        """Return whether a caller is a member, or has introduced itself with success."""
+        ...
+
+    async def await_ticket(self) -> bool:
+        """Wait while this node needs approval. Return whether it was admitted since the last call.
+
+        Raises:
+            JoinRefusedError: the request was rejected or has expired.
+        """
+        ...
+
 
 class MembershipService:
     """Maintains the member list: joins the cluster, detects failures and leaves."""
@@ -135,6 +158,8 @@ class MembershipService:
         """Called with the name of each logged event, such as "member.suspect", and the member concerned."""
         self.may_begin = True
         """Whether `join` may form a cluster, or join one whose members are all leaving."""
+        self.gate: JoinGate | None = None
+        """Set if `admit="ask"`."""
         self._joined = False
         self._exchanging: dict[Address, None] = {}
         self._unknown_until: dict[MemberId, float] = {}
@@ -176,6 +201,14 @@ class MembershipService:
         """Return the addresses of all known members, including dead ones."""
         return dict.fromkeys(member.address for member in self._swim.view.members.all())
 
+    def names(self) -> list[str]:
+        """Return the names of all known members, including dead ones."""
+        return [member.name for member in self._swim.view.members.all()]
+
+    def forget_dead(self) -> None:
+        """Discard the members that are dead or have left, so that they can return only as new ones."""
+        self._swim.view.reap(self._clock.monotonic(), -1.0)
+
     def other_addresses(self) -> list[Address]:
         """Return the addresses of the other live members."""
         return [member.address for member in self._swim.view.members.others()]
@@ -200,7 +233,7 @@ class MembershipService:
         replayed.
         """
         known = self.member(MemberId(packet.sender)) is not None
-        if known or not self._codec.authenticates:
+        if known or not (self._codec.authenticates or self.gate):
             return packet
         self._metrics.counter("packets.unknown_sender").add()
         self._check_sender(MemberId(packet.sender), source)
@@ -327,6 +360,9 @@ class MembershipService:
             if not peers:
                 break
             answers = await asyncio.gather(*(self._ask_to_join(peer) for peer in peers))
+            if self.gate is not None and await self.gate.await_ticket():
+                deadline, was_first = self._clock.monotonic() + patience, False
+                continue  # The responses are from before this node was admitted.
             found = [answer for answer in answers if isinstance(answer, PushPull)]
             if found:
                 return sorted(found, key=lambda answer: -len(answer.records))
@@ -397,8 +433,13 @@ class MembershipService:
     async def _ask_to_join(self, peer: Address) -> Reply | CacheError:
         self._refused.pop(peer, None)
         try:
+            if self.gate is not None and not await self.gate.introduce(peer):
+                self._refused[peer] = None  # It counts as absent.
+                return UnavailableError(f"{peer}: one of the two nodes is not admitted")
             question = PushPull(join=True, records=[])
-            return await self._rpc.call(peer, question, timeout=EXCHANGE_TIMEOUT, anybody=True)
+            answer = await self._rpc.call(peer, question, timeout=EXCHANGE_TIMEOUT, anybody=True)
+            is_refused = isinstance(answer, JoinVerdict)
+            return JoinRefusedError(f"{peer}: {ADMIT_DIFFERS}") if is_refused else answer
         except CacheError as error:
             logger.info("member.join_failed peer=%s error=%s", peer, error)
             return error
@@ -476,6 +517,8 @@ class MembershipService:
     async def _exchange(self, address: Address) -> None:
         until = self._clock.monotonic() + EXCHANGE_TIMEOUT
         try:
+            if self.gate is not None and not await self.gate.introduce(address):
+                return
             question = CompareMembers(digest=self._swim.view.members.digest())
             compared = await self._rpc.call(
                 address, question, timeout=EXCHANGE_TIMEOUT, anybody=True
@@ -509,6 +552,9 @@ class MembershipService:
         return MembersCompared(equal=self._swim.view.agrees(message.digest))
 
     def _on_push_pull(self, message: PushPull, peer: Peer) -> Reply:
+        if self.gate is not None and not (peer.member and self.gate.has_passed(peer.member)):
+            self._metrics.counter("member.not_admitted").add()
+            return JoinVerdict("foreign")
         if not self._joined and message.join:
             return Looking(member=self.local().id)
         if not self._joined:

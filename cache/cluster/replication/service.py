@@ -99,6 +99,8 @@ class ReplicationService:
         self.recent = RecentReads(config.limits.recent_bytes_max, self._guard.is_here)
         """Decoded values of recently read keys in the served partitions."""
         self._has_quorum, self._has_retired, self.awaits_dumps = True, False, False
+        self.awaits_approval = False
+        """Whether the quorum is missing because a cluster has not admitted this member."""
         self.unconfirmed: dict[Unconfirmed, None] = {}
         """Writes that wait for other replicas. `Commits` maintains them."""
         self.unconfirmed_count = 0  # Counts every write of a batch.
@@ -192,6 +194,8 @@ class ReplicationService:
         """
         self._guard.check()
         if not self._has_quorum:
+            if self.awaits_approval and not self._has_retired:
+                raise NoQuorumError(f"{self.member} waits for approval to join (`cache approve`)")
             if self._has_retired or self.config.member_quorum == 1:
                 raise NotOwnerError(f"{self.member} has left the cluster")
             raise NoQuorumError(

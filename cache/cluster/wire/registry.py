@@ -6,6 +6,7 @@ A new message needs an unused tag and a place in one of these unions. A new requ
 
 from __future__ import annotations
 
+from cache.cluster.admission.messages import AskToJoin, JoinVerdict, ReviewJoins
 from cache.cluster.client.messages import (
     Call,
     Called,
@@ -178,6 +179,8 @@ Request = (
     | CallShard
     | Inspect
     | Drain
+    | AskToJoin
+    | ReviewJoins
 )
 """Messages that the calling side sends and that get a reply."""
 
@@ -222,6 +225,7 @@ Reply = (
     | GroupAnswer
     | Called
     | Inspected
+    | JoinVerdict
 )
 """Messages that respond to a request."""
 

@@ -1,0 +1,177 @@
+"""Keeps the `Roster` in a consistent register, and a copy of it on every member.
+
+Each change is a compare-and-set by the member that wants it, so no member has a role that could be lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict, replace
+from typing import Final
+
+import msgspec
+
+from cache.clock import Clock
+from cache.cluster.admission.messages import ReviewJoins
+from cache.cluster.admission.requests import NAMES_MAX, REQUESTS_MAX, JoinRequest, JoinState, Roster
+from cache.cluster.client.messages import Inspected
+from cache.cluster.cluster_events import ClusterEvent, JoinDecided, JoinRequested
+from cache.cluster.consistent.map import ConsistentRegister
+from cache.cluster.ids import MemberId, member_name
+from cache.cluster.membership.service import MembershipService
+from cache.cluster.scope import Scope
+from cache.cluster.transport.rpc import Peer
+from cache.errors import CacheError, ClosedError, OverloadedError
+
+logger = logging.getLogger(__name__)
+
+REGISTER: Final = "cachegrid.admission"
+
+RETRY_INTERVAL: Final = 0.5
+"""Seconds between two attempts to use a group that is unavailable."""
+
+ATTEMPTS_MAX: Final = 32
+"""Attempts of one change while other members keep changing the register."""
+
+
+class Approvals:
+    """Records, expires and decides requests to join.
+
+    Args:
+        clock: the agreed time, because requests outlive the process that stamped them.
+        timeout: seconds until a request expires.
+    """
+
+    def __init__(
+        self,
+        register: ConsistentRegister[bytes],
+        *,
+        membership: MembershipService,
+        clock: Clock,
+        timeout: float,
+        publish: Callable[[ClusterEvent], None],
+    ) -> None:
+        self.names: tuple[str, ...] = ()
+        """The admitted names. They stay known while the group is unavailable or lost."""
+        self.on_names: Callable[[], None] = lambda: None
+        self._register = register
+        self._membership = membership
+        self._clock = clock
+        self._timeout = timeout
+        self._publish = publish
+        self._roster = Roster()
+        self._arrivals: dict[str, JoinRequest] = {}
+        self._wake = asyncio.Event()
+
+    def start(self, scope: Scope) -> None:
+        """Start following and maintaining the register. This creates the group, once that is possible."""
+        scope.spawn(self._follow(), name="admission.follow")
+        scope.spawn(self._maintain(), name="admission.maintain")
+
+    def is_admitted(self, name: str) -> bool:
+        """Return whether this member knows `name` as admitted, without asking the group."""
+        return name in self.names or name in self._membership.names()
+
+    def ask(self, member: MemberId, *, address: str, host: str | None) -> JoinState:
+        """Return the state of a node's request. A new one is recorded in the background, if there is room."""
+        name, now = member_name(member), self._clock.wall()
+        state = self._roster.state_of(name, member, now)
+        if state is None and max(len(self._arrivals), len(self._roster.requests)) < REQUESTS_MAX:
+            self._arrivals[name] = JoinRequest(
+                name=name,
+                id=member,
+                address=address,
+                host=host,
+                asked=now,
+                expires=now + self._timeout,
+            )
+            self._wake.set()
+        return state or "pending"
+
+    async def pending(self) -> list[JoinRequest]:
+        """See `Node.pending`."""
+        roster = _decode(await self._register.get()).updated(self._clock.wall())
+        return [one for one in roster.requests if one.state == "pending"]
+
+    async def decide(self, name: str, state: JoinState) -> bool:
+        """Approve or reject a pending request. Return whether the request has this outcome."""
+        roster = await self._change(lambda old: old.decided(name, state, self._clock.wall()))
+        return roster.state_of(name, "", self._clock.wall()) == state
+
+    async def on_review(self, message: ReviewJoins, peer: Peer) -> Inspected:
+        """Serve the request of an operator."""
+        if message.action == "pending":
+            return Inspected(msgspec.msgpack.encode([asdict(one) for one in await self.pending()]))
+        state: JoinState = "approved" if message.action == "approve" else "rejected"
+        return Inspected(msgspec.msgpack.encode(await self.decide(message.name, state)))
+
+    async def _change(self, change: Callable[[Roster], Roster]) -> Roster:
+        for _ in range(ATTEMPTS_MAX):
+            entry = await self._register.get_entry()
+            old = _decode(entry.value)
+            new = change(old)
+            encoded = msgspec.msgpack.encode(new)
+            if new == old or await self._register.set(encoded, if_version=entry.version):
+                return new
+        raise OverloadedError("other members keep changing the requests to join; try again")
+
+    async def _follow(self) -> None:
+        while True:
+            try:
+                async for entry in self._register.watch():
+                    self._adopt(_decode(entry.value))
+            except ClosedError:
+                return
+            except CacheError as error:
+                logger.debug("admission.unavailable error=%s", error)
+            await asyncio.sleep(RETRY_INTERVAL)
+
+    def _adopt(self, roster: Roster) -> None:
+        known = {(one.name, one.asked): one.state for one in self._roster.requests}
+        self._roster = roster
+        for one in roster.requests:
+            before = known.get((one.name, one.asked))
+            if before != one.state:
+                logger.info("admission.%s name=%s address=%s", one.state, one.name, one.address)
+            if before is None:
+                self._publish(JoinRequested(replace(one, state="pending")))
+            if one.state not in (before, "pending"):
+                self._publish(JoinDecided(one))
+        listed = dict.fromkeys(roster.names)
+        names = (*(one for one in self.names if one not in listed), *listed)[-NAMES_MAX:]
+        if names != self.names:
+            self.names = names
+            self.on_names()
+        self._wake.set()
+
+    async def _maintain(self) -> None:
+        """Record arrivals and this member's name, and expire requests."""
+        while True:
+            ends = [one.expires - self._clock.wall() for one in self._roster.requests]
+            with suppress(TimeoutError):
+                async with asyncio.timeout(max(min(ends), RETRY_INTERVAL) if ends else None):
+                    await self._wake.wait()
+            self._wake.clear()
+            try:
+                if self._updated(self._roster) != self._roster:
+                    await self._change(self._updated)
+            except ClosedError:
+                return
+            except CacheError as error:
+                logger.debug("admission.unavailable error=%s", error)
+                self._wake.set()
+                await asyncio.sleep(RETRY_INTERVAL)
+            self._arrivals.clear()  # A node whose request was not recorded asks again.
+
+    def _updated(self, roster: Roster) -> Roster:
+        # This member's copy restores the names after the group was given up.
+        founders = () if roster.names else self._membership.names()
+        names = (*self.names, *founders, self._membership.local().name)
+        return roster.updated(self._clock.wall(), names=names, arrivals=self._arrivals.values())
+
+
+def _decode(value: bytes | None) -> Roster:
+    return Roster() if value is None else msgspec.msgpack.decode(value, type=Roster)

@@ -1,0 +1,247 @@
+"""Decides with which nodes this one exchanges member lists, and waits for its own approval.
+
+A cluster's *ticket* is the uuid of its first group. Founders have it once they know the group, and other
+nodes receive it when their name is admitted. Two nodes exchange member lists only if their tickets are equal,
+or if neither has one. A list therefore contains only admitted members, and gossip needs no check of its own.
+
+The gate never waits for the group, because the group may need the member that is at the gate.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from cache.clock import Clock
+from cache.cluster.admission.approvals import Approvals
+from cache.cluster.admission.messages import AskToJoin, JoinVerdict
+from cache.cluster.config.cluster import NAME_PATTERN, ClusterConfig
+from cache.cluster.discovery.finder import Finder
+from cache.cluster.ids import Address, MemberId, member_name
+from cache.cluster.membership.service import ADMIT_DIFFERS, EXCHANGE_TIMEOUT, MembershipService
+from cache.cluster.raft.hosted_group import HostedGroup
+from cache.cluster.scope import Scope
+from cache.cluster.transport.rpc import Peer, RpcEndpoint
+from cache.errors import CacheError, JoinRefusedError, RemoteProtocolError, StorageError
+from cache.storage.base import Put, Storage
+
+logger = logging.getLogger(__name__)
+
+ASK_INTERVAL: Final = 0.5
+"""Seconds between two rounds in which a waiting node asks for its verdict."""
+
+CONTACTS_MAX: Final = 8
+"""Addresses that a waiting node remembers, in addition to its peers."""
+
+RECORD: Final = ("admission", b"ticket")
+"""Namespace and key of the stored ticket and names."""
+
+
+class AdmissionGate:
+    """The `JoinGate` of a node with `admit="ask"`."""
+
+    def __init__(
+        self,
+        approvals: Approvals,
+        *,
+        config: ClusterConfig,
+        group: HostedGroup,
+        membership: MembershipService,
+        finder: Finder,
+        rpc: RpcEndpoint,
+        storage: Storage | None,
+        clock: Clock,
+        scope: Scope,
+    ) -> None:
+        self.approvals = approvals
+        self.is_waiting = False
+        """Whether this node has found a cluster that has not admitted it."""
+        self.on_waiting: Callable[[], None] = lambda: None
+        """Called when `is_waiting` changes."""
+        self._config = config
+        self._group = group
+        self._membership = membership
+        self._finder = finder
+        self._rpc = rpc
+        self._storage = storage
+        self._clock = clock
+        self._scope = scope
+        self._ticket = b""
+        self._is_ticket_new = False
+        self._refusal = ""
+        self._callers: dict[MemberId, None] = {}
+        """The latest nodes that passed, so that their `PushPull` is served."""
+        self._open_until = -math.inf
+        """An exchange between nodes without a ticket may be under way until this instant."""
+        self._asking_back: asyncio.Task[None] | None = None
+        approvals.on_names = lambda: scope.spawn_if_open(self._store(), name="admission.store")
+
+    async def open(self) -> None:
+        """Load the ticket, and start responding to other nodes. A damaged ticket counts as absent."""
+        with suppress(StorageError):
+            if self._storage is not None and (stored := await self._storage.get(*RECORD)):
+                kept = msgspec.msgpack.decode(stored, type=tuple[bytes, tuple[str, ...]])
+                self._ticket, self.approvals.names = kept
+        self._rpc.register(AskToJoin, self._on_ask)
+
+    def ticket(self) -> bytes:
+        """Return this node's ticket, or empty bytes. It stays the same if the group is given up."""
+        # While a log is created or removed, the view may show a group that will never serve.
+        if not (self._ticket or self._group.changing.locked()):
+            view = self._group.view()
+            self._ticket = view.uuid if view.born else b""
+        return self._ticket
+
+    # -- JoinGate --------------------------------------------------------------------------------
+
+    def has_passed(self, member: MemberId) -> bool:
+        """See `JoinGate`."""
+        return member in self._callers or self._membership.member(member) is not None
+
+    async def introduce(self, address: Address) -> bool:
+        """See `JoinGate`."""
+        verdict = await self._ask(address)
+        if verdict.standing == "foreign":
+            raise JoinRefusedError(
+                f"{address} belongs to a cluster that was founded separately; to join it, start this"
+                " member with an empty data_dir"
+            )
+        if verdict.standing == "outside" and not self.ticket():
+            await self._ask_each(map(Address, verdict.contacts[:CONTACTS_MAX]))
+        has_passed = verdict.standing == "admitted" and verdict.ticket == self.ticket()
+        return self._pass() if has_passed else False
+
+    async def await_ticket(self) -> bool:
+        """See `JoinGate`."""
+        timeout = self._config.admit_timeout
+        deadline = self._clock.monotonic() + timeout + self._config.join_timeout
+        while self.is_waiting and not self.ticket():
+            if self._refusal or self._clock.monotonic() >= deadline:
+                reason = self._refusal or f"was not answered within {timeout:g} s (admit_timeout)"
+                name = self._membership.local().name
+                raise JoinRefusedError(f"the request of {name} to join {reason}")
+            await asyncio.sleep(ASK_INTERVAL / 5)
+        is_new, self._is_ticket_new = self._is_ticket_new, False
+        return is_new
+
+    # -- asking ----------------------------------------------------------------------------------
+
+    async def _ask(self, address: Address) -> JoinVerdict:
+        companions = self._companions()
+        request = AskToJoin(self.ticket(), self._config.host or "", companions)
+        try:
+            verdict = await self._rpc.call(address, request, timeout=EXCHANGE_TIMEOUT, anybody=True)
+        except RemoteProtocolError as error:
+            raise JoinRefusedError(f"{address}: {ADMIT_DIFFERS}") from error
+        if not isinstance(verdict, JoinVerdict):
+            raise RemoteProtocolError(f"{address} answered with {type(verdict).__name__}")
+        if self.ticket() or verdict.standing in ("outside", "foreign"):
+            return verdict
+        if verdict.standing == "admitted":
+            if not verdict.ticket:
+                return verdict
+            # A node that joined this one during the call would enter the cluster with it, unapproved.
+            is_quiet = self._clock.monotonic() >= self._open_until
+            is_fellow = address in self._membership.other_addresses()
+            if is_fellow or (is_quiet and companions == self._companions()):
+                if not is_fellow:
+                    self._membership.forget_dead()  # They could return, too.
+                self._ticket, self._is_ticket_new = verdict.ticket, True
+                self._set_waiting(is_waiting=False)
+                await self._store()
+                return verdict
+        if verdict.standing in ("rejected", "expired"):
+            is_rejected = verdict.standing == "rejected"
+            self._refusal = "was rejected" if is_rejected else "has expired (admit_timeout)"
+        self._wait([address, *map(Address, verdict.contacts)])
+        return verdict
+
+    async def _ask_each(self, addresses: Iterable[Address]) -> None:
+        async def ask(address: Address) -> None:
+            with suppress(CacheError):
+                await self._ask(address)
+
+        own = self._membership.local().address
+        await asyncio.gather(*(ask(one) for one in addresses if one != own))
+
+    def _companions(self) -> list[str]:
+        if self.ticket():
+            return []
+        return [one.name for one in self._membership.members() if one != self._membership.local()]
+
+    def _wait(self, contacts: list[Address]) -> None:
+        known = dict.fromkeys((*contacts, *self._finder.contacts))
+        self._finder.contacts = tuple(known)[:CONTACTS_MAX]
+        if not self.is_waiting:
+            self._set_waiting(is_waiting=True)
+            logger.warning(
+                "admission.waiting name=%s: it serves nothing until `cache approve %s --at %s` admits it",
+                *(self._membership.local().name, self._membership.local().name, contacts[0]),
+            )
+            self._scope.spawn_if_open(self._keep_asking(), name="admission.ask")
+
+    async def _keep_asking(self) -> None:
+        while not self.ticket():
+            await asyncio.sleep(ASK_INTERVAL)
+            await self._ask_each(await self._finder.find())
+        self._set_waiting(is_waiting=False)
+
+    def _set_waiting(self, *, is_waiting: bool) -> None:
+        self.is_waiting = is_waiting
+        self.on_waiting()
+
+    async def _store(self) -> None:
+        if self._storage is not None:
+            record = msgspec.msgpack.encode((self.ticket(), self.approvals.names))
+            try:
+                await self._storage.commit(Put(*RECORD, record))
+            except CacheError as error:  # The other members still know this one by its name.
+                logger.warning("admission.not_stored error=%s", error)
+
+    def _pass(self) -> bool:
+        """Allow one exchange of member lists, unless this node waits."""
+        if not self.ticket():
+            if self.is_waiting:
+                return False
+            self._open_until = self._clock.monotonic() + EXCHANGE_TIMEOUT
+        return True
+
+    # -- responding ------------------------------------------------------------------------------
+
+    def _on_ask(self, message: AskToJoin, peer: Peer) -> JoinVerdict:
+        member, address = peer.member, peer.address
+        if member is None or address is None or not _is_plausible(member, address, message.host):
+            raise RemoteProtocolError("only a node with a valid name and address can ask to join")
+        ticket, name = self.ticket(), member_name(member)
+        if not ticket:
+            if message.ticket and (self._asking_back is None or self._asking_back.done()):
+                asking = self._ask_each([address])
+                self._asking_back = self._scope.spawn(asking, name="admission.ask_back")
+            if message.ticket or not self._pass():
+                return JoinVerdict("outside", contacts=self._finder.contacts)
+        elif message.ticket not in (b"", ticket):
+            return JoinVerdict("foreign")
+        elif not message.ticket and self._membership.member(member) is None:
+            contacts = tuple(self._membership.other_addresses()[:CONTACTS_MAX])
+            if not self.approvals.is_admitted(name):
+                state = self.approvals.ask(member, address=address, host=message.host or None)
+                return JoinVerdict("pending" if state == "approved" else state, contacts=contacts)
+            if not all(map(self.approvals.is_admitted, message.companions)):
+                return JoinVerdict("pending", contacts=contacts)
+        self._callers.pop(member, None)
+        self._callers[member] = None
+        if len(self._callers) > self._config.limits.members_max:
+            del self._callers[next(iter(self._callers))]
+        return JoinVerdict("admitted", ticket)
+
+
+def _is_plausible(member: MemberId, address: Address, host: str) -> bool:
+    """Return whether these texts are safe to log, and short enough to store."""
+    are_names = all(map(NAME_PATTERN.fullmatch, (member_name(member), host or "host")))
+    return are_names and all(len(one) <= 256 and one.isprintable() for one in (member, address))

@@ -1,0 +1,37 @@
+"""The messages with which a node asks to join, and an operator responds. Pure."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from cache.cluster.wire.messages import WireMessage
+
+Standing = Literal["admitted", "pending", "rejected", "expired", "outside", "foreign"]
+"""The caller's standing. "outside": the responder has no ticket itself. "foreign": it has another one."""
+
+
+class AskToJoin(WireMessage, frozen=True, tag=230):
+    """Precedes each exchange of member lists if `admit="ask"`. Answered by `JoinVerdict`."""
+
+    ticket: bytes
+    """The caller's ticket, or empty."""
+    host: str
+    companions: list[str]
+    """Names of the other members in the list of a caller without a ticket."""
+
+
+class JoinVerdict(WireMessage, frozen=True, tag=231):
+    """Reply to `AskToJoin`, and to a `PushPull` that none preceded."""
+
+    standing: Standing
+    ticket: bytes = b""
+    """The responder's ticket, if the caller is admitted."""
+    contacts: tuple[str, ...] = ()
+    """Addresses of other members to ask."""
+
+
+class ReviewJoins(WireMessage, frozen=True, tag=232):
+    """An operator lists the pending requests, or decides one. Answered by `Inspected`."""
+
+    action: Literal["pending", "approve", "reject"]
+    name: str = ""
