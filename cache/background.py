@@ -1,7 +1,7 @@
 """The background event loop for blocking code: one per process, in a thread, started on first use.
 
 `SyncCache` runs operations there that need a loop. The thread is a daemon. When the interpreter exits, it
-closes the adopted workers, then the adopted caches, and stops.
+closes the adopted workers, then the members with stores, then the other caches, and stops.
 A forked child starts its own loop.
 """
 
@@ -61,6 +61,7 @@ class LoopThread:
         self._stopped: concurrent.futures.Future[None] = concurrent.futures.Future()
         self._adopted: WeakSet[Closable] = WeakSet()
         self._workers: WeakSet[Closable] = WeakSet()
+        self._storing: WeakSet[Closable] = WeakSet()
         self.is_ending = False
         """Whether the exit has begun to close the workers."""
 
@@ -105,6 +106,7 @@ class LoopThread:
         await _close_all(list(self._adopted))
         self._adopted.clear()
         self._workers.clear()
+        self._storing.clear()
 
     def adopt(self, cache: Closable) -> None:
         """Register a cache on this loop to be closed at exit. The reference is weak."""
@@ -112,17 +114,34 @@ class LoopThread:
 
     def adopt_worker(self, worker: Closable) -> None:
         """Like `adopt`, for an app whose tasks need the caches and thread pools until it has closed."""
-        self.adopt(worker)
-        self._workers.add(worker)
+        self._adopt_early(worker, self._workers)
+
+    def adopt_storing(self, cache: Closable) -> None:
+        """Like `adopt`, for a member whose stores may need thread pools until it has left."""
+        self._adopt_early(cache, self._storing)
+
+    def _adopt_early(self, closable: Closable, group: WeakSet[Closable]) -> None:
+        self.adopt(closable)
+        group.add(closable)
         if not self._has_pool_hook:
             self._has_pool_hook = True
-            call_before_pools_stop(self._finish_work)
+            call_before_pools_stop(self._close_pool_users)
+
+    def _close_pool_users(self) -> None:
+        try:
+            self._finish_work()
+        finally:  # A signal handler may have called `sys.exit`.
+            self._close_now(list(self._storing))
 
     def _finish_work(self) -> None:
         if self._loop is not None and (workers := list(self._workers)):
             self.is_ending = True
+            self._close_now(workers)
+
+    def _close_now(self, closables: list[Closable]) -> None:
+        if self._loop is not None and closables:
             with contextlib.suppress(ClosedError):
-                delay_exit(submit(self._loop, _close_all, workers), EXIT_TIMEOUT + STOP_MARGIN)
+                delay_exit(submit(self._loop, _close_all, closables), EXIT_TIMEOUT + STOP_MARGIN)
 
     def is_too_late(self) -> bool:
         """Return whether nothing would close a cache that starts now."""

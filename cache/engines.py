@@ -365,7 +365,8 @@ class LoopEngine:
                 "this process is exiting; register exit handlers that use the cache after opening it, and"
                 " join threads that use it"
             )
-        thread.adopt(self.root)
+        has_stores = self._connected is not None and self._connected._has_stores
+        (thread.adopt_storing if has_stores else thread.adopt)(self.root)
         if not self._leave_at_sigterm() and not self._has_warned:
             self._has_warned = True
             logger.warning(

@@ -402,6 +402,7 @@ class ClusterCache(OpenedCache[V, Node]):
         super().__init__(name, ttl=ttl, serializer=serializer, near_cache=near_cache)
         self.config = config
         self._environment = environment
+        self._has_stores = bool(config.stores)
 
     def _where(self) -> str:
         link = None if self._instance is None else self._instance.link

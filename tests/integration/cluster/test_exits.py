@@ -84,6 +84,25 @@ loop.run_until_complete(resolve("localhost"))
 atexit.register(lambda: print(bool(loop.run_until_complete(resolve("localhost")))))
 """
 
+STORING: Final = """
+from concurrent.futures import ThreadPoolExecutor
+from cache.cluster import MapStore, StoreConfig
+
+class Rows(MapStore):
+    pool = ThreadPoolExecutor(1)  # Django's async ORM has one, too.
+
+    async def load(self, key): ...
+
+    async def delete(self, key, version): ...
+
+    async def store(self, key, value, version):
+        await asyncio.get_running_loop().run_in_executor(self.pool, print, key, value)
+
+stores = {"shop": StoreConfig(store=Rows(), write="behind", delay=60)}
+shop = SyncCache.open("cluster://siblings/shop?directory=" + sys.argv[1], stores=stores)
+shop.set("ada", 1)
+"""
+
 UVICORN: Final = """
 import uvicorn
 
@@ -197,3 +216,8 @@ def test_a_first_call_after_the_exit_hook_leaves_the_dump_alone(run: Run) -> Non
 
 def test_host_names_are_resolved_while_the_interpreter_exits(run: Run) -> None:
     assert (0, "True") == run(RESOLVING)
+
+
+def test_a_store_that_uses_threads_gets_the_queued_writes_at_exit(run: Run) -> None:
+    """Python stops all thread pools before it runs `atexit`."""
+    assert (0, "ada 1") == run(STORING)
