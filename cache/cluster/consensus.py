@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -33,7 +33,9 @@ class ConsensusService:
         membership: MembershipService,
         log_folder: Path | None,
         log_link: Path | None,
+        peers: Sequence[str],
     ) -> None:
+        self._peers = peers
         self._log_link = log_link
         self._unchecked_folder = log_folder
         self.host = host
@@ -70,7 +72,7 @@ class ConsensusService:
         if self._unchecked_folder is not None:
             if self._log_link is not None:
                 reject_other_folder(self._unchecked_folder, self._log_link)
-            reject_earlier_log(self._unchecked_folder, has_peers=not self._shared)
+            reject_earlier_log(self._unchecked_folder, self._peers)
             self._unchecked_folder = None
         return self._callers[group_of(name, list(self.host.groups))]
 

@@ -398,6 +398,7 @@ def _consensus(
         callers={name: caller(name) for name in host.groups},
         log_folder=context.finder.log_folder,
         log_link=config.discovery.log_link() if isinstance(config.discovery, Siblings) else None,
+        peers=config.peers,
         membership=membership,
     )
 

@@ -7,6 +7,7 @@ and ids would restart unnoticed.
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -15,7 +16,10 @@ from cache.cluster.raft.founding import group_count
 from cache.errors import UnavailableError
 
 RAFT_USED: Final = "raft.used"
-"""Marks a host that has used Raft. Its store proves nothing, because it exists even if it is never used."""
+"""Marks a host that has used Raft, and lists the `peers` of that time.
+
+The host's store proves nothing, because it exists even if it is never used.
+"""
 
 
 def reject_other_groups(folder: Path, name: str) -> None:
@@ -30,18 +34,31 @@ def reject_other_groups(folder: Path, name: str) -> None:
             )
 
 
-def reject_earlier_log(folder: Path, *, has_peers: bool) -> None:
-    """Raise `UnavailableError` if this host has used the other kind of log. Record the use of Raft."""
-    pattern = "main*.[0-9]*" if has_peers else RAFT_USED
+def reject_earlier_log(folder: Path, peers: Sequence[str]) -> None:
+    """Raise `UnavailableError` if this host has used another log. Record the use of Raft.
+
+    A host's Raft log is named after its entry in `peers`. If all entries change, no host remembers the group.
+    """
+    pattern = "main*.[0-9]*" if peers else RAFT_USED
     if any(folder.glob(pattern)):
-        raise UnavailableError(
-            f"this host has used consistent structures {'without' if has_peers else 'with'} `peers`, and"
-            " their state is not carried over: counters and ids would restart. Undo the change of `peers`,"
-            f" or stop the processes with the old setting and remove {folder / pattern} to accept that"
-        )
-    if has_peers:
+        raise _changed_peers("without `peers`" if peers else "with `peers`", folder / pattern)
+    if peers:
+        mark = folder / RAFT_USED
         with suppress(OSError):  # The other hosts can serve locks while this disk is full.
-            (folder / RAFT_USED).touch(0o600)
+            mark.touch(0o600)
+            earlier = mark.read_text(errors="replace").split()
+            if earlier and set(earlier).isdisjoint(peers):
+                raise _changed_peers(f"with peers={','.join(earlier)}", mark)
+            if earlier != list(peers):
+                mark.write_text("\n".join(peers))
+
+
+def _changed_peers(setting: str, files: Path) -> UnavailableError:
+    return UnavailableError(
+        f"this host has used consistent structures {setting}, and their state is not carried over:"
+        " counters and ids would restart. Undo the change of `peers`, or stop the processes with the old"
+        f" setting and remove {files} to accept that"
+    )
 
 
 def reject_other_folder(folder: Path, link: Path) -> None:

@@ -55,6 +55,22 @@ async def test_a_change_of_peers_restarts_no_counter_unnoticed(folder: Path, gro
         assert 1 == await node.consistent.counter("c").add(1)
 
 
+async def test_new_addresses_in_peers_restart_no_counter_unnoticed(folder: Path) -> None:
+    """A host's log is named after its address, so the hosts would create a second group."""
+    old, new = [f"127.0.0.1:{free_port()}"], [f"127.0.0.1:{free_port()}"]
+    async with worker(folder, 1, old) as node:
+        await node.consistent.counter("c").add(5)
+
+    async with worker(folder, 1, new) as node:
+        with pytest.raises(UnavailableError, match="not carried over") as raised:
+            await node.consistent.counter("c").add(1)
+    async with worker(folder, 1, [*old, f"127.0.0.2:{free_port()}"]) as node:
+        assert 6 == await node.consistent.counter("c").add(1)
+    Path(str(raised.value).partition(" remove ")[2].split()[0]).unlink()  # noqa: ASYNC240
+    async with worker(folder, 1, new) as node:
+        assert 1 == await node.consistent.counter("c").add(1)
+
+
 async def test_two_applications_cannot_share_the_address_of_a_host(folder: Path) -> None:
     """They would form one cluster, and take turns at running the host's member with two logs."""
     shop = worker(folder, 1, [f"127.0.0.1:{free_port()}"])
