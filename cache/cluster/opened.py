@@ -435,6 +435,7 @@ class ClusterCache(OpenedCache[V, Node]):
                 if (
                     error.errno != errno.EADDRINUSE
                     or error.filename != config.bind
+                    or config.bind.endswith(":0")  # All of `port_range` is in use.
                     or loop.time() >= deadline
                 ):
                     raise

@@ -324,6 +324,16 @@ async def test_workers_keep_to_their_range_of_ports(folder: Path) -> None:
         assert all(int(address.rpartition(":")[2]) in ports for address in addresses)
 
 
+async def test_a_full_range_of_ports_is_named(folder: Path) -> None:
+    """The next worker must not try to join through port 0."""
+    port = free_port()
+    url = f"cluster://siblings/shop?directory={folder}&port_range={port}-{port}"
+
+    async with cache.open(url):
+        with pytest.raises(OSError, match="all ports of port_range"):
+            await cache.open(url).get("k")
+
+
 async def test_a_host_that_is_not_listed_takes_part_without_a_vote(folder: Path) -> None:
     """The list is that of the first hosts; more may come."""
     async with team(folder, 3) as hosts:
