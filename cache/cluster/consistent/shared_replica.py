@@ -93,6 +93,9 @@ TOUCH_INTERVAL: Final = 3600.0
 LOOK_INTERVAL: Final = 0.03
 """Seconds between polls for a file that another process is creating."""
 
+CLOCK_SLACK: Final = 0.001
+"""Seconds by which rounding may put the log's time ahead of `now`."""
+
 _BATCHES: Final = msgspec.msgpack.Decoder(Batch)
 _HEADS: Final = msgspec.msgpack.Decoder(Head)
 _ENCODER: Final = msgspec.msgpack.Encoder()
@@ -418,9 +421,13 @@ class SharedReplica:
             self._log.seal(self._top)
             return False
         self._is_read = self._is_read or is_all
-        if self._log.position >= self._end_bytes and not self._is_old:
+        if (self._log.position >= self._end_bytes or self._is_clock_behind()) and not self._is_old:
             self._end_if_there_is_room()
         return is_all
+
+    def _is_clock_behind(self) -> bool:
+        """Return whether the clock has restarted, which reveals a reboot on a system without a boot id."""
+        return self.state.time > self.now() + CLOCK_SLACK
 
     def _apply(self, records: list[bytes | None]) -> bool:
         """Apply records; return whether one of them ends the file."""
@@ -595,9 +602,10 @@ class SharedReplica:
     def _head(self) -> bytes:
         """Return the head of a file that begins with the current state."""
         state, ahead, index = self.state, self._ahead, self.state.index
-        if self._is_old or not self.mark:
+        has_rebooted = self._is_old or self._is_clock_behind()
+        if has_rebooted or not self.mark:
             ahead = state.time - self._clock.monotonic()
-        if self._is_old or self._leaps:
+        if has_rebooted or self._leaps:
             index = max(index, self._log.flushed(self._top))
             index = max(index + LEAP, int(self._clock.wall() * 1e6))
         before = b"" if self._leaps else self.mark

@@ -45,6 +45,8 @@ TIDY_TIMEOUT: Final = 1.0
 SOCKET_PATH_BYTES_MAX: Final = 107 if sys.platform == "linux" else 103
 """The system's limit for a Unix socket's path, without the zero byte at its end."""
 
+BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
+
 
 @dataclass(frozen=True, slots=True)
 class Siblings(Discovery):
@@ -371,25 +373,30 @@ def _starting(register: Register) -> Iterator[None]:
         raise
 
 
+def boot_id() -> str:
+    """Return the id of the machine's current boot; empty if the system has none, or a sandbox hides it."""
+    try:
+        return BOOT_ID.read_text("ascii").strip()
+    except (OSError, ValueError):
+        return ""
+
+
 def host_label() -> str:
     """Return a name for this machine that is the same in all its processes and containers.
 
     It derives from the boot id, because a container has its own host name but fails with its machine.
     """
-    try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()
-    except (OSError, ValueError):
-        boot = socket.gethostname()
+    boot = boot_id() or socket.gethostname()
     return f"host-{hashlib.blake2b(boot.encode(), digest_size=6).hexdigest()}"
 
 
 def clock_origin() -> str:
-    """Return a name for the origin of this process's monotonic clock.
+    """Return a name for the origin of this process's monotonic clock; empty if that is unknown.
 
     The clock counts from the boot, plus the offsets of the time namespace that a container may have.
     """
     with suppress(OSError):
         offsets = re.findall(r"-?\d+", Path("/proc/self/timens_offsets").read_text("ascii"))
-        if any(map(int, offsets)):
-            return "/".join([host_label(), *offsets])
-    return host_label()
+        if any(map(int, offsets)) and boot_id():
+            return "/".join([boot_id(), *offsets])
+    return boot_id()

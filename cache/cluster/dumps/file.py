@@ -61,7 +61,7 @@ class Header(_Record, frozen=True, tag=1):
     cluster: str
     partition_count: int
     boot: str
-    """Identifies the boot and the time namespace from which `monotonic` counts."""
+    """Identifies the boot and the time namespace from which `monotonic` counts; empty if unknown."""
     monotonic: float
     wall: float
     """The two clocks of the machine. Times to live count from here."""
@@ -83,7 +83,7 @@ class Header(_Record, frozen=True, tag=1):
 
         Within the same boot this uses the monotonic clock, so changes of the wall clock have no effect.
         """
-        if boot == self.boot:
+        if boot and boot == self.boot:
             return max(clock.monotonic() - self.monotonic, 0.0)
         return max(clock.wall() - self.wall, 0.0)
 

@@ -381,6 +381,21 @@ async def test_a_clock_that_is_set_forward_costs_no_dump(folder: Path) -> None:
         assert 1 == await after.map("shop").get("key")
 
 
+async def test_entries_expire_across_a_reboot_without_a_boot_id(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A sandbox may hide the boot id. The monotonic clock then proves nothing about a dump's age."""
+    monkeypatch.setattr("cache.cluster.discovery.siblings.BOOT_ID", folder / "absent")
+    async with worker(folder) as first:
+        await first.map("shop").set("short", 1, ttl=HOUR)
+        await first.map("shop").set("long", 1, ttl=3 * HOUR)
+
+    environment = replace(system_environment(), clock=Shifted(2 * HOUR))
+    config = ClusterConfig.local(discovery=Siblings("shop", folder))
+    async with Node(config, environment=environment) as after:
+        assert {"long": 1} == await after.map("shop").get_many(["short", "long"])
+
+
 async def test_a_dump_that_is_too_old_is_removed(folder: Path) -> None:
     """`dump_lifetime` says when; other files in the folder are left alone."""
     async with worker(folder) as first:

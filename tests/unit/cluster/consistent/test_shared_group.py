@@ -18,6 +18,7 @@ from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.consistent.shared_group import SharedGroup
 from cache.cluster.consistent.shared_log import SharedLog
+from cache.cluster.consistent.shared_state import LEAP
 from cache.cluster.scope import Scope
 from cache.errors import ConfigError, IndeterminateError, RejectedError, UnavailableError
 from cache.testing.sim import World, run_simulation
@@ -381,6 +382,24 @@ def test_entries_that_were_on_the_disk_are_missed_after_a_reboot(tmp_path: Path)
         machine.change(size // 2)
         with pytest.raises(UnavailableError, match="damaged"):
             await machine.process().counter("n").get()
+
+    play(tmp_path, scene)
+
+
+def test_leases_expire_after_a_reboot_without_a_boot_id(tmp_path: Path) -> None:
+    """The log's time must not stand still until the machine has run for as long as before."""
+
+    async def scene(machine: Machine) -> None:
+        await token_of(machine.process())
+        await machine.stop_all()
+        machine.offset += 86_400.0
+        last = await token_of(machine.process())
+        await machine.stop_all()
+        machine.offset -= 86_400.0
+
+        grid = machine.process()
+        assert await grid.lock("leased", lease=1.0).acquire() > last + LEAP
+        await machine.process().lock("leased").acquire(wait=5.0)
 
     play(tmp_path, scene)
 
