@@ -713,6 +713,8 @@ class SharedReplica:
 
     async def flush(self) -> None:
         """Flush the log to disk."""
+        if self._closed:
+            raise self._closed_error()
         is_current = self._phase is _Phase.OPEN and self._moving is None
         index = self.state.index if is_current else 0
         await in_thread(self._log.flushing(index))

@@ -136,6 +136,24 @@ async def test_close_waits_for_the_abort_of_another_task() -> None:
         await asyncio.gather(node.abort(), close())
 
 
+def test_a_group_may_be_stopped_while_it_verifies_its_log(tmp_path: Path) -> None:
+    """One task aborts a node that another task closes."""
+
+    async def scene(machine: Machine) -> None:
+        await machine.process().counter("n").add()
+        group = machine.groups[0]
+
+        async def verify(_: object) -> bool:
+            group.stop()
+            return True
+
+        with patch.object(shared_replica, "in_thread", verify):
+            await group.close(5.0)
+        assert 1 == await machine.process().counter("n").get()
+
+    play(tmp_path, scene)
+
+
 def test_a_state_machine_that_cannot_restore_halts_the_replica(tmp_path: Path) -> None:
     async def scene(machine: Machine) -> None:
         counter = machine.process().counter("n")
