@@ -21,6 +21,7 @@ from itertools import accumulate
 from traceback import format_exception_only
 from typing import Any, Final, NamedTuple
 
+from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
 from cache.cluster.config.maps import QUEUE
 from cache.cluster.config.stores import BEHIND, THROUGH, StoreConfig, overrides
 from cache.cluster.loads.leases import Lease, LeaseKey, Leases
@@ -30,10 +31,12 @@ from cache.cluster.maps.messages import Execute, Modify
 from cache.cluster.owner.operations import wire_ttl
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry, Stamper, is_loaded, weight
+from cache.cluster.replication.operations import KEPT_SECONDS
 from cache.cluster.replication.ownership import Change, Ownership
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.intents import intents_of
 from cache.cluster.stores.retries import Place
+from cache.cluster.transport.inbound import AGE_MAX
 from cache.cluster.wire.messages import NEVER
 from cache.codec import decode_key, tags_of, untagged, with_tags
 from cache.errors import (
@@ -67,12 +70,13 @@ CLEANUP_TIMEOUT: Final = 1.0
 ABANDONED_MAX: Final = 64
 """A store gets no new call while this many abandoned calls still run."""
 
-WAIT_MAX: Final = 5.0
+WAIT_MAX: Final = (KEPT_SECONDS - OPERATION_TIMEOUT_MAX - AGE_MAX) / 2
 """Maximum seconds from the start of a request to the start of its write. A caller with time left retries.
 
 A retry must not outlive the record or the intent of its first attempt, or it would take effect twice:
-60 s of retries + 50 s in transit + this wait in a pipeline + this wait for the key <= `KEPT_SECONDS`.
+retries + time in transit + this wait in a pipeline + this wait for the key <= `KEPT_SECONDS`.
 """
+assert WAIT_MAX > 0, "records must outlast the retries of a request and its time in transit"
 
 Row = tuple[bytes, float] | StoreError | None
 """The store's result for one key: (encoded value, time to live), an error, or None if it has no value."""

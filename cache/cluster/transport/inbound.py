@@ -49,7 +49,7 @@ STEP_BYTES: Final = 256
 """Bytes of requests that count as one step of `Turns`."""
 
 AGE_MAX: Final = 50.0
-"""Maximum seconds from sending a request to handling it. Results outlast a call's deadline by 60 s."""
+"""Maximum seconds from sending a request to handling it. `KEPT_SECONDS` of results must cover it."""
 
 ECHO_INTERVAL_MIN: Final = 5.0
 """Minimum seconds between two ECHO frames, however often the caller pings."""
