@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from random import Random
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from xxhash import xxh3_64_intdigest
 
@@ -72,8 +72,6 @@ NAMESAKES_MAX: Final = 256
 
 EMPTY_STORE: Final = "an empty data_dir (siblings without one: remove <name>.consistent)"
 """The remedy for a store that a member cannot use."""
-
-M = TypeVar("M")
 
 
 def group_of(name: str, groups: list[GroupId]) -> GroupId:
@@ -261,12 +259,9 @@ class RaftHost:
             group.want()
         return group.view()
 
-    def _on_know(self, message: KnowGroup, peer: Peer) -> Awaitable[WireReply]:
+    async def _on_know(self, message: KnowGroup, peer: Peer) -> GroupView:
         _require_member(peer)
-        return self._answer(self._know, message)
-
-    async def _know(self, message: KnowGroup) -> GroupView:
-        group = self.group(message.group)
+        group = self._running_group(message.group)
         async with group.changing:
             is_without_log = group.know(message.uuid) and group.replica is None
             if is_without_log and message.has_disk and self._logs is not None:
@@ -283,12 +278,9 @@ class RaftHost:
         granted = self.may_take_part and group.witness.reserve(message.uuid, now, message.seconds)
         return Enlisted(group.me if granted else "")
 
-    def _on_enlist(self, message: EnlistReplica, peer: Peer) -> Awaitable[WireReply]:
+    async def _on_enlist(self, message: EnlistReplica, peer: Peer) -> Enlisted:
         _require_member(peer)
-        return self._answer(self._enlist, message)
-
-    async def _enlist(self, message: EnlistReplica) -> Enlisted:
-        group = self.group(message.group)
+        group = self._running_group(message.group)
         async with group.changing:
             if not self.may_take_part:
                 return Enlisted("")
@@ -298,12 +290,9 @@ class RaftHost:
                 await self._begin(group, Persisted())
             return Enlisted("" if group.status() is None else group.me)
 
-    def _on_offer(self, message: OfferGroup, peer: Peer) -> Awaitable[WireReply]:
+    async def _on_offer(self, message: OfferGroup, peer: Peer) -> OfferAnswer:
         _require_member(peer)
-        return self._answer(self._take_offer, message)
-
-    async def _take_offer(self, message: OfferGroup) -> OfferAnswer:
-        group = self.group(message.group)
+        group = self._running_group(message.group)
         voters = tuple(map(ReplicaId, message.voters))
         if message.replica not in voters:
             raise RemoteProtocolError(f"{message.replica} is not a voter of the offered group")
@@ -350,33 +339,16 @@ class RaftHost:
         self._wake(group.name)
 
     def _on_call(self, message: CallGroup, peer: Peer) -> Awaitable[WireReply]:
-        return self._answer(self.group(message.group).call, message)
+        return self._running_group(message.group).call(message)
 
     def _on_query(self, message: QueryGroup, peer: Peer) -> Awaitable[WireReply]:
-        return self._answer(self.group(message.group).query, message)
+        return self._running_group(message.group).query(message)
 
-    def _answer(
-        self, serve: Callable[[M], Awaitable[WireReply]], message: M
-    ) -> Awaitable[WireReply]:
-        """Serve a request in a task. The task creates the coroutine, so none is left unawaited."""
-        future: asyncio.Future[WireReply] = asyncio.get_running_loop().create_future()
-
-        async def run() -> None:
-            try:
-                reply = await serve(message)
-            except Exception as error:  # noqa: BLE001 - the task's root passes it to the caller
-                if not future.done():
-                    future.set_exception(error)
-            else:
-                if not future.done():
-                    future.set_result(reply)
-            finally:
-                future.cancel()  # This has an effect only if the task was cancelled.
-
+    def _running_group(self, name: str) -> HostedGroup:
+        """Return the group `name`; raise `ClosedError` if the replicas were stopped."""
         if self._closed:
             raise ClosedError("this member is closing")
-        self._scope.spawn(run(), name=f"raft.{type(message).__name__}")
-        return future
+        return self.group(name)
 
     # -- messages between replicas ---------------------------------------------------------------
 
