@@ -177,7 +177,7 @@ class Leaving:
         if self._remaining_with_data():
             self._through.invalidate_unfinished()
             return await self._dumps.write()
-        await self._dumps.note()
+        await self._dumps.write_after_migration()
         return 0
 
     async def _is_answered(self) -> bool:

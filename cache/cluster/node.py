@@ -132,7 +132,7 @@ class Node:
                 'admit="ask" is not for siblings, or workers that share a port: give each member its own'
                 " port, or run `cache node --admit ask` and connect the workers with client://"
             )
-        if self._has_siblings:  # The folder is the host's, see `Presence.host_folder`.
+        if self._has_siblings:  # They share the `data_dir` for their dumps and their log.
             own = own.with_changes(data_dir=None)
         self._name = member_name(own, environment)
         self._id = new_member_id(self._name, environment.seed("generation"))

@@ -36,8 +36,8 @@ class Presence(ABC):
         return None
 
     @property
-    def host_folder(self) -> Path | None:
-        """Private folder that all processes of this application on this host share, or None.
+    def dump_folder(self) -> Path | None:
+        """Folder for the dumps of all processes of this application on this host, or None.
 
         Its files outlive the processes. Available from `enter` until `withdraw`.
         """
@@ -64,7 +64,7 @@ class Presence(ABC):
     def log_folder(self) -> Path | None:
         """Private folder for the log of consistent structures that the processes of this host share.
 
-        Unlike `host_folder`, it depends on neither the network namespace nor the protocol version. It
+        Unlike `dump_folder`, it depends on neither the network namespace nor the protocol version. It
         therefore stays the same across a reboot and during a rolling upgrade.
         """
         return None

@@ -75,9 +75,9 @@ class Finder:
         return self._presence.stream_paths
 
     @property
-    def host_folder(self) -> Path | None:
-        """Private folder that the application's processes on this host share, or None."""
-        return self._presence.host_folder
+    def dump_folder(self) -> Path | None:
+        """Folder for the dumps of the application's processes on this host, or None."""
+        return self._presence.dump_folder
 
     @property
     def host_member(self) -> ClusterConfig | None:

@@ -153,7 +153,7 @@ class SiblingsPresence(Presence, StreamPaths):
         return f"<SiblingsPresence {self._siblings.app} {self._register}>"
 
     @property
-    def host_folder(self) -> Path | None:
+    def dump_folder(self) -> Path | None:
         """The folder for dumps, see `Siblings.dump_folder`."""
         return None if self._register is None else self._folder
 

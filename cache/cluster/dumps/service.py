@@ -8,8 +8,9 @@ The steps, from start to shutdown:
 3. `open`: every other node sends the entries of its dumps to their owners. All nodes then wait as `start.py`
    decides. Until some member serves, the partitions also reject clients and other members.
 4. A loaded dump is kept until this member serves and other members, if any, have replicas, or for
-   `KEPT_SECONDS`. Serving members look for dumps whose reader or writer was killed.
-5. `write`: the last members stop serving and write their replicas. `note` records that others have the data.
+   `LOADED_LIFETIME`. Serving members look for dumps whose reader or writer was killed.
+5. `write`: the last members stop serving and write their replicas. `write_after_migration` records that
+   others have the data.
 
 Entries keep their versions, so dumps can be loaded in any order, and more than once.
 """
@@ -98,7 +99,7 @@ PROGRESS_INTERVAL: Final = 0.05
 
 PROGRESS_TIMEOUT: Final = 1.0
 
-KEPT_SECONDS: Final = 60.0
+LOADED_LIFETIME: Final = 60.0
 """Maximum seconds for which a loaded dump is kept. After that, its entries are too stale to load again."""
 
 NO_DUMP: Final = (
@@ -188,8 +189,8 @@ def dump_folder(config: ClusterConfig, environment: Environment, finder: Finder)
     """Return the folder for a member's dumps, or None if the member uses no dumps."""
     if config.dump_lifetime is None or not config.data:
         return None
-    if finder.host_folder is not None:
-        return finder.host_folder
+    if finder.dump_folder is not None:
+        return finder.dump_folder
     if config.dump_dir is not None:
         return Path(config.dump_dir)
     if config.data_dir is not None and environment.has_folders:
@@ -233,7 +234,7 @@ class Dumps:
         self._found: list[_Dump] = []
         self._ignored: set[Path] = set()
         """Files that this member cannot load. It examines each of them once."""
-        self._read: list[tuple[float, Path, BinaryIO]] = []
+        self._kept: list[tuple[float, Path, BinaryIO]] = []
         """Loaded dumps that are still kept, each with the instant of loading."""
         self._names: list[str] = []
         self._shares: list[Share] = []
@@ -489,7 +490,7 @@ class Dumps:
         path = dump.path.with_suffix(READ)
         with suppress(OSError):
             dump.path.rename(path)
-        self._read.append((self._clock.monotonic(), path, dump.file))
+        self._kept.append((self._clock.monotonic(), path, dump.file))
 
     async def open(self) -> None:
         """Send the entries of all dumps to their owners, and wait until this member may serve.
@@ -694,19 +695,19 @@ class Dumps:
         A lone member removes them when it starts serving. Its later changes exist nowhere else, so loading
         the old dump again after a crash would restore deleted keys.
         """
-        if not self._read:
+        if not self._kept:
             return
         possible = sum(one.holds_data for one in self._membership.members())
         copies = min(self._config.replica_count, possible)
         rows = self._replication.partitions.table.rows
-        is_old = self._clock.monotonic() >= self._read[0][0] + KEPT_SECONDS
+        is_old = self._clock.monotonic() >= self._kept[0][0] + LOADED_LIFETIME
         if is_old or all(len(row.replicas) >= copies for row in rows):
             self.discard()
 
     def discard(self) -> None:
         """Remove the loaded dumps, because other members or a new dump have their entries."""
-        while self._read:
-            _, path, file = self._read.pop()
+        while self._kept:
+            _, path, file = self._kept.pop()
             self._remove(path, file)
 
     def _remove(self, path: Path, file: BinaryIO) -> None:
@@ -716,10 +717,10 @@ class Dumps:
 
     def close(self) -> None:
         """Unlock all dumps, so that another member can load them. Idempotent."""
-        for file in (*(dump.file for dump in self._found), *(file for _, _, file in self._read)):
+        for file in (*(dump.file for dump in self._found), *(file for _, _, file in self._kept)):
             file.close()
         self._found.clear()
-        self._read.clear()
+        self._kept.clear()
 
     # -- leave -------------------------------------------------------------------------------
 
@@ -771,7 +772,7 @@ class Dumps:
             await asyncio.sleep(PROGRESS_INTERVAL)
         return await self._write(self._folder, self._replication.copies)
 
-    async def note(self) -> None:
+    async def write_after_migration(self) -> None:
         """Write a dump after a complete migration, so that the next start here waits for the other hosts.
 
         The dump is empty if another member stays. Siblings without other hosts write one only if their

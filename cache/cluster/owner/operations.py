@@ -95,7 +95,7 @@ def wire_ttl(ttl: Ttl, default: float) -> float:
 
 
 def pack_reply(reply: Reply) -> bytes:
-    """Encode a reply for the operation's record. `Value` has a short form."""
+    """Encode a reply for the operation's record. `Value` has a short form. The tag 1 is `DROPPED`."""
     if not isinstance(reply, Value):
         return b"\x02" + encode_message(reply)
     return b"" if reply.value is None else b"\x00" + reply.value

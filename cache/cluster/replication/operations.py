@@ -45,7 +45,7 @@ LARGE_BYTES: Final = 2 * RECORD_BYTES
 """Memory of a result that is worth dropping."""
 
 DROPPED: Final = b"\x01"
-"""Replaces a result that was dropped to free memory, or to fit into a frame."""
+"""Replaces a result that was dropped to free memory, or to fit into a frame. No result may equal it."""
 
 Completed = bytes | OperationRecord
 """The key of a plain write, or the result of another operation."""

@@ -1,4 +1,4 @@
-"""Authenticated streams: every byte after the handshake is proven to come from the side that shook hands.
+"""Authenticated streams: tags prove that all bytes after the handshake come from the authenticated peer.
 
 A stream is cut into records:
 
