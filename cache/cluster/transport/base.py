@@ -8,10 +8,15 @@ interface adds no cost to the data path.
 from __future__ import annotations
 
 import asyncio
+import socket
+import struct
 from collections.abc import Callable
-from typing import Protocol
+from contextlib import suppress
+from typing import Final, Protocol
 
 from cache.cluster.ids import Address
+
+NO_LINGER: Final = struct.pack("ii", 1, 0)
 
 PacketHandler = Callable[[Address, bytes], None]
 """Called with (source address, payload) for each packet received."""
@@ -59,3 +64,18 @@ class Transport(Protocol):
     async def close(self) -> None:
         """Stop listening and abort every stream; idempotent."""
         ...
+
+
+def reset_stream(stream: asyncio.Transport) -> None:
+    """Abort a stream by a TCP reset, which also discards the bytes that the kernel has yet to deliver.
+
+    After a plain `abort`, the kernel retransmits them for minutes, so a write could take effect twice:
+
+    1. A cut isolates an owner, and a request to it waits in the caller's kernel.
+    2. The caller retries with the next owner. Later writes follow.
+    3. The cut heals. The old owner applies the request as the newest write, which wins the merge.
+    """
+    if not stream.is_closing() and (sock := stream.get_extra_info("socket")) is not None:
+        with suppress(OSError):
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, NO_LINGER)
+    stream.abort()

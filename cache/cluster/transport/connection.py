@@ -434,13 +434,17 @@ class Connection(asyncio.Protocol):
             self._flush()
             self.stream.close()
         elif self.stream is not None:
-            self.stream.abort()
+            self.abort(self.stream)
         self.ended = True
         self._batch.clear()
         self.batch_bytes = 0
         self._detached.clear()
         self._parser.body = None
         self.on_end(ending)
+
+    def abort(self, stream: asyncio.Transport) -> None:
+        """Close the stream at once."""
+        stream.abort()
 
     def break_off(self, error: RemoteProtocolError) -> None:
         """Count and log a violation of the protocol, and end this connection."""

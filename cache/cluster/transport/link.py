@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import Final, NoReturn
 
 from cache.cluster.ids import Address
-from cache.cluster.transport.base import Transport
+from cache.cluster.transport.base import Transport, reset_stream
 from cache.cluster.transport.connection import Connection, ConnectionContext, Ending
 from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.transport.handshake import Handshake
@@ -418,6 +418,10 @@ class Link(Connection):
         self.end(Ending("the route has changed", sent=ReroutedError))
 
     # -- closing -----------------------------------------------------------------------------------
+
+    def abort(self, stream: asyncio.Transport) -> None:
+        """Reset the stream, because its requests may be retried elsewhere."""
+        reset_stream(stream)
 
     def on_end(self, ending: Ending) -> None:
         """Fail every call that waits."""

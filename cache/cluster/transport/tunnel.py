@@ -15,7 +15,7 @@ import asyncio
 from typing import Final, cast
 
 from cache.cluster.ids import Address
-from cache.cluster.transport.base import Transport
+from cache.cluster.transport.base import Transport, reset_stream
 from cache.cluster.transport.connection import Connection
 from cache.cluster.transport.link import CONNECT_TIMEOUT
 from cache.cluster.transport.seals import Opener
@@ -54,7 +54,9 @@ class _End(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.lost.set()
-        if not self.other.stream.is_closing():
+        if exc is not None:
+            reset_stream(self.other.stream)
+        elif not self.other.stream.is_closing():
             self.other.stream.close()
 
 

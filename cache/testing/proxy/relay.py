@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-import struct
 from contextlib import suppress
 from random import Random
 from typing import Final, Protocol, cast
 
+from cache.cluster.transport.base import reset_stream
 from cache.testing.proxy.shaping import End, Item, Pipe
 from cache.testing.proxy.toxics import STREAMS, Stream, Toxic
 
@@ -24,8 +24,6 @@ PIPE_BYTES_MAX: Final = 4 * 1024 * 1024
 
 CONNECT_TIMEOUT: Final = 10.0
 """Seconds for connecting to the upstream."""
-
-NO_LINGER: Final = struct.pack("ii", 1, 0)
 
 
 class Owner(Protocol):
@@ -226,20 +224,10 @@ class Connection:
         self.down.stop()
         for transport in self._transports:
             if reset:
-                abort(transport)
+                reset_stream(transport)
             else:
                 transport.close()
         self._owner.ended(self)
-
-
-def abort(transport: asyncio.Transport) -> None:
-    """End a stream by a TCP reset."""
-    if not transport.is_closing():
-        with suppress(OSError):
-            transport.get_extra_info("socket").setsockopt(
-                socket.SOL_SOCKET, socket.SO_LINGER, NO_LINGER
-            )
-    transport.abort()
 
 
 def _now() -> float:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from cache.cluster.transport.connection import Ending
 from cache.cluster.transport.rpc import KEEPALIVE_INTERVAL
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import encode_message
@@ -19,6 +20,25 @@ async def test_a_link_that_opens_after_the_deadline_does_not_send(endpoints: End
 
     with pytest.raises(UnavailableError, match="not connected in time"):
         await call
+
+
+@pytest.mark.parametrize("route", ["direct", "tunnel"])
+async def test_a_link_that_is_given_up_is_reset(
+    endpoints: Endpoints, monkeypatch: pytest.MonkeyPatch, route: str
+) -> None:
+    """After an orderly close, the kernel would deliver the link's requests when a cut heals."""
+    caller, relay, server = [await endpoints.member() for _ in range(3)]
+    relay.rpc.detours.members = lambda: [server.address]
+    link = caller.rpc._dial(server.address, relay.address if route == "tunnel" else None)
+    await eventually(lambda: link.is_open and not server.rpc._newcomers)
+    (inbound,) = server.rpc._inbound
+    endings: list[Ending] = []
+    monkeypatch.setattr(inbound, "on_end", endings.append)
+
+    link.end(Ending("the member is dead"))
+
+    await eventually(lambda: inbound.ended)
+    assert "reset" in endings[0].text
 
 
 async def test_an_idle_caller_stays_connected_only_while_it_pings(endpoints: Endpoints) -> None:
