@@ -234,7 +234,7 @@ class ClientSite:
         async with asyncio.TaskGroup() as group:
             asking.extend(group.create_task(ask(address), name="ask") for address in known[:1])
             asking.append(group.create_task(ask_others(asking.copy()), name="ask_others"))
-        self._adopt(follow(mine, tables))
+        self._adopt(follow(mine, tables), may_switch=self.table is mine)
 
     async def confirm(self, timeout: float) -> bool:
         """Adopt a table that a member confirms as current; return whether that succeeded."""
@@ -247,7 +247,7 @@ class ClientSite:
             view = await self._ask(address, confirm=True, timeout=min(left, CONFIRM_TIMEOUT))
             table = self._table_in(mine, view)
             if isinstance(view, ClusterView) and view.is_current and table is not None:
-                self._adopt(follow(mine, [table]))
+                self._adopt(table)
                 return self.table.id == table.id
         return False
 
@@ -287,9 +287,13 @@ class ClientSite:
             logger.warning("client.table_refused error=%s", error)
             return None
 
-    def _adopt(self, table: Table) -> None:
+    def _adopt(self, table: Table, *, may_switch: bool = False) -> None:
+        """Use a table that descends from the current one, or with `may_switch` one of another branch.
+
+        A response may be late, and come from the other side of a split that the client has followed since.
+        """
         old = self.table
-        if table.id == old.id or old.descends_from(table.id):
+        if table.id == old.id or not (may_switch or table.descends_from(old.id)):
             return
         self.table = table
         self._adopted.add()

@@ -397,6 +397,28 @@ async def test_a_split_of_the_members_is_survived(cluster: TestCluster) -> None:
     assert dict.fromkeys(KEYS, "during") == await entries.get_many(KEYS)
 
 
+@pytest.mark.slow
+@cluster_test("simulated", size=3, partition_count=8)
+async def test_a_client_stays_with_its_side_of_a_split(cluster: TestCluster) -> None:
+    """A long poll from before the split returns the other side's table after the client chose a side."""
+    clients = [await cluster.client() for _ in range(6)]
+    alone = cluster.member(0).id
+    cluster.partition([0], [1, 2])
+
+    async def side_of(client: ClusterClient) -> bool | None:
+        members = client._site.table.addresses
+        return alone in members if len(members) < 3 else None
+
+    sides: list[set[bool | None]] = [set() for _ in clients]
+    for _ in range(100):
+        await cluster.sleep(0.06)
+        for client, seen in zip(clients, sides, strict=True):
+            seen.add(await client.run(side_of))
+
+    assert [1] * 6 == [len(seen - {None}) for seen in sides]
+    cluster.heal()
+
+
 async def writes_all(client: ClientHandle) -> bool:
     try:
         await client.map("m").set_many(dict.fromkeys(KEYS, "during"))
