@@ -102,6 +102,11 @@ tasks:
       - "{{.PYTHON}} -m tests.simulations.work --seeds {{div (int .SEEDS) 30}}"
       - "{{.PYTHON}} -m tests.simulations.work --cluster --first 2 --seeds {{div (int .SEEDS) 60}}"
 
+  test-task-cluster:
+    desc: Twenty scenarios of a task cluster in virtual time (CACHE_SEED=n varies them); arguments after -- go to pytest
+    cmds:
+      - "{{.PYTHON}} -m pytest tests/unit/durable/test_task_cluster.py -v {{.CLI_ARGS}}"
+
   test-faults:
     desc: Short fault campaigns, a crash at every step, membership at scale; arguments after -- go to pytest
     cmds: ["{{.PYTHON}} -m pytest tests/integration/faults -m '{{.ONLY}}' -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]

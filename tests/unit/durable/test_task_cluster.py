@@ -135,6 +135,19 @@ async def record_events(site: Site) -> list[list[tuple[str, str]]]:
     return lists
 
 
+async def ask_to_join(site: Site) -> tuple[Worker[Code], asyncio.Future[None]]:
+    """Start a worker on the free host, and return it when its request is pending."""
+    stranger = site.create()
+    starting = asyncio.ensure_future(stranger.start())
+    await wait(3)
+    assert [[node(stranger).name]] * 3 == [await pending(one) for one in site.running[:3]]
+    return stranger, starting
+
+
+async def pending(worker: Worker[Code]) -> list[str]:
+    return [one.name for one in await worker.run(node(worker).pending())]
+
+
 # -- formation -----------------------------------------------------------------------------------
 
 
@@ -152,6 +165,19 @@ async def test_a_later_member_follows_the_present_leader(site: Site, log: list[s
     await site.start_all()
 
     assert (4, before) == (len(site.running), reign(site))
+
+
+@scenario(admit="ask")
+async def test_a_stranger_becomes_a_member_when_it_is_approved(site: Site, log: list[str]) -> None:
+    founders, before = site.running, ids(site)
+    stranger, starting = await ask_to_join(site)
+    assert [before] * 3 == [members(one) for one in founders]
+
+    assert await founders[1].run(node(founders[1]).approve(node(stranger).name))
+
+    await starting
+    await site.until(site.is_settled)
+    assert [ids(site)] * 4 == [members(one) for one in site.running]
 
 
 @scenario()
@@ -244,6 +270,20 @@ async def test_a_submitted_task_is_on_the_disks_of_a_majority(site: Site, log: l
     assert await survivor.run(survivor.code.work.run(run.id).result()) in ("w3", "w4")
 
 
+@scenario(admit="ask")
+async def test_an_approved_member_is_known_to_all_and_gets_work(site: Site, log: list[str]) -> None:
+    founders = site.running
+    stranger, starting = await ask_to_join(site)
+
+    await founders[0].run(node(founders[0]).approve(node(stranger).name))
+    await starting
+
+    assert [[]] * 4 == [await pending(one) for one in site.running]
+    for one in founders:
+        run = await one.run(one.code.work.options(on=Workers(names=["w3"])).submit(0))
+        assert "w3" == await one.run(run.result())
+
+
 @scenario()
 async def test_all_members_report_one_status_at_one_index(site: Site, log: list[str]) -> None:
     first = site.running[0]
@@ -304,6 +344,19 @@ async def test_a_dead_leader_has_a_successor_in_a_higher_term(site: Site, log: l
 
     after = group(leader(site))
     assert ({(after.replica, after.term)}, True) == (reign(site), after.term > before.term)
+
+
+@scenario(admit="ask")
+async def test_a_request_to_join_outlives_a_restart_of_all(site: Site, log: list[str]) -> None:
+    stranger, starting = await ask_to_join(site)
+    starting.cancel()
+    for one in site.running:  # The stranger too, so that it cannot ask again.
+        one.kill()
+
+    site.hosts.pop()
+    await site.start_all()
+
+    assert [[node(stranger).name]] * 3 == [await pending(one) for one in site.running]
 
 
 # -- events --------------------------------------------------------------------------------------
