@@ -261,8 +261,7 @@ class Node:
         has_begun = await services.membership.join(self.config.join_timeout + patience)
         services.consensus.start()
         await self._finder.announce()
-        if self._is_beside_port and self._standbys is not None:
-            self._standbys.add(self._address)
+        await self._stand_by()
         await services.timekeeping.start()
         if services.gate is not None:
             services.gate.approvals.start(self._scope)
@@ -276,6 +275,18 @@ class Node:
         await services.dumps.open()
         await self._open_resp_port()
         services.dumps.discard_copied()
+
+    async def _stand_by(self) -> None:
+        """List this worker as a successor at the configured port, and meet the others that have joined.
+
+        The port's holder may leave before it has told the joining workers of each other, and a new holder
+        may miss this one. Each would then form a cluster. Listing precedes looking, so one finds the other.
+        """
+        if self._is_beside_port and self._standbys is not None and (port := self._host_settings):
+            self._standbys.add(self._address)
+            membership = self._services.membership
+            unknown = [one for one in self._standbys.find() if one not in membership.addresses()]
+            await membership.meet([port.advertise or port.bind, *unknown])
 
     async def _listen(self) -> Transport:
         environment = self._environment

@@ -315,6 +315,11 @@ class MembershipService:
             self._scope.spawn(self._keep_looking(), name="keep_looking")
         return not records
 
+    async def meet(self, addresses: Sequence[Address]) -> None:
+        """Exchange member lists with the members at these addresses. Those that fail are skipped."""
+        await asyncio.gather(*map(self._exchange, addresses))
+        self._driver.flush()
+
     async def _refuse_to_clone(self, answers: Sequence[PushPull]) -> None:
         """Raise `StorageMismatchError` if a member with the same Raft logs responds.
 

@@ -32,6 +32,7 @@ from cache.cluster import (
     Siblings,
     StoreConfig,
 )
+from cache.cluster.discovery.standbys import Standbys
 from cache.cluster.dumps import file, service
 from cache.cluster.dumps.rules import DeleteHistory
 from cache.cluster.environment import Environment
@@ -1378,6 +1379,32 @@ async def test_a_worker_does_not_join_the_last_holder_of_its_port(
 
     async with shop:
         assert config.bind == shop.node.address
+
+
+@pytest.mark.slow
+async def test_workers_stay_together_if_the_holder_of_their_port_leaves_as_they_join(
+    folder: Path, ports: list[int]
+) -> None:
+    """The holder has told neither of the other. Apart, one of them would serve an empty cache."""
+    config = ClusterConfig.local(bind=f"127.0.0.1:{ports[0]}", dump_dir=str(folder))
+    config = config.with_changes(gossip=replace(config.gossip, rejoin_interval=HOUR))
+    holder, shops = Node(config), [ClusterCache[int](config, "shop") for _ in range(2)]
+    await holder.start()
+    await holder.map("shop").incr("count", 100)
+
+    async def have_joined() -> bool:
+        return len(Standbys(config.bind).find()) == len(shops)
+
+    async with AsyncExitStack() as stack:
+        for close in (holder.close, *(shop.close for shop in shops)):
+            stack.push_async_callback(close)
+        with patch.object(holder._services.membership._driver, "post"):
+            counting = asyncio.gather(*(shop.incr("count") for shop in shops))
+            await eventually(have_joined, within=20, what="the joins")
+            assert (await holder.drain()).dumped
+
+        assert [101, 102] == sorted(await counting)
+        assert not any(shop.node.stats().readings["partitions.forks_merged"] for shop in shops)
 
 
 @pytest.mark.slow
