@@ -12,10 +12,15 @@ STORED_STATUSES: Final = (200, 203, 300, 301, 308, 404, 410)
 DIRECTIVE: Final = re.compile(r'([\w-]+)(?:=("[^"]*"|[^,\s]*))?')
 
 
+def lines(headers: Headers, name: str) -> list[bytes]:
+    """Return each value of the header with this lower-case name."""
+    wanted = name.encode("latin-1")
+    return [value for key, value in headers if key.lower() == wanted]
+
+
 def field(headers: Headers, name: str) -> str:
     """Return the joined values of the header with this lower-case name, or "" if it is absent."""
-    wanted = name.encode("latin-1")
-    return b",".join(value for key, value in headers if key.lower() == wanted).decode("latin-1")
+    return b",".join(lines(headers, name)).decode("latin-1")
 
 
 def number(text: str) -> int:

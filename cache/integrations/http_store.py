@@ -28,10 +28,11 @@ class Resource:
         self._guard = guard
         self.request = list(scope["headers"])  # The application may change its scope.
         url = map(scope.get, ("scheme", "root_path", "path", "raw_path", "query_string"))
-        self._key = digest(rules.field(self.request, "host"), *url)
+        self._key = digest(rules.lines(self.request, "host"), *url)
 
     def _variant(self, generation: str, names: list[str]) -> str:
-        return digest(generation, *(rules.field(self.request, name) for name in names))
+        # Applications tell an empty header from an absent one, and may read only its first line.
+        return digest(generation, *(rules.lines(self.request, name) for name in names))
 
     async def load(self) -> Response | None:
         """Return the stored response with its `Age`, if the request accepts it."""

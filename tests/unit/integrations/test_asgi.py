@@ -105,6 +105,15 @@ async def test_the_scheme_selects_the_response() -> None:
     assert [1, 2] == [await site.get("http://a/"), await site.get("https://a/")]
 
 
+async def test_absent_empty_and_repeated_headers_select_different_responses() -> None:
+    site = Site({"vary": "Shop"})
+    variants = [[("shop", value) for value in values] for values in ([""], [], "ab", ["a,b"])]
+
+    responses = [await site.client.get("/", headers=headers) for headers in variants * 2]
+
+    assert "12341234" == "".join(response.text for response in responses)
+
+
 async def test_a_store_does_not_undo_an_invalidation(monkeypatch: pytest.MonkeyPatch) -> None:
     site = Site({"vary": "Accept"})
     await site.get(accept="a")
