@@ -32,8 +32,8 @@ def module_name(name: str, namespace: Mapping[str, Any] | None = None) -> str:  
 
 
 @functools.cache
-def _script_name(file: str | None) -> str:
-    if file is None or file.startswith("<"):  # A notebook or a prompt shares no keys.
+def _script_name(file: str | Path | None) -> str:
+    if file is None or str(file).startswith("<"):  # A notebook or a prompt shares no keys.
         return f"{PROMPT}{secrets.token_hex(8)}"
     return ascii(str(Path(file).resolve()))
 
@@ -87,9 +87,12 @@ class Definition:
         layers = [function]
         while hasattr(layers[-1], "__wrapped__"):
             layers.append(layers[-1].__wrapped__)
-        self.module_spec = getattr(layers[-1], "__globals__", {}).get("__spec__")
+        namespace = getattr(layers[-1], "__globals__", {})
+        self._module_spec = namespace.get("__spec__")
         """Identifies one import of the function's module."""
-        parts: list[object] = []
+        self._file = _script_name(namespace.get("__file__"))
+        """Tells apart modules of one name, such as plugins. Equal code may read other globals."""
+        parts: list[object] = [self._file]
         for layer in layers:
             parts.append(getattr(layer, "__code__", type(layer)))
             if layer is not function:  # The outermost defaults are part of each key.
@@ -109,6 +112,10 @@ class Definition:
             a is b or (type(a) is type(b) and type(a) in (CodeType, str, int, float) and a == b)
             for a, b in zip(self._parts, other._parts, strict=True)
         )
+
+    def is_reload_of(self, other: Definition) -> bool:
+        """Return whether the functions come from two imports of one file."""
+        return self._file == other._file and self._module_spec is not other._module_spec
 
 
 class Instances:

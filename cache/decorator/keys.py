@@ -269,12 +269,13 @@ class KeyMaker:
             return
         if self._is_local or self._prefix.startswith(PROMPT):
             self._prefix += random_name()
-        elif own.module_spec is not first.module_spec:  # A reloaded module is like a deploy.
+        elif own.is_reload_of(first):  # A reloaded module is like a deploy.
             cache._definitions[name] = own
         else:
             raise ConfigError(
                 f"{self._arguments.function_name}: this cache already has a function of this name with "
-                "other code or other wrappers, and they would share keys; rename it, or pass key="
+                "other code, other wrappers or another file, and they would share keys; rename it, or "
+                "pass key="
             )
 
     def make(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], values: Values) -> Key:

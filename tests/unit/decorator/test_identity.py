@@ -234,6 +234,20 @@ def test_a_notebook_and_a_reloaded_module_may_redefine_a_function() -> None:
     assert key("shop", 1) == key("shop", 2)
 
 
+def test_modules_of_one_name_from_different_files_share_no_keys() -> None:
+    def key(file: str, store: object) -> object:
+        names: Any = {"__name__": "rules", "__file__": file, "__spec__": object(), "store": store}
+        exec("@store.cached()\ndef tax(): return RATE", names)
+        return names["tax"].key_for()
+
+    for store in (STORE, SHARED):
+        assert key("/a/rules.py", store) == key("/a/./rules.py", store)
+
+    assert key("/a/rules.py", STORE) != key("/b/rules.py", STORE)
+    with pytest.raises(ConfigError, match="already has a function of this name"):
+        key("/b/rules.py", SHARED)
+
+
 def test_a_cache_key_of_a_class_from_a_factory_is_rejected() -> None:
     with pytest.raises(CodecError, match="module level"):
         type("Made", (Keyed,), {})(1).price(1)
