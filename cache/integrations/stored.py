@@ -40,7 +40,8 @@ def _unpack(cache: SyncCache, key: str, stored: object, loads: Callable[[bytes],
         count_unreadable(error)
     # Frameworks follow a miss with `add` or `has`, which must not find the key either.
     with suppress(CacheError):
-        cache.delete(key)
+        if cache.get(key) == stored:  # Another worker may have replaced it during a slow import.
+            cache.delete(key)
     return ABSENT
 
 

@@ -57,6 +57,19 @@ def test_cachelib_misses_a_pickle_whose_class_is_gone(
     assert 1 == caplog.text.count("cache.value_unreadable")
 
 
+def test_a_write_during_a_failed_unpickling_stays() -> None:
+    """Unpickling may import modules, which leaves other workers time to replace the value."""
+    shared = SyncCache.shared(URL)
+    shared.set("session", b"old")
+
+    def loads(_: bytes) -> object:
+        shared.set("session", b"new")
+        raise ImportError
+
+    assert "default" == stored.read(shared, "session", loads, "default")
+    assert b"new" == shared.get("session")
+
+
 def test_dogpile_misses_and_replaces_a_pickle_whose_class_is_gone(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
