@@ -44,8 +44,9 @@ class CachedOptions(TypedDict, total=False):
     jitter: float
     """Largest fraction, from 0 to 1, by which `ttl` is shortened at random."""
     timeout: Ttl
-    """How long to wait for the cache (not for the function) before continuing without it. The default is
-    1 second. None leaves only the cache's own timeout. A blocking cache rejects this option.
+    """How long to wait for a read of the cache before continuing without it. The default is 1 second. None
+    leaves only the cache's own timeout, which also limits storing a result. A blocking cache rejects this
+    option.
     """
     copy: bool
     """Give each caller its own copy of containers, dataclasses, models and web responses. The default is
