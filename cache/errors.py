@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from types import MappingProxyType
-from typing import Any
+from typing import Any, Final
 
 
 class CacheError(Exception):
@@ -130,6 +130,10 @@ class OperationTimeoutError(IndeterminateError, TimeoutError):
 
 class ConnectionLostError(IndeterminateError, ConnectionError):
     """The connection broke after the operation had been sent."""
+
+
+NO_RESPONSE: Final = (IndeterminateError, NotOwnerError, UnavailableError)
+"""The errors of an operation to which no owner or server responded."""
 
 
 class StorageError(CacheError):

@@ -26,9 +26,9 @@ from weakref import WeakSet
 from cache.decorator.arguments import Arguments
 from cache.decorator.keys import KeyMaker, Template
 from cache.decorator.options import Settings
-from cache.decorator.policy import FAULTS, MISSING, NO_RESPONSE, CacheInfo, Freshness, Policy
+from cache.decorator.policy import FAULTS, MISSING, CacheInfo, Freshness, Policy
 from cache.entries import CacheEntry
-from cache.errors import CodecError, ConfigError
+from cache.errors import NO_RESPONSE, CodecError, ConfigError
 from cache.flights import Loaded
 from cache.keys import Key
 from cache.sharing import check_reusable, private_copy

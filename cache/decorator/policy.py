@@ -22,7 +22,7 @@ from cache.codec import UnusableKeyError
 from cache.decorator.options import Settings
 from cache.durations import Default, parse_ttl
 from cache.entries import CacheEntry
-from cache.errors import IndeterminateError, NotOwnerError, RejectedError, UnavailableError
+from cache.errors import NO_RESPONSE, IndeterminateError, RejectedError
 from cache.flights import Loaded
 from cache.keys import Key, Ttl
 
@@ -31,8 +31,6 @@ logger = logging.getLogger(__name__)
 FAULTS: Final = (RejectedError, IndeterminateError, UnusableKeyError)
 """Errors that mean the cache failed. The decorator then calls the function without the cache."""
 
-NO_RESPONSE: Final = (UnavailableError, NotOwnerError, IndeterminateError)
-"""The faults that usually follow a timeout. Only these make calls skip the cache."""
 UNANSWERED_MAX: Final = 3
 """Consecutive reads without a response after which calls skip the cache."""
 PROBE_PAUSE: Final = 1.0

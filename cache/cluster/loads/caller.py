@@ -32,13 +32,7 @@ from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.router import ATTEMPT_MIN, READ_PATIENCE, Router
 from cache.cluster.routing.state import MapState
 from cache.cluster.wire.messages import NEVER, Done
-from cache.errors import (
-    CacheError,
-    IndeterminateError,
-    LoaderError,
-    NotOwnerError,
-    UnavailableError,
-)
+from cache.errors import NO_RESPONSE, CacheError, LoaderError
 from cache.flights import Factory, Loaded, load_value
 from cache.keys import Key, check_tags
 from cache.unusable_values import ABSENT, LoadResult
@@ -54,9 +48,6 @@ LOAD_PATIENCE: Final = WAIT_SECONDS + READ_PATIENCE
 
 LOADS_MAX: Final = 5
 """Maximum number of times that one call runs its factory, if the key's owner changes during each load."""
-
-NO_RESPONSE: Final = (IndeterminateError, NotOwnerError, UnavailableError)
-"""The errors of an operation to which no owner responded."""
 
 
 class Loader:
