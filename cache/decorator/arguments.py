@@ -61,7 +61,6 @@ class Arguments:
             [p.default is p.empty for p in parameters if p.kind in POSITIONAL]
         )
         self._position_count = sum([kind in POSITIONAL for kind in kinds])
-        self._rest_at = self._position_count
         self._keywords = {
             p.name for p in parameters if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)
         }
@@ -70,8 +69,8 @@ class Arguments:
             (p.kind is p.KEYWORD_ONLY and p.default is p.empty) or p.kind in VARIADIC
             for p in parameters
         )
-        if needs_names:
-            self._position_count = -1  # Disables the fast path of `bind`.
+        self._fast_count_max = -1 if needs_names else self._position_count
+        """Most arguments that the fast path of `bind` takes. -1 disables that path."""
 
     def bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[Any, ...]:
         """Return the value of each parameter.
@@ -79,7 +78,7 @@ class Arguments:
         Raises:
             TypeError: the arguments do not match the signature.
         """
-        if not kwargs and self._required_count <= len(args) <= self._position_count:
+        if not kwargs and self._required_count <= len(args) <= self._fast_count_max:
             return args + self._defaults[len(args) :] if len(args) < len(self.names) else args
         if self._required_names:
             kwargs = dict(kwargs)
@@ -97,7 +96,7 @@ class Arguments:
 
         A default does not count as passed, because the caller may have put its value in another position.
         """
-        passed = {*self.names[: min(len(args), self._rest_at)], *kwargs}
+        passed = {*self.names[: min(len(args), self._position_count)], *kwargs}
         if not passed >= parameters:
             return kwargs
         return {**dict.fromkeys(self._keywords - passed), **kwargs}
@@ -115,7 +114,7 @@ class Arguments:
         """Return the arguments of a valid call, with the containers of `parameters` copied."""
         by_place, by_name = list(args), dict(kwargs)
         for place, value in enumerate(args):
-            if self.names[min(place, self._rest_at)] in parameters:
+            if self.names[min(place, self._position_count)] in parameters:
                 by_place[place] = copy_containers(value)
         for name, value in kwargs.items():
             if (name if name in self._keywords else self.names[-1]) in parameters:

@@ -147,7 +147,7 @@ class Template:
             if len(self._fields) == 1:
                 return self._fields[0].text(values, self._write) + self._end
             return "".join([field.text(values, self._write) for field in self._fields]) + self._end
-        except (CodecError, ValueError):  # ValueError: a number of over 4,300 digits
+        except ValueError:  # A `CodecError`, or a number of over 4,300 digits
             for field in self._fields:
                 self._check(field, values)
             raise
@@ -155,7 +155,7 @@ class Template:
     def _check(self, field: Field, values: Values) -> None:
         try:
             field.text(values, self._write)
-        except (CodecError, ValueError) as error:
+        except ValueError as error:
             if self._write is _tag_text:
                 raise CodecError(
                     f"{self._title}: {{{field.name}}} {error}; name an attribute, as in "
@@ -296,7 +296,7 @@ class KeyMaker:
         own = values[self._start :]
         try:
             text = canonical_text(own[0]) if len(own) == 1 else ",".join(map(canonical_text, own))
-        except (CodecError, ValueError):
+        except ValueError:
             for name, value in zip(self._arguments.names[self._start :], own, strict=True):
                 self._check(name, value)
             raise
@@ -321,7 +321,7 @@ class KeyMaker:
     def _check(self, name: str, value: object) -> None:
         try:
             canonical_text(value)
-        except (CodecError, ValueError) as error:
+        except ValueError as error:
             function_name = self._arguments.function_name
             raise unfit(function_name, f"argument {name!r}", name, error) from error
 
