@@ -1,4 +1,4 @@
-"""Keeps values that a remote cache cannot decode or encode from failing its reads and loads."""
+"""A remote cache treats an undecodable value as a miss, and returns an unencodable one without storing it."""
 
 from __future__ import annotations
 

@@ -103,7 +103,7 @@ class Plan:
         self.bind, self.key = self._arguments.bind, keys.make
         self._tags = [Template("tags", tag, self._arguments) for tag in settings.tags]
         self.copy = partial(self._arguments.copy, set(keys.names))
-        """Copies the arguments that make the key."""
+        """Copies the lists, dicts and sets among the arguments that are part of the key."""
         self._key_parameters = {name.partition(".")[0] for name in keys.names}
         self._function_errors: WeakSet[BaseException] = WeakSet()
 

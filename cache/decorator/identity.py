@@ -119,7 +119,7 @@ class Definition:
 
 
 class Instances:
-    """Gives objects random names without keeping them alive. Python reuses an `id`, so that is no name."""
+    """Gives objects random names, because Python reuses an `id`. It does not keep the objects alive."""
 
     def __init__(self) -> None:
         self._names: dict[int, tuple[str, object]] = {}

@@ -38,7 +38,7 @@ PROBE_PAUSE: Final = 1.0
 
 MISSING: Final[Any] = object()  # Any: stands in for a value
 LOG_INTERVAL: Final = 60.0
-"""Seconds between two warnings of one function: its calls may fail thousands of times a second."""
+"""Seconds between two warnings of one function, because its calls may fail thousands of times a second."""
 RETRY_PAUSE: Final = 1.0
 """Seconds between a failed reload of a key and the next attempt, to protect the source."""
 PAUSES_MAX: Final = 1_000

@@ -1,4 +1,4 @@
-"""Keeps the failures of a cache from HTTP requests, with the decorator's timeout, skipping and probes."""
+"""Lets HTTP requests succeed while the cache fails. It uses the decorator's timeout, skipping and probes."""
 
 from __future__ import annotations
 
@@ -47,5 +47,5 @@ class Guard(AsyncCalls):
             logger.warning("http_cache.failed error=%s", error)
             self._policy.read_failed(error)
             return None
-        self.counts.hits += 1  # A success ends a row of failures.
+        self.counts.hits += 1  # `Policy.read_failed` then restarts its count of failures.
         return result

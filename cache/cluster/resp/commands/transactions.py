@@ -156,7 +156,7 @@ def _keys_of(row: RespCommand, words: list[bytes]) -> list[bytes]:
 
 
 def _add(client: Client, transaction: Transaction, row: RespCommand, words: list[bytes]) -> None:
-    """Give each partition its share of a command."""
+    """Add a command to a transaction. Split one with any number of keys, such as `MSET`, by partition."""
     _count(client, transaction, words)
     _, last, step = row.keys
     raws = _keys_of(row, words)
