@@ -88,7 +88,7 @@ class Caller:
         step.record.operation = step.record.operation or self.new_id()
         step.save()
         await execution.commit()
-        request = make(arguments, step.record.operation)
+        request = replace(make(arguments, step.record.operation), call_id=branch.id_of(step.place))
         try:
             if (failure := (await self._insist(branch, request)).failure) is not None:
                 return failure

@@ -34,6 +34,7 @@ class Submit(_Request, frozen=True, tag=1):
     is_step: bool = False
     on: Workers | None = None
     priority: int | None = None
+    call_id: str = ""
 
 
 class Watch(_Request, frozen=True, tag=2):

@@ -104,6 +104,8 @@ class RunRecord(msgspec.Struct, array_like=True):
     on: Workers | None = None
     priority: int | None = None
     """Like `on`, an option of the submission. None leaves it to the task's current code."""
+    call_id: str = ""
+    """The `call_id()` of the step whose work this run does. Other runs use their own id."""
 
 
 class StepKind(StrEnum):

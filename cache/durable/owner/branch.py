@@ -125,7 +125,8 @@ class Branch(Frame):
     def id_of(self, place: str) -> str:
         """Return the `call_id` of the step at `place`, or of the run if that is empty."""
         record = self.execution.run.record
-        run = f"{record.id}~{record.generation}" if record.generation else record.id
+        own = record.call_id or record.id
+        run = f"{own}~{record.generation}" if record.generation else own
         return f"{run}/{place}" if place else run
 
     def operation(self) -> str:

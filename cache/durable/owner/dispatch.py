@@ -101,7 +101,8 @@ class Dispatcher:
     async def compute(self, reservation: Reservation, run: StoredRun) -> Outcome:
         """Let a worker execute one attempt of a run. The caller releases the reservation."""
         record = run.record
-        request = Compute(reservation.id, record.id, run.shard.token, record.version, run.arguments)
+        call_id = record.call_id or record.id
+        request = Compute(reservation.id, call_id, run.shard.token, record.version, run.arguments)
         while (progress := await self._ask(reservation, request)).stage is Stage.RUNNING:
             request = replace(request, arguments=b"")
         if progress.stage is Stage.ENDED:

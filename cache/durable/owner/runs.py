@@ -223,6 +223,7 @@ class Runs:
             due=0.0,
             on=request.on,
             priority=request.priority,
+            call_id=request.call_id,
         )
         run = self._runs[record.id] = _Run(RunParts(record), self._shard)
         run.set_arguments(request.arguments)

@@ -289,6 +289,27 @@ def test_a_placed_step_raises_its_own_error_and_runs_anew_in_a_retry() -> None:
     assert ["KeyError('first')"] == seen
 
 
+@pytest.mark.parametrize("options", [{}, {"on": ANY}])
+def test_a_step_keeps_its_call_id_in_each_attempt_of_its_workflow(options: Any) -> None:
+    app, ids = App("local://"), list[str]()
+
+    @app.task(retries=0, **options)
+    async def charge() -> None:
+        ids.append(call_id())
+        if len(ids) == 1:
+            raise TimeoutError
+
+    @app.task
+    async def flow() -> None:
+        await charge()
+
+    async def scenario() -> None:
+        await (await flow.options(key="order").submit()).result()
+
+    simulate(app, scenario)
+    assert ["order/1", "order/1"] == ids
+
+
 def test_a_placed_task_times_out_may_block_and_makes_no_steps() -> None:
     app = App("local://")
 
