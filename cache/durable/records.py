@@ -100,7 +100,7 @@ class RunRecord(msgspec.Struct, array_like=True):
     """Hash of the task's source at that attempt."""
     ended: float | None = None
     needs_cleanup: bool = False
-    """Whether it was cancelled, and its body has yet to react."""
+    """Whether it was cancelled, and a new owner has to replay it so that its body can clean up."""
     on: Workers | None = None
     priority: int | None = None
     """Like `on`, an option of the submission. None leaves it to the task's current code."""

@@ -216,6 +216,7 @@ class Branch(Frame):
         if not execution.is_cancelled:
             self._check_not_interrupted(name)
         self._count += 1
+        execution.has_reached_step = True
         place = f"{self._prefix}{self._count}"
         if (record := run.steps.get(place)) is None:
             self._check_room()

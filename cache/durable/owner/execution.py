@@ -99,6 +99,8 @@ class Execution:
         self.workplace = run.shard.workplace
         self.on_replayed = on_replayed
         self.is_cancelled = False
+        self.has_reached_step = False
+        """Whether the body has begun a step, which may have no record yet."""
         self.deadlines: list[float] = []
         """The wall times at which the open attempts time out. A new owner replays the run by then."""
         self._seat = seat

@@ -265,11 +265,14 @@ class Runs:
         run = self._find(run_id)
         if run.record.state.has_ended:
             return False
-        has_started = run.execution is not None and run.execution.has_started
+        execution = run.execution
         run.record.crashes = 0
-        run.record.needs_cleanup = has_started or (bool(run.steps) and not run.record.difference)
+        # A replay stops at a step. A body that has reached none would do its whole work again.
+        run.record.needs_cleanup = (bool(run.steps) and not run.record.difference) or (
+            execution is not None and execution.has_reached_step
+        )
         self._end(run, RunState.CANCELLED)
-        if has_started:
+        if execution is not None and execution.has_started:
             self._interrupt(run)
         else:
             self._detach(run)
@@ -326,7 +329,7 @@ class Runs:
         lane = None
         # Only the owner can replay the steps that older code has made.
         if spec.on is not None and not run.steps:
-            if record.needs_cleanup:  # Its worker has cancelled the call.
+            if record.needs_cleanup:  # Older code was cancelled in its first step.
                 self._end_cleanup(run)
                 return
             on, is_suspect = record.on or spec.on, self._is_suspect(record)
@@ -426,7 +429,7 @@ class Runs:
 
     def _conclude(self, run: _Run, spec: TaskSpec, outcome: Outcome) -> None:
         record = run.record
-        if record.needs_cleanup:
+        if record.state is RunState.CANCELLED:
             self._end_cleanup(run)
             return
         if not isinstance(outcome, Interrupted):

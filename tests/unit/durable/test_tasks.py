@@ -457,6 +457,27 @@ def test_three_crashes_fail_a_run_and_spare_its_neighbour() -> None:
     assert simulate(app, scenario)
 
 
+def test_a_cancelled_task_without_steps_does_not_start_again_after_a_crash() -> None:
+    app, events = App("local://"), list[str]()
+
+    @app.task
+    async def send() -> None:
+        events.append("starts")
+        await wait(5)
+        events.append("sent")
+
+    async def scenario() -> str:
+        events.clear()
+        run = await send.submit()
+        await wait(1)
+        await run.cancel()
+        events.append("cancelled")
+        await wait(30)
+        return events[-1]
+
+    assert {"cancelled"} == set(simulate_crashes(app, scenario))
+
+
 def test_a_cancelled_body_may_clean_up_for_ten_seconds() -> None:
     app, seen = App("local://"), list[tuple[str, float]]()
 
