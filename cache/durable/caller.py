@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
@@ -15,17 +15,22 @@ from cache.durable.errors import RunCancelledError, TaskFailedError, UsageError
 from cache.durable.frames import CURRENT, Blocking, Turn
 from cache.durable.member import Member
 from cache.durable.messages import Answer, CallEntity, Cancel, Request, Send, Submit, Watch
-from cache.durable.owner.branch import Branch, Step
+from cache.durable.owner.branch import Branch, Elsewhere, Step
 from cache.durable.owner.execution import Wait
 from cache.durable.records import RunRecord, RunState, StepKind, Why
 from cache.durable.values import Failure
 from cache.errors import CacheError, ClosedError, IndeterminateError, RejectedError, WrongLoopError
+
+T = TypeVar("T")
 
 STEP_RETRY_INTERVAL: Final = 1.0
 """Seconds for which a step pauses after its request has run out of time."""
 
 MakeRequest = Callable[[str, bool], Request]
 """Builds a request from the id of its operation, and from whether that id must be remembered like a key."""
+
+MakeSubmit = Callable[[bytes, str], Submit]
+"""Builds a submission from its arguments and the id of its operation."""
 
 
 class Caller:
@@ -78,26 +83,37 @@ class Caller:
             await execution.pause(Why.RETRY, execution.workplace.clock.wall() + STEP_RETRY_INTERVAL)
 
     async def delegate(
-        self, branch: Branch, make: Callable[[bytes, str], Submit], arguments: bytes, step: Step
-    ) -> bytes | Failure:
-        """Do the work of a step in a run of its own, which ends if the step is cancelled or times out.
+        self, branch: Branch, make: MakeSubmit, call: Callable[[Elsewhere], Awaitable[T]]
+    ) -> T:
+        """Make the step `call` in a run of its own, which ends if the step is cancelled or times out.
 
-        The step records that run first, so a replay finds it. A retry discards the record, and gets another.
+        This encloses the whole step, because the replay of a cancelled run stops before the step's work.
         """
+        execution, place = branch.execution, branch.next_place
+        try:
+            return await call(partial(self._submit_and_wait, branch, make))
+        except asyncio.CancelledError:
+            execution.check()  # The replay of a halted execution still needs the run.
+            step = execution.run.steps.get(place)
+            # `App.check` only replays, and must cancel nothing.
+            if step is not None and step.operation and execution.on_replayed is None:
+                target = make(b"", step.operation).target
+                with suppress(CacheError):
+                    await self.running().ask(Cancel(target, self.new_id(), is_keyed=False))
+            raise
+
+    async def _submit_and_wait(
+        self, branch: Branch, make: MakeSubmit, arguments: bytes, step: Step
+    ) -> bytes | Failure:
+        """Record the step's run first, so that a replay finds it. A retry discards the record."""
         execution = branch.execution
         step.record.operation = step.record.operation or self.new_id()
         step.save()
         await execution.commit()
         request = replace(make(arguments, step.record.operation), call_id=branch.id_of(step.place))
-        try:
-            if (failure := (await self._insist(branch, request)).failure) is not None:
-                return failure
-            outcome = await execution.wait(Wait(Why.RUN, 0.0), self._outcome(request.target))
-        except asyncio.CancelledError:
-            execution.check()  # The replay of a halted execution still needs the run.
-            with suppress(CacheError):
-                await self.running().ask(Cancel(request.target, self.new_id(), is_keyed=False))
-            raise
+        if (failure := (await self._insist(branch, request)).failure) is not None:
+            return failure
+        outcome = await execution.wait(Wait(Why.RUN, 0.0), self._outcome(request.target))
         if isinstance(outcome, bytes):
             return outcome
         return Failure.of(

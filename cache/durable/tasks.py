@@ -218,8 +218,8 @@ class BaseTask(Generic[P, R]):
             raise UsageError(f"{self.name}.options(…) applies only to submit; add .submit(…)")
         result: R
         if isinstance(frame, Branch) and is_placed:
-            elsewhere = functools.partial(self._caller.delegate, frame, self._request)
-            result = await frame.call(spec, args, kwargs, elsewhere)
+            call = functools.partial(frame.call, spec, args, kwargs)
+            result = await self._caller.delegate(frame, self._request, call)
         elif isinstance(frame, Branch):
             result = await frame.call(spec, args, kwargs)
         elif isinstance(frame, Turn):

@@ -76,6 +76,9 @@ class Step:
 
 Work = Callable[[Step], Awaitable[bytes | Failure]]
 
+Elsewhere = Callable[[bytes, Step], Awaitable[bytes | Failure]]
+"""Receives the encoded arguments of a step, and makes its call in another worker."""
+
 
 class Branch(Frame):
     """Numbers the steps that one asyncio task makes in one body. `place` is that of the enclosing step."""
@@ -121,6 +124,11 @@ class Branch(Frame):
     def is_root(self) -> bool:
         """Whether this is the run's own body."""
         return not self._depth
+
+    @property
+    def next_place(self) -> str:
+        """The place of the step that this branch makes next."""
+        return f"{self._prefix}{self._count + 1}"
 
     def id_of(self, place: str) -> str:
         """Return the `call_id` of the step at `place`, or of the run if that is empty."""
@@ -215,9 +223,9 @@ class Branch(Frame):
         execution.check()
         if not execution.is_cancelled:
             self._check_not_interrupted(name)
+        place = self.next_place
         self._count += 1
         execution.has_reached_step = True
-        place = f"{self._prefix}{self._count}"
         if (record := run.steps.get(place)) is None:
             self._check_room()
             if self._enclosing is not None and self._enclosing.place not in run.steps:
@@ -278,9 +286,9 @@ class Branch(Frame):
         spec: TaskSpec,
         args: tuple[object, ...],
         kwargs: Mapping[str, object],
-        elsewhere: Callable[[bytes, Step], Awaitable[bytes | Failure]] | None = None,
+        elsewhere: Elsewhere | None = None,
     ) -> Any:
-        """Call a task as a step. If `elsewhere` is given, it gets the arguments and makes the call."""
+        """Call a task as a step: here, or through `elsewhere`."""
         arguments = spec.signature.encode(
             args, kwargs, self.execution.workplace.config.payload_bytes_max
         )

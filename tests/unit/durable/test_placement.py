@@ -260,6 +260,28 @@ def test_a_placed_step_has_one_run_whichever_write_is_lost() -> None:
     assert {(42, 1)} == set(simulate_crashes(app, scenario))
 
 
+def test_a_cancelled_workflow_cancels_its_placed_step_whichever_write_is_lost() -> None:
+    app = App("local://")
+
+    @app.task(on=ANY)
+    async def render() -> None:
+        await wait(60)
+
+    @app.task
+    async def flow() -> None:
+        await render()
+
+    async def scenario() -> RunState:
+        run = await flow.submit()
+        await wait(1)
+        await run.cancel()
+        await wait(1)
+        (child,) = (await app.report()).runs(task="render")
+        return child.state
+
+    assert {RunState.CANCELLED} == set(simulate_crashes(app, scenario))
+
+
 def test_a_placed_step_raises_its_own_error_and_runs_anew_in_a_retry() -> None:
     app, errors = App("local://"), [KeyError("first"), Fatal("second")]
     seen: list[str] = []
