@@ -2,6 +2,7 @@
 
 The runs of one task and one selection wait in a *lane*. While any waits, the lane queues for one slot at each
 selected worker. Whichever worker has a free slot first gets the first run, so nobody polls a busy worker.
+A request keeps its priority, so the lane makes another one when a run of a higher priority arrives.
 """
 
 from __future__ import annotations
@@ -54,16 +55,15 @@ class Lane(Gate):
         super().__init__(0)
         self.wish = wish
         """The request for a slot, without its id, worker and priority."""
-        self.asked: set[str] = set()
-        """The workers at which it queues."""
+        self.asked: set[tuple[str, int]] = set()
+        """The workers at which it queues, each with the priority of that request."""
         self.granted: Reservation | None = None
         self._on_waiting = on_waiting
 
     def enter(self, slot: Slot) -> None:
         """See `Gate.enter`."""
-        is_first = self.first() is None
         super().enter(slot)
-        if is_first:
+        if self.first() is slot:
             self._on_waiting(self)
 
     def take(self) -> Reservation | None:
@@ -125,12 +125,12 @@ class Dispatcher:
     def _ask_workers(self, lane: Lane) -> None:
         for worker, offer in self._members.items():
             if (
-                worker not in lane.asked
+                (slot := self._next(lane, worker)) is not None
+                and (worker, slot.priority) not in lane.asked
                 and offer.profile.fits(lane.wish.on)
-                and self._next(lane, worker)
             ):
-                lane.asked.add(worker)
-                self._spawn(self._feed(lane, worker), "feed")
+                lane.asked.add((worker, slot.priority))
+                self._spawn(self._feed(lane, worker, slot.priority), "feed")
 
     def _next(self, lane: Lane, worker: str) -> Slot | None:
         """Return the run that `worker` should get next, unless it or this member takes no work."""
@@ -138,13 +138,13 @@ class Dispatcher:
         is_open = offer is not None and offer.rank is Rank.WORKER and self._workplace.bodies.limit
         return lane.first() if is_open else None
 
-    async def _feed(self, lane: Lane, worker: str) -> None:
-        """Pass the runs of a lane to one worker, as its slots become free."""
+    async def _feed(self, lane: Lane, worker: str, priority: int) -> None:
+        """Pass the runs of a lane to one worker as its slots become free, while the first has this priority."""
         rng = self._workplace.rng
-        while (slot := self._next(lane, worker)) is not None:
+        while (slot := self._next(lane, worker)) is not None and slot.priority == priority:
             reservation = Reservation(f"{rng.getrandbits(96):024x}", worker, self._members[worker])
             self._reservations[reservation] = None
-            request = replace(lane.wish, id=reservation.id, worker=worker, priority=slot.priority)
+            request = replace(lane.wish, id=reservation.id, worker=worker, priority=priority)
             stage = Stage.QUEUED
             while stage is Stage.QUEUED and self._next(lane, worker):
                 stage = (await self._ask(reservation, request)).stage
@@ -155,7 +155,8 @@ class Dispatcher:
                 self.release(reservation)
             if stage is Stage.GONE:
                 await asyncio.sleep(REFUSAL_INTERVAL)
-        lane.asked.discard(worker)
+        lane.asked.discard((worker, priority))
+        self._ask_workers(lane)
 
     async def _ask(self, reservation: Reservation, request: WorkerRequest) -> Progress:
         """Repeat a request until the worker responds, is gone, or has let the lease expire."""

@@ -409,6 +409,26 @@ def test_waiting_runs_start_by_priority_and_then_in_order(options: Any, crashes:
     assert ["first"] * (1 + crashes) + ["high", "a", "b", "zero", "low"] == started
 
 
+def test_an_urgent_placed_run_does_not_wait_with_the_priority_of_an_earlier_one() -> None:
+    app, started = App("local://", AppConfig(bodies_max=1)), list[str]()
+
+    async def work(name: str) -> None:
+        started.append(name)
+        await wait(1)
+
+    local, placed = app.task(work), app.task(work, name="placed", on=ANY)
+
+    async def scenario() -> None:
+        await local.submit("first")
+        await placed.options(priority=-1).submit("low")
+        await local.submit("plain")
+        await placed.options(priority=1).submit("urgent")
+        await wait(10)
+
+    simulate(app, scenario)
+    assert ["first", "urgent", "plain", "low"] == started
+
+
 def test_a_run_that_needs_much_is_not_passed_by_later_ones() -> None:
     app, started = App("local://", AppConfig(resources={"cpu": 4})), list[str]()
 
