@@ -127,11 +127,11 @@ class BaseTask(Generic[P, R]):
         self,
         *,
         key: str | None = None,
-        delay: Duration = 0,
+        delay: Duration | None = None,
         priority: int | None = None,
         on: Workers | None = None,
     ) -> Self:
-        """Return this task with options for `submit`.
+        """Return a copy of this task with options for `submit`. It keeps the options that are not given.
 
         Args:
             key: the id of the run. While a run with this key is remembered, `submit` returns that run.
@@ -140,16 +140,19 @@ class BaseTask(Generic[P, R]):
             priority: replaces the task's own priority.
             on: replaces the task's own `on=`, which it must have. It also applies to a call inside a run.
         """
+        other = copy.copy(self)
+        if key is not None:
+            other._key = check_name("key", key)
+        if delay is not None:
+            other._delay = seconds("delay", delay)
         if priority is not None:
             check_priority(priority)
+            other._priority = priority
         if on is not None:
             require(isinstance(on, Workers), "on", on, "must be Workers(…)")
             rule = f"declare {self.name} with on=Workers(), because a placed task makes no steps"
             require(self._spec.on is not None, "on", on, rule)
-        other = copy.copy(self)
-        other._on, other._priority = on, priority
-        other._key = None if key is None else check_name("key", key)
-        other._delay = seconds("delay", delay)
+            other._on = on
         return other
 
     async def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> Run[R]:

@@ -457,6 +457,19 @@ def test_three_crashes_fail_a_run_and_spare_its_neighbour() -> None:
     assert simulate(app, scenario)
 
 
+def test_further_options_keep_the_earlier_ones() -> None:
+    app = App("local://")
+
+    @app.task
+    async def send() -> None: ...
+
+    async def scenario() -> tuple[str, object]:
+        run = await send.options(key="mail").options(delay=60).options(priority=1).submit()
+        return run.id, (await run.status()).why
+
+    assert ("mail", "delay") == simulate(app, scenario)
+
+
 def test_a_cancelled_task_without_steps_does_not_start_again_after_a_crash() -> None:
     app, events = App("local://"), list[str]()
 
