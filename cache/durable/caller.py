@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from cache.durable.config import AppConfig
 from cache.durable.errors import RunCancelledError, TaskFailedError, UsageError
-from cache.durable.frames import CURRENT, Blocking, Turn
+from cache.durable.frames import CURRENT, Stepless, Turn
 from cache.durable.member import Member
 from cache.durable.messages import Answer, CallEntity, Cancel, Request, Send, Submit, Watch
 from cache.durable.owner.branch import Branch, Elsewhere, Step
@@ -181,8 +181,8 @@ def _branch(name: str) -> Branch | None:
 
 
 def check_may_await_run() -> None:
-    """Raise in a blocking task. Enough waiting ones would hold all the threads or slots that runs need."""
-    if isinstance(CURRENT.get(), Blocking):
+    """Raise in a task that makes no steps, because such tasks could hold all slots while they wait."""
+    if isinstance(CURRENT.get(), Stepless):
         raise UsageError(
             "a blocking task cannot wait for a run, which may need its thread or its slot, and neither can"
             " one with on=; call the other task as a function, or wait in a task with async def"

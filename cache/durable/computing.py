@@ -13,7 +13,7 @@ from contextvars import Context
 from functools import partial
 
 from cache.durable.catalog import TaskSpec
-from cache.durable.frames import CURRENT, Blocking
+from cache.durable.frames import CURRENT, Stepless
 from cache.durable.messages import Compute, Progress, Release, Reserve, Stage, WorkerRequest
 from cache.durable.owner.branch import call_function
 from cache.durable.owner.gates import Gate, Slot
@@ -76,14 +76,14 @@ class Computations:
                     await reservation.changed.wait()
         return reservation.progress
 
-    def drop_of(self, owners: Collection[str]) -> None:
+    def drop_owners(self, owners: Collection[str]) -> None:
         """End the reservations of owners that are gone. Their successors repeat the runs."""
         for name in [name for name, one in self._reservations.items() if one.owner in owners]:
             self._drop(name)
 
     def close(self) -> None:
         """End all reservations."""
-        self.drop_of({one.owner for one in self._reservations.values()})
+        self.drop_owners({one.owner for one in self._reservations.values()})
 
     def _reserve(self, request: Reserve) -> None:
         workplace = self._workplace
@@ -121,7 +121,7 @@ class Computations:
             args, kwargs = spec.signature.decode(request.arguments)
         except CodecError as error:
             return Progress(Stage.CHANGED, str(error).encode())
-        CURRENT.set(Blocking(request.call_id, request.token, request.version))
+        CURRENT.set(Stepless(request.call_id, request.token, request.version))
         threads, limit = self._workplace.threads, None
         try:
             codec = spec.signature.result  # It may raise, which must precede the body's effects.

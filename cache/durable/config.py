@@ -104,7 +104,7 @@ class AppConfig:
 
     @property
     def reservation_lease(self) -> float:
-        """Seconds after which a worker and an owner that hear nothing of each other give up a placed run."""
+        """Seconds without a message after which a worker and an owner both give up a placed run."""
         return 1.5 * self.session_ttl
 
 

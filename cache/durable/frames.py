@@ -1,4 +1,4 @@
-"""The place in which the application's code is running: a run, a turn of an entity, or neither."""
+"""The context of the application's code: a run, a turn of an entity, or neither."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Frame:
 
 
 @dataclass(slots=True)
-class Blocking(Frame):
+class Stepless(Frame):
     """A call that keeps its slot and makes no steps: that of a task without `async`, or with `on=`."""
 
 

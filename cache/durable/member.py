@@ -205,7 +205,7 @@ class Member:
 
     def _follow_members(self) -> None:
         members = {self._workplace.member: self._offer, **self.store.members()}
-        self._computations.drop_of(self._dispatcher.follow(members))
+        self._computations.drop_owners(self._dispatcher.follow(members))
 
     async def _follow(self) -> None:
         attention = self._workplace.attention

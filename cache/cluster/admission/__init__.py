@@ -1,0 +1,1 @@
+"""Approval of joining members, for clusters with `admit="ask"`."""

@@ -91,7 +91,10 @@ class AdmissionGate:
         self._rpc.register(AskToJoin, self._on_ask)
 
     def ticket(self) -> bytes:
-        """Return this node's ticket, or empty bytes. It stays the same if the group is given up."""
+        """Return this node's ticket, or empty bytes.
+
+        A founder takes its ticket from the group in this call, and keeps it if the group is given up.
+        """
         # While a log is created or removed, the view may show a group that will never serve.
         if not (self._ticket or self._group.changing.locked()):
             view = self._group.view()
@@ -115,7 +118,7 @@ class AdmissionGate:
         if verdict.standing == "outside" and not self.ticket():
             await self._ask_each(map(Address, verdict.contacts[:CONTACTS_MAX]))
         has_passed = verdict.standing == "admitted" and verdict.ticket == self.ticket()
-        return self._pass() if has_passed else False
+        return has_passed and self._allow_exchange()
 
     async def await_ticket(self) -> bool:
         """See `JoinGate`."""
@@ -159,7 +162,7 @@ class AdmissionGate:
         if verdict.standing in ("rejected", "expired"):
             is_rejected = verdict.standing == "rejected"
             self._refusal = "was rejected" if is_rejected else "has expired (admit_timeout)"
-        self._wait([address, *map(Address, verdict.contacts)])
+        self._begin_waiting([address, *map(Address, verdict.contacts)])
         return verdict
 
     async def _ask_each(self, addresses: Iterable[Address]) -> None:
@@ -175,7 +178,7 @@ class AdmissionGate:
             return []
         return [one.name for one in self._membership.members() if one != self._membership.local()]
 
-    def _wait(self, contacts: list[Address]) -> None:
+    def _begin_waiting(self, contacts: list[Address]) -> None:
         known = dict.fromkeys((*contacts, *self._finder.contacts))
         self._finder.contacts = tuple(known)[:CONTACTS_MAX]
         if not self.is_waiting:
@@ -204,7 +207,7 @@ class AdmissionGate:
             except CacheError as error:  # The other members still know this one by its name.
                 logger.warning("admission.not_stored error=%s", error)
 
-    def _pass(self) -> bool:
+    def _allow_exchange(self) -> bool:
         """Allow one exchange of member lists, unless this node waits."""
         if not self.ticket():
             if self.is_waiting:
@@ -223,7 +226,7 @@ class AdmissionGate:
             if message.ticket and (self._asking_back is None or self._asking_back.done()):
                 asking = self._ask_each([address])
                 self._asking_back = self._scope.spawn(asking, name="admission.ask_back")
-            if message.ticket or not self._pass():
+            if message.ticket or not self._allow_exchange():
                 return JoinVerdict("outside", contacts=self._finder.contacts)
         elif message.ticket not in (b"", ticket):
             return JoinVerdict("foreign")

@@ -15,7 +15,7 @@ from xxhash import xxh3_128_hexdigest
 
 from cache.durable.catalog import TaskSpec, backoff
 from cache.durable.errors import TooLargeError, UsageError
-from cache.durable.frames import CURRENT, Blocking, Frame
+from cache.durable.frames import CURRENT, Frame, Stepless
 from cache.durable.owner.execution import Changed, Execution, Outcome, Restarted, Wait
 from cache.durable.owner.threads import Threads
 from cache.durable.records import Attempt, StepKind, StepRecord, Why
@@ -402,7 +402,7 @@ async def call_function(
             return await spec.function(*args, **kwargs)
         frame, context = CURRENT.get(), contextvars.copy_context()
         assert frame is not None
-        context.run(CURRENT.set, Blocking(frame.call_id, frame.token, frame.version))
+        context.run(CURRENT.set, Stepless(frame.call_id, frame.token, frame.version))
         result = await threads.call(partial(spec.function, *args, **kwargs), context)
     except SystemExit as error:  # It would stop the event loop.
         raise RuntimeError(f"{spec.name} called sys.exit({error.code!r})") from error

@@ -86,7 +86,7 @@ class Committer:
     def stored(self, ownership: Ownership) -> asyncio.Future[None]:
         """Return a future for the next write, which also proves that the token is still the latest.
 
-        It raises `NotOwnerError` if that write was refused, and `IndeterminateError` if nobody knows.
+        It raises `NotOwnerError` if that write was refused, and `IndeterminateError` if that is unknown.
         """
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._batch(ownership).waiters.append(waiter)

@@ -32,7 +32,7 @@ RETRY_INTERVAL: Final = 0.1
 REFUSAL_INTERVAL: Final = 1.0
 """Seconds before a worker is asked again after it refused a task, or did not respond."""
 
-Send = Callable[[Address, WorkerRequest, float], Awaitable[Progress]]
+CallWorker = Callable[[Address, WorkerRequest, float], Awaitable[Progress]]
 """Sends a request to a worker, which may be this one, with a timeout in seconds."""
 
 
@@ -75,7 +75,7 @@ class Lane(Gate):
 class Dispatcher:
     """Places the runs of all shards of a member."""
 
-    def __init__(self, workplace: Workplace, send: Send) -> None:
+    def __init__(self, workplace: Workplace, send: CallWorker) -> None:
         self._workplace = workplace
         self._send = send
         self._members: Mapping[str, Offer] = {}
@@ -88,7 +88,7 @@ class Dispatcher:
         return self._lanes.setdefault(repr(wish), Lane(wish, self._ask_workers))
 
     def follow(self, members: Mapping[str, Offer]) -> Collection[str]:
-        """Learn of the living members, of which this one is the first; return those that are gone."""
+        """Replace the list of living members, which begins with this one; return those that are gone."""
         gone, self._members = self._members.keys() - members.keys(), members
         for one in self._reservations:
             one.offer = members.get(one.worker, one.offer)
@@ -112,7 +112,7 @@ class Dispatcher:
         return Interrupted(is_crash=reservation.offer.rank is not Rank.LEAVING)
 
     def release(self, reservation: Reservation) -> None:
-        """Tell the worker to cancel the call and to forget it. Its lease does so if this fails."""
+        """Ask the worker to cancel the call and to discard it. If that fails, the lease expires."""
         del self._reservations[reservation]
         self._spawn(self._release(reservation), "release")
 
@@ -139,7 +139,7 @@ class Dispatcher:
         return lane.first() if is_open else None
 
     async def _feed(self, lane: Lane, worker: str, priority: int) -> None:
-        """Pass the runs of a lane to one worker as its slots become free, while the first has this priority."""
+        """Pass the runs of a lane to the free slots of one worker, while the first has this priority."""
         rng = self._workplace.rng
         while (slot := self._next(lane, worker)) is not None and slot.priority == priority:
             reservation = Reservation(f"{rng.getrandbits(96):024x}", worker, self._members[worker])

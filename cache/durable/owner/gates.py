@@ -7,9 +7,9 @@ from collections.abc import Callable, Mapping, Sequence
 
 
 class Gate:
-    """Has `limit` places. It admits waiting slots by priority, and then in the order of their arrival.
+    """Has `limit` units. It admits waiting slots by priority, and then in the order of their arrival.
 
-    No slot passes an earlier one that needs more places, or that one could wait for ever.
+    No slot passes an earlier one that needs more units, or that one could starve.
     """
 
     def __init__(self, limit: int) -> None:
@@ -37,7 +37,7 @@ class Gate:
             self._admit()
 
     def leave(self, slot: Slot) -> None:
-        """Pass the places of `slot` on."""
+        """Pass the units of `slot` on."""
         self._taken -= slot.amount_at(self)
         self._admit()
 
@@ -64,10 +64,10 @@ class Gate:
 
 
 class Slot:
-    """The permission to execute, which needs places at each of several gates, in their order.
+    """The permission to execute, which needs units at each of several gates, in their order.
 
     Args:
-        amounts: the number of places at those gates at which it needs more than one.
+        amounts: the number of units at those gates at which it needs more than one.
     """
 
     __slots__ = ("_amounts", "_gates", "_held", "_on_granted", "priority")
@@ -86,7 +86,7 @@ class Slot:
         self._on_granted = on_granted
 
     def amount_at(self, gate: Gate) -> int:
-        """Return the number of places that this slot needs at a gate."""
+        """Return the number of units that this slot needs at a gate."""
         return 1 if self._amounts is None else self._amounts.get(gate, 1)
 
     def request(self) -> None:
@@ -102,12 +102,12 @@ class Slot:
         self.request()
 
     def withdraw(self) -> None:
-        """Stop waiting, and keep the places that were granted."""
+        """Stop waiting, and keep the units that were granted."""
         if self._held < len(self._gates):
             self._gates[self._held].withdraw(self)
 
     def release(self) -> None:
-        """Stop waiting, and pass the places on. Idempotent."""
+        """Stop waiting, and pass the units on. Idempotent."""
         self.withdraw()
         held, self._gates, self._held = self._gates[: self._held], (), 0
         for gate in reversed(held):
