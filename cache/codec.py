@@ -31,7 +31,8 @@ DEPTH_MAX: Final = 100
 
 UNDECLARED: Final = (
     "cannot be stored as it is. Declare a dataclass, model or enum with value_type= or the cached "
-    "function's return annotation. Convert other objects, or open the cache with "
+    "function's return annotation; give a store, a node.map or a consistent structure "
+    "serializer=ValueType(cls). Convert other objects, or open the cache with "
     "serializer=SignedPickle(key)"
 )
 

@@ -200,3 +200,9 @@ def test_an_integer_key_of_too_many_digits_is_a_codec_error() -> None:
     """Python itself refuses to convert it."""
     with pytest.raises(CodecError, match="digits"):
         encode_key(10**5000)
+
+
+def test_the_error_for_an_undeclared_class_names_the_remedy_of_stores_and_registers() -> None:
+    """Neither takes `value_type`, and the cache's own does not reach a store."""
+    with pytest.raises(CodecError, match=r"store.*consistent.*serializer=ValueType\("):
+        encode_value(object())
