@@ -167,7 +167,7 @@ class TestCluster:
         """Restart a stopped member at its old address, with empty memory.
 
         The member keeps its `data_dir`, if it has one. With `keep_disk=False` it gets an empty disk.
-        `overrides` change its `ClusterConfig`.
+        `overrides` change its `ClusterConfig`. Its `peers` default to the running members, if there are any.
         """
         assert index not in self._members, f"member {index} is running"
         has_disk = self._configs[index].data_dir is not None
@@ -177,8 +177,9 @@ class TestCluster:
                 self.mend_disk(index)
             self._world.drop_disk(index)
         peers = tuple(member.address for member in self.members)
-        config = self._configs[index].with_changes(**overrides)
-        return await self._start(index, config.with_changes(peers=peers or config.peers))
+        config = self._configs[index]
+        changes = {"peers": peers or config.peers, **overrides}
+        return await self._start(index, config.with_changes(**changes))
 
     # -- faults ------------------------------------------------------------------------------
 

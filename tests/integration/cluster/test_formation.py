@@ -52,6 +52,15 @@ async def test_members_that_start_with_each_other_as_peer_become_one_cluster(
     assert await late.members() == sorted([first.id, alone.id, late.id])
 
 
+@cluster_test("simulated", size=2, partition_count=16)
+async def test_a_restart_uses_the_peers_that_the_test_gives(cluster: TestCluster) -> None:
+    await cluster.remove_member(1)
+
+    alone = await cluster.restart(1, peers=())
+
+    assert await alone.members() == [alone.id]
+
+
 @pytest.mark.sim
 def test_a_peer_that_joined_and_left_is_not_reported_as_absent(
     caplog: pytest.LogCaptureFixture,
