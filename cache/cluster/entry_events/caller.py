@@ -6,6 +6,8 @@ follow the old owner's. So when a member reports that it starts serving a partit
 1. It holds events back, and polls every member once more. The responses include all the old owner logged.
 2. It delivers the events in version order, up to the first partition start that it learned of in this round.
 3. If there was such a start, it runs another round.
+
+A start names the old owner. If the reader has never seen that member serve, it reports a gap.
 """
 
 from __future__ import annotations
@@ -66,6 +68,8 @@ class _Source:
         self.journal = journal
         self.sequence = sequence
         self.owned = owned
+        """Partitions that the member serves, and at least 1 while its log has unread changes."""
+        self.has_served = owned > 0
         self.read = (journal, sequence)
         self.poll: asyncio.Future[Reply] | None = None
         self.retry_at = -math.inf
@@ -76,7 +80,7 @@ class _Source:
 @dataclass(slots=True)
 class _HeldBack:
     order: float
-    source: _Source
+    source: _Source | None
     event: EntryEvent | EventsMissed
 
 
@@ -119,12 +123,12 @@ class EntryEvents:
         self._include_value = include_value
         self._sources = {} if after is None else _parse(after)
         self._resumes = after is not None
-        self._former: dict[MemberId, None] = {}
-        """Members that left or died. If one returns, the reader does not replay its log."""
+        self._former: dict[MemberId, bool] = {}
+        """`has_served` of members that left or died. If one returns, the reader does not replay its log."""
         self._queue: deque[tuple[_Source | None, int, EntryEvent | EventsMissed]] = deque()
         self._held_back: list[_HeldBack] = []
-        self._beginnings: dict[int, int] = {}
-        """The timestamp of each partition start, and the round in which it was received."""
+        self._beginnings: dict[tuple[int, MemberId], int] = {}
+        """The timestamp and old owner of each partition start, and the round in which it was received."""
         self._round = 0
         self._in_round = False
         self._state = "new"
@@ -201,7 +205,7 @@ class EntryEvents:
                     # The gap follows this member's events, which may still be held back.
                     orders = [held.order for held in self._held_back if held.source is source]
                     self._missed(source, None, order=max(orders, default=0))
-                self._former[member] = None
+                self._former[member] = source.has_served
                 if len(self._former) > FORMER_MAX:
                     del self._former[next(iter(self._former))]
         for member in addresses:
@@ -253,7 +257,8 @@ class EntryEvents:
         if reply.missed:
             count = reply.missed if reply.missed > 0 else None
             self._missed(source, count, order=min(reply.stamps, default=math.inf))
-        source.owned = reply.owned
+        source.owned = max(reply.owned, int(reply.sequence < reply.latest))
+        source.has_served |= reply.owned > 0 or EVENT_BEGINS in reply.kinds
         source.journal, source.sequence = reply.journal, reply.sequence
         if self._in_round:
             self._hold_back(source, reply)
@@ -300,16 +305,21 @@ class EntryEvents:
         columns = zip(reply.kinds, reply.keys, reply.values, reply.stamps, strict=True)
         for kind, key, value, stamp in columns:
             if kind == EVENT_BEGINS:
-                self._beginnings[stamp] = self._round
+                self._beginnings[stamp, MemberId(key.decode(errors="replace"))] = self._round
                 continue
             event = self._event(kind, key, value)
             order = latest[event.key] = max(stamp, latest.get(event.key, 0))
             self._held_back.append(_HeldBack(order, source, event))
 
     def _end_round(self) -> None:
-        new = {stamp: n for stamp, n in self._beginnings.items() if n == self._round}
+        new = {start: n for start, n in self._beginnings.items() if n == self._round}
+        # The old owners of the earlier starts have been polled since, if they are still members.
+        heard = self._former | {member: one.has_served for member, one in self._sources.items()}
+        earlier = [start for start in self._beginnings if start not in new]
+        if unheard := [stamp for stamp, owner in earlier if owner and not heard.get(owner)]:
+            self._held_back.append(_HeldBack(min(unheard), None, EventsMissed(None)))
         self._beginnings = new
-        until = min(new, default=math.inf)
+        until = min((stamp for stamp, _ in new), default=math.inf)
         self._held_back.sort(key=lambda held: held.order)
         given = [held for held in self._held_back if held.order < until or not new]
         self._held_back = self._held_back[len(given) :]

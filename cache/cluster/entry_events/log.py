@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from cache.cluster.replication.entries import EVICTED, EXPIRED, Entry
 
 EVENT_BEGINS: Final = 0
-"""Marks the point at which this member starts serving a partition. No entry changed."""
+"""Marks that this member starts serving a partition. The key is the id of the former owner, if any."""
 EVENT_CREATED: Final = 1
 EVENT_UPDATED: Final = 2
 EVENT_REMOVED: Final = 3

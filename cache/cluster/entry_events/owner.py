@@ -83,8 +83,9 @@ class EventOwner:
     ) -> None:
         """Log that a partition starts here, so that readers order its events after the former owner's."""
         if now is not None:
+            key = (self._replication.owned[partition].former_owner or "").encode()
             for name in self._maps:
-                self._note(name, LoggedChange(EVENT_BEGINS, b"", None, self._replication.stamp()))
+                self._note(name, LoggedChange(EVENT_BEGINS, key, None, self._replication.stamp()))
 
     def on_change(
         self,

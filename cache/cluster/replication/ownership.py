@@ -368,6 +368,7 @@ class Ownership:
     __slots__ = (
         "epoch",
         "fence",
+        "former_owner",
         "frozen",
         "held_by",
         "holders",
@@ -389,6 +390,8 @@ class Ownership:
         self.epoch = row.epoch
         self.fence = 0
         """Latest epoch known to be in use for this partition. Above `epoch`, this owner was replaced."""
+        self.former_owner: MemberId | None = None
+        """The owner in this member's previous table, until the partition is first served."""
         self.frozen = False
         """True during a handover, when the partition is not served."""
         self.settled = True

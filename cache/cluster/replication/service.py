@@ -357,6 +357,7 @@ class ReplicationService:
     def _take_over(self, partition: int, old: Table, new: Table) -> None:
         row = new.rows[partition]
         ownership = Ownership(partition, row, self.copy_of(partition))
+        ownership.former_owner = old.rows[partition].owner
         ownership.replica.take_over(self.clock.monotonic())
         ownership.settled = not self.holders_ahead(partition, old, new)
         ownership.quorum_of = self.config.replica_count if self.has_lower_quorum else None
@@ -392,6 +393,8 @@ class ReplicationService:
         self.budget.accounts.clear()
         if self.on_serving is not None and now is not before:
             self.on_serving(partition, before, now)
+        if ownership is not None and serves:
+            ownership.former_owner = None
 
     # -- received entries --------------------------------------------------------------------
 

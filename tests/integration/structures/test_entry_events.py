@@ -156,6 +156,22 @@ async def test_nothing_is_missed_when_partitions_move(cluster: TestCluster) -> N
         assert list(range(1, writer.acknowledged[key] + 1)) == values[:-1], "each once"
 
 
+@cluster_test("simulated", size=2, partition_count=16)
+async def test_an_owner_that_came_and_went_unheard_leaves_a_gap(cluster: TestCluster) -> None:
+    """The reader is busy meanwhile, so it never polls the member that applied the writes."""
+    reader = events(node_of(cluster, 0))
+    await run_on(cluster, 0, reader.__aenter__)
+    visitor = await cluster.add_member()
+    await cluster.wait_for_convergence()
+    users = node_of(cluster, 0).map("users")
+    key = next(key for key in KEYS if users.owner_of(key) == visitor.id)
+    await visitor.map("users").set(key, 1)
+    await cluster.remove_member(visitor.index)
+    await cluster.member(0).map("users").set(key, 2)
+
+    assert EventsMissed(None) == await run_on(cluster, 0, reader.__anext__)
+
+
 @cluster_test("simulated", size=4, replica_count=2)
 async def test_an_owner_that_dies_leaves_a_reported_gap(cluster: TestCluster) -> None:
     """Nobody knows what it had noted last; what follows is in order."""

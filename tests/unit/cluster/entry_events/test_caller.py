@@ -13,16 +13,16 @@ from cache.cluster.ids import MemberId
 from cache.cluster.wire.registry import Reply
 
 
-def answer(*stamps: int, missed: int = 0) -> asyncio.Future[Reply]:
+def answer(*stamps: int, missed: int = 0, owned: int = 1, unread: int = 0) -> asyncio.Future[Reply]:
     poll: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
     count = len(stamps)
     poll.set_result(
         EntryChanges(
             journal=1,
             sequence=count,
-            latest=count,
+            latest=count + unread,
             missed=missed,
-            owned=1,
+            owned=owned,
             sequences=list(range(1, count + 1)),
             kinds=[EVENT_UPDATED] * count,
             keys=[b"sk"] * count,
@@ -43,3 +43,17 @@ async def test_a_gap_without_events_precedes_the_next_events_of_its_member() -> 
 
     delivered = [event for _, _, event in events._queue]
     assert [EventsMissed(None), EntryEvent("updated", "k", None)] == delivered
+
+
+async def test_a_member_that_leaves_before_its_log_is_read_leaves_a_gap() -> None:
+    """It has handed over its partitions, and its log is longer than one response."""
+    access = Mock()
+    access.router.addresses = {}
+    events = EntryEvents(access, kinds=None, key=None, prefix=None, include_value=False, after=None)
+    source = events._sources[MemberId("m#1")] = _Source(ALL)
+
+    events._receive(source, answer(7, owned=0, unread=1))
+    events._follow_members(at_start=False)
+
+    delivered = [event for _, _, event in events._queue]
+    assert [EntryEvent("updated", "k", None), EventsMissed(None)] == delivered
