@@ -102,7 +102,7 @@ class _ToWorker(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Reserve(_ToWorker, frozen=True, tag=7):
-    """Queue for a slot. Another process at the address of `worker` refuses it."""
+    """Queue for a slot, at the latest `priority`. Another process at the address of `worker` refuses it."""
 
     owner: str
     worker: str

@@ -2,7 +2,7 @@
 
 The runs of one task and one selection wait in a *lane*. While any waits, the lane queues for one slot at each
 selected worker. Whichever worker has a free slot first gets the first run, so nobody polls a busy worker.
-A request keeps its priority, so the lane makes another one when a run of a higher priority arrives.
+The lane queues with the priority of its first run, and notifies the workers when that changes.
 """
 
 from __future__ import annotations
@@ -55,21 +55,35 @@ class Lane(Gate):
         super().__init__(0)
         self.wish = wish
         """The request for a slot, without its id, worker and priority."""
-        self.asked: set[tuple[str, int]] = set()
-        """The workers at which it queues, each with the priority of that request."""
+        self.asked: set[str] = set()
+        """The workers at which it queues."""
         self.granted: Reservation | None = None
+        self.requests: dict[asyncio.Timeout, int] = {}
+        """The priority of each open request for a slot, by the timeout that interrupts it."""
         self._on_waiting = on_waiting
 
     def enter(self, slot: Slot) -> None:
         """See `Gate.enter`."""
+        is_first = self.first() is None
         super().enter(slot)
-        if self.first() is slot:
+        self._interrupt_outdated()
+        if is_first:
             self._on_waiting(self)
 
     def take(self) -> Reservation | None:
         """Return the slot for the run that is being admitted. That run must release it."""
         granted, self.granted = self.granted, None
         return granted
+
+    def _remove(self, slot: Slot) -> None:
+        super()._remove(slot)
+        self._interrupt_outdated()
+
+    def _interrupt_outdated(self) -> None:
+        if (first := self.first()) is not None:
+            for limit, priority in self.requests.items():
+                if priority != first.priority and not limit.expired():
+                    limit.reschedule(0)
 
 
 class Dispatcher:
@@ -125,12 +139,12 @@ class Dispatcher:
     def _ask_workers(self, lane: Lane) -> None:
         for worker, offer in self._members.items():
             if (
-                (slot := self._next(lane, worker)) is not None
-                and (worker, slot.priority) not in lane.asked
+                worker not in lane.asked
                 and offer.profile.fits(lane.wish.on)
+                and self._next(lane, worker)
             ):
-                lane.asked.add((worker, slot.priority))
-                self._spawn(self._feed(lane, worker, slot.priority), "feed")
+                lane.asked.add(worker)
+                self._spawn(self._feed(lane, worker), "feed")
 
     def _next(self, lane: Lane, worker: str) -> Slot | None:
         """Return the run that `worker` should get next, unless it or this member takes no work."""
@@ -138,16 +152,15 @@ class Dispatcher:
         is_open = offer is not None and offer.rank is Rank.WORKER and self._workplace.bodies.limit
         return lane.first() if is_open else None
 
-    async def _feed(self, lane: Lane, worker: str, priority: int) -> None:
-        """Pass the runs of a lane to the free slots of one worker, while the first has this priority."""
+    async def _feed(self, lane: Lane, worker: str) -> None:
+        """Pass the runs of a lane to one worker, as its slots become free."""
         rng = self._workplace.rng
-        while (slot := self._next(lane, worker)) is not None and slot.priority == priority:
+        while self._next(lane, worker):
             reservation = Reservation(f"{rng.getrandbits(96):024x}", worker, self._members[worker])
             self._reservations[reservation] = None
-            request = replace(lane.wish, id=reservation.id, worker=worker, priority=priority)
             stage = Stage.QUEUED
-            while stage is Stage.QUEUED and self._next(lane, worker):
-                stage = (await self._ask(reservation, request)).stage
+            while stage is Stage.QUEUED and (slot := self._next(lane, worker)) is not None:
+                stage = await self._reserve(lane, reservation, slot.priority)
             lane.granted = reservation
             if stage is Stage.RESERVED and (slot := self._next(lane, worker)) is not None:
                 lane.admit(slot)
@@ -155,8 +168,21 @@ class Dispatcher:
                 self.release(reservation)
             if stage is Stage.GONE:
                 await asyncio.sleep(REFUSAL_INTERVAL)
-        lane.asked.discard((worker, priority))
-        self._ask_workers(lane)
+        lane.asked.discard(worker)
+
+    async def _reserve(self, lane: Lane, reservation: Reservation, priority: int) -> Stage:
+        """Wait a little for a slot, but only while the lane's first run has this priority."""
+        request = replace(
+            lane.wish, id=reservation.id, worker=reservation.worker, priority=priority
+        )
+        try:
+            async with asyncio.timeout(None) as limit:
+                lane.requests[limit] = priority
+                return (await self._ask(reservation, request)).stage
+        except TimeoutError:
+            return Stage.QUEUED
+        finally:
+            del lane.requests[limit]
 
     async def _ask(self, reservation: Reservation, request: WorkerRequest) -> Progress:
         """Repeat a request until the worker responds, is gone, or has let the lease expire."""

@@ -9,14 +9,16 @@ from collections.abc import Callable, Mapping, Sequence
 class Gate:
     """Has `limit` units. It admits waiting slots by priority, and then in the order of their arrival.
 
-    No slot passes an earlier one that needs more units, or that one could starve.
+    No slot passes an earlier one that needs more units, or that one could starve. A slot that waits
+    at a later gate returns its units to one with a higher priority, which it would otherwise hold up.
     """
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self._taken = 0
-        self._waiting: dict[int, OrderedDict[Slot, None]] = {}
-        """The waiting slots of each priority that has some."""
+        self._waiting = _Line()
+        self._ahead = _Line()
+        """The slots that have units here, and wait at a later gate."""
 
     def first(self) -> Slot | None:
         """Return the slot that is admitted next."""
@@ -27,7 +29,7 @@ class Gate:
         if not self._waiting and self._has_room(slot):
             self._pass(slot)
         else:
-            self._waiting.setdefault(slot.priority, OrderedDict())[slot] = None
+            self._add(slot)
             self._admit()
 
     def withdraw(self, slot: Slot) -> None:
@@ -35,6 +37,14 @@ class Gate:
         if slot in self._waiting.get(slot.priority, ()):
             self._remove(slot)
             self._admit()
+
+    def reorder(self, slot: Slot, priority: int) -> None:
+        """Give a waiting slot another priority. No lower one passes it meanwhile."""
+        self._remove(slot)
+        slot.priority = priority
+        self.enter(slot)
+        for gate in slot.passed():
+            gate._admit()
 
     def leave(self, slot: Slot) -> None:
         """Pass the units of `slot` on."""
@@ -47,8 +57,20 @@ class Gate:
         self._pass(slot)
 
     def _admit(self) -> None:
-        while (slot := self.first()) is not None and self._has_room(slot):
-            self.admit(slot)
+        while (slot := self.first()) is not None:
+            if self._has_room(slot):
+                self.admit(slot)
+            elif self._ahead and (lowest := min(self._ahead)) < slot.priority:
+                self._recall(next(reversed(self._ahead[lowest])))
+            else:
+                return
+
+    def _recall(self, slot: Slot) -> None:
+        """Take the units of a slot back. It becomes the first of its priority."""
+        slot.retreat(self)
+        self._taken -= slot.amount_at(self)
+        self._add(slot)
+        self._waiting[slot.priority].move_to_end(slot, last=False)
 
     def _has_room(self, slot: Slot) -> bool:
         return self._taken + slot.amount_at(self) <= self.limit
@@ -57,10 +79,15 @@ class Gate:
         self._taken += slot.amount_at(self)
         slot.advance()
 
+    def _add(self, slot: Slot) -> None:
+        self._waiting.add(slot)
+        for gate in slot.passed():
+            gate._ahead.add(slot)
+
     def _remove(self, slot: Slot) -> None:
-        del self._waiting[slot.priority][slot]
-        if not self._waiting[slot.priority]:
-            del self._waiting[slot.priority]
+        self._waiting.remove(slot)
+        for gate in slot.passed():
+            gate._ahead.remove(slot)
 
 
 class Slot:
@@ -89,6 +116,10 @@ class Slot:
         """Return the number of units that this slot needs at a gate."""
         return 1 if self._amounts is None else self._amounts.get(gate, 1)
 
+    def passed(self) -> Sequence[Gate]:
+        """Return the gates at which this slot has units."""
+        return self._gates[: self._held]
+
     def request(self) -> None:
         """Pass the gates. `on_granted` is called after the last one, possibly during this call."""
         if self._held < len(self._gates):
@@ -101,6 +132,18 @@ class Slot:
         self._held += 1
         self.request()
 
+    def retreat(self, gate: Gate) -> None:
+        """Go back to a gate that this slot has passed, and leave the later ones. Only that gate calls it."""
+        self.withdraw()
+        passed, self._held = self.passed(), self._gates.index(gate)
+        for later in passed[self._held + 1 :]:
+            later.leave(self)
+
+    def reorder(self, priority: int) -> None:
+        """Go on waiting with this priority, if this slot waits."""
+        if priority != self.priority and self._held < len(self._gates):
+            self._gates[self._held].reorder(self, priority)
+
     def withdraw(self) -> None:
         """Stop waiting, and keep the units that were granted."""
         if self._held < len(self._gates):
@@ -109,6 +152,21 @@ class Slot:
     def release(self) -> None:
         """Stop waiting, and pass the units on. Idempotent."""
         self.withdraw()
-        held, self._gates, self._held = self._gates[: self._held], (), 0
-        for gate in reversed(held):
+        held, self._gates, self._held = self.passed(), (), 0
+        # In order, so that a slot from an earlier gate competes for the later ones.
+        for gate in held:
             gate.leave(self)
+
+
+class _Line(dict[int, OrderedDict[Slot, None]]):
+    """The slots of each priority that has some, in the order of their arrival."""
+
+    def add(self, slot: Slot) -> None:
+        """Append a slot."""
+        self.setdefault(slot.priority, OrderedDict())[slot] = None
+
+    def remove(self, slot: Slot) -> None:
+        """Remove a slot that is in this line."""
+        del self[slot.priority][slot]
+        if not self[slot.priority]:
+            del self[slot.priority]

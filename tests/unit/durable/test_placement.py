@@ -14,6 +14,7 @@ from cache.durable import (
     App,
     AppConfig,
     Fatal,
+    Run,
     RunState,
     TaskFailedError,
     UsageError,
@@ -159,6 +160,42 @@ async def test_runs_of_all_owners_share_the_resources_of_a_worker(site: Site) ->
         site.events[:end].count("b starts") - site.events[:end].count("b ends") for end in range(25)
     ]
     assert (2, 0) == (max(levels), levels[-1])
+
+
+async def queue_up(site: Site, owner: Worker[Code], priority: int) -> Run[str]:
+    """Submit a run of ten seconds that `owner` stores, and that needs a GPU."""
+    key = f"{site.key_of(owner)}::{priority}"
+    run = await owner.run(owner.code.work.options(key=key, on=GPU, priority=priority).submit(10))
+    await wait(0.1)
+    return run
+
+
+@on_host
+async def test_an_urgent_run_does_not_wait_at_the_priority_of_an_earlier_one(site: Site) -> None:
+    a, b = await site.start("a"), await site.start("b", tags=["gpu"], bodies_max=1)
+    await queue_up(site, b, 1)
+    await queue_up(site, b, 0)
+    await queue_up(site, a, -5)
+    await wait(9.5)
+
+    urgent = await queue_up(site, a, 5)
+    await wait(1)
+
+    assert RunState.RUNNING == (await a.run(urgent.status())).state
+
+
+@on_host
+async def test_a_run_does_not_inherit_the_priority_of_a_cancelled_one(site: Site) -> None:
+    a, b = await site.start("a"), await site.start("b", tags=["gpu"], bodies_max=1)
+    await queue_up(site, b, 1)
+    normal, urgent = await queue_up(site, b, 0), await queue_up(site, a, 5)
+    await queue_up(site, a, -5)
+    await wait(9.5)
+
+    await a.run(urgent.cancel())
+    await wait(1)
+
+    assert RunState.RUNNING == (await b.run(normal.status())).state
 
 
 @on_host
@@ -427,6 +464,42 @@ def test_an_urgent_placed_run_does_not_wait_with_the_priority_of_an_earlier_one(
 
     simulate(app, scenario)
     assert ["first", "urgent", "plain", "low"] == started
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"queue": "q", "concurrency": 2},
+        {"queue": "q", "concurrency": 2, "on": ANY},
+        {"on": Workers(resources={"gpu": 2})},
+    ],
+)
+def test_a_run_that_waits_for_a_slot_holds_nothing_that_an_urgent_one_needs(options: Any) -> None:
+    app, started = App("local://", AppConfig(bodies_max=1, resources={"gpu": 2})), list[str]()
+
+    async def note(name: str) -> None:
+        started.append(name)
+        await wait(1)
+
+    plain = app.task(note, name="plain")
+    first, second = (app.task(note, name=name, **options) for name in "ab")
+
+    async def scenario() -> None:
+        await plain.submit("running")
+        for task, name, priority in [
+            (first, "low 1", -1),
+            (first, "low 2", -1),
+            (first, "low 3", -1),
+            (plain, "normal", 0),
+            (second, "urgent 1", 1),
+            (second, "urgent 2", 1),
+        ]:
+            await task.options(priority=priority).submit(name)
+            await wait(0.1)
+        await wait(10)
+
+    simulate(app, scenario)
+    assert ["running", "urgent 1", "urgent 2", "normal", "low 1", "low 2", "low 3"] == started
 
 
 def test_a_run_that_needs_much_is_not_passed_by_later_ones() -> None:
