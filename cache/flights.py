@@ -139,6 +139,8 @@ class SingleFlight(Generic[V]):
                     if first is None or first.loop is loop:
                         self.loading[key] = flight
                     else:
+                        if first.loop is not None:  # In a cycle, each twin would start another.
+                            first.waits.awaited().close()
                         first.twins[loop], flight.is_outdated = flight, True
                     self._start(key, factory, keep, flight)
             try:

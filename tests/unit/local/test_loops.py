@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from cache import SyncCache
-from cache.errors import CodecError
+from cache.errors import CacheError, CodecError
 from cache.local import LocalCache
 from tests.unit.decorator.support import Source, turns
 
@@ -62,6 +62,21 @@ async def test_another_loop_shares_a_load_of_its_own_and_stores_nothing() -> Non
     assert not await store.exists("k")
     slow.open.set()
     assert await first == await store.get("k") == "first#1"
+
+
+@pytest.mark.parametrize("length", [1, 3])
+async def test_a_load_that_waits_for_itself_through_other_loops_raises(length: int) -> None:
+    store, loads = LocalCache(), []
+
+    @store.cached(key="step:{number}")
+    def step(number: int) -> int:
+        loads.append(number)
+        assert len(loads) <= length, "each new loop would load the key again"
+        result: int = asyncio.run(step((number + 1) % length))
+        return result
+
+    with pytest.raises(CacheError, match="would wait for itself"):
+        await step(0)
 
 
 @pytest.mark.slow
