@@ -162,6 +162,8 @@ async def test_a_transaction_that_cannot_be_atomic_changes_nothing(cluster: Test
     for lines, error in {
         "MULTI; SET a 1; INCR b; EXEC": "CROSSSLOT",
         "MULTI; SET a 1; SET b 1 nx; EXEC": "CROSSSLOT",
+        "MULTI; SET a 1; SET b 1 xx; EXEC": "CROSSSLOT",
+        "MULTI; SET a 1; SET b 1 get; EXEC": "CROSSSLOT",
         f"MULTI; SET a 1; {HIT}; EXEC": "CROSSSLOT",
         "WATCH b; MULTI; SET a 1; EXEC": "CROSSSLOT",
         "MSETNX a 1 b 1": "CROSSSLOT",

@@ -105,6 +105,23 @@ async def test_the_scheme_selects_the_response() -> None:
     assert [1, 2] == [await site.get("http://a/"), await site.get("https://a/")]
 
 
+async def test_an_escaped_slash_selects_another_response() -> None:
+    site = Site()
+
+    assert [1, 2] == [await site.get("/a/b"), await site.get("/a%2Fb")]
+
+
+async def test_a_header_that_the_application_removes_still_selects_the_response() -> None:
+    class Stripping(Site):
+        async def inner(self, scope: Message, receive: Receive, send: Send) -> None:
+            scope["headers"].remove((b"shop", dict(scope["headers"])[b"shop"]))
+            await super().inner(scope, receive, send)
+
+    site = Stripping({"vary": "Shop"})
+
+    assert [1, 2, 1] == [await site.get(shop=shop) for shop in "aba"]
+
+
 async def test_absent_empty_and_repeated_headers_select_different_responses() -> None:
     site = Site({"vary": "Shop"})
     variants = [[("shop", value) for value in values] for values in ([""], [], "ab", ["a,b"])]
