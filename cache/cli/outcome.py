@@ -36,12 +36,18 @@ def run(work: Coroutine[Any, Any, T]) -> T:  # Any: asyncio's own parameters
 
     # The library's log would only repeat the error message.
     logging.getLogger("cache").addHandler(logging.NullHandler())
+    # A wait for approval takes minutes, and only the log explains it.
+    admission, handler = logging.getLogger("cache.cluster.admission"), logging.StreamHandler()
+    if not logging.getLogger().handlers:
+        admission.addHandler(handler)
     try:
         return asyncio.run(work)
     except CacheError as error:
         fail(str(error) or type(error).__name__, exit_code(error))
     except KeyboardInterrupt:
         fail("interrupted", INTERRUPTED)
+    finally:
+        admission.removeHandler(handler)
 
 
 def exit_code(error: Exception) -> int:

@@ -32,6 +32,9 @@ from cache.sync import SyncCache
 
 DEFAULT_NAME: Final = "app"
 
+VISITOR_NAME: Final = "visitor"
+"""With `admit="ask"`, the name of all nodes that only submit or inspect work. One approval admits them."""
+
 
 class Opened(NamedTuple):
     """A store that one member can join. Its receiver closes the store and the network."""
@@ -131,7 +134,8 @@ def _own_settings(config: ClusterConfig, *, is_worker: bool) -> ClusterConfig:
         return config
     visitor = config if config.bind.endswith(":0") else settings_beside(config)
     return settings_of_door(visitor).with_changes(
-        consistent=replace(config.consistent, votes=False)
+        name=VISITOR_NAME if config.admit == "ask" else None,
+        consistent=replace(config.consistent, votes=False),
     )
 
 

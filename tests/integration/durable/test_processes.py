@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from aiohttp import web
 from click.testing import CliRunner, Result
 
 from cache.cli.commands import cli
+from cache.cluster import ClusterConfig, ConsistentConfig, JoinRequested, Node
 from cache.durable import App, SyncApp, TaskFailedError, http, shell
 from cache.durable import signal as wait_for_signal
 from cache.errors import ConfigError, CorruptStorageError
@@ -452,3 +454,26 @@ def test_an_app_uses_the_member_of_a_sync_cache_which_writes_its_dump_at_exit(
     ]
 
     assert [("1\n", ""), ("2\n", "")] == [(one.stdout, one.stderr) for one in ends]
+
+
+@pytest.mark.slow
+async def test_commands_ask_for_approval_once_and_say_so() -> None:
+    config = ClusterConfig.local(admit="ask", consistent=ConsistentConfig.local(expected_size=1))
+    async with Node(config) as node, App(node, memory=True), node.events() as events:
+        url = f"cluster://{node.address}/app?admit=ask&data_dir=unused"
+        command = [sys.executable, "-m", "cache", "runs", "list", "--app", url]
+        call = partial(
+            subprocess.run, command, cwd=ROOT, capture_output=True, text=True, timeout=30
+        )
+        await node.pending()  # Until the group exists, the secret alone admits.
+
+        asking = asyncio.create_task(asyncio.to_thread(call))
+        async for event in events:
+            if isinstance(event, JoinRequested):
+                await node.approve(event.request.name)
+                break
+        first = await asking
+
+        assert (0, True) == (first.returncode, "`cache approve visitor " in first.stderr)
+        second = await asyncio.to_thread(call)
+        assert (0, "") == (second.returncode, second.stderr)
