@@ -8,6 +8,7 @@ import inspect
 import re
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
+from dataclasses import Field
 from types import TracebackType
 from typing import Any, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, overload
 from zoneinfo import ZoneInfo
@@ -218,6 +219,10 @@ class App:
         if kind.__init__ is not object.__init__:
             raise ConfigError(
                 f"{kind.__name__}.__init__ is never called; give its attributes defaults"
+            )
+        for name, _ in inspect.getmembers(kind, lambda value: isinstance(value, Field)):
+            raise ConfigError(
+                f"{kind.__name__}.{name}: write the default itself, such as []; each entity gets a copy"
             )
         spec = self._catalog.entities[kind.__name__] = EntitySpec(kind)
         tasks: dict[str, Task[..., Any]] = {}

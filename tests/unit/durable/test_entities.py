@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
@@ -185,6 +185,14 @@ def test_an_entity_has_no_constructor() -> None:
 
     with pytest.raises(ConfigError, match="give its attributes defaults"):
         App("local://").entity(Built)
+
+
+def test_a_default_is_no_field_of_a_dataclass() -> None:
+    class Cart(Entity):
+        items: list[str] = field(default_factory=list)
+
+    with pytest.raises(ConfigError, match=r"Cart\.items: write the default itself"):
+        App("local://").entity(Cart)
 
 
 def test_a_member_that_is_no_worker_closes_as_soon_as_its_turn_has_ended() -> None:
