@@ -24,6 +24,9 @@ from cache.value_types import UNRESOLVED, ValueType, annotated_function, evaluat
 TEXT_MAX: Final = 2000
 """Characters that are kept of an exception's message, and of its traceback."""
 
+CAUSES_MAX: Final = 16
+"""Causes of an exception that are followed. They can form a cycle."""
+
 FAILURE_BYTES_MAX: Final = 16_384
 """Size above which an argument list or attribute of an exception is not kept."""
 
@@ -207,9 +210,11 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
         state = object.__getstate__(error)
         values = vars(error) | (state[1] if isinstance(state, tuple) else {})  # With the slots.
         attributes = {str(name): _encode_if_small(value) for name, value in values.items()}
-        frames = traceback.extract_tb(error.__traceback__)
-        foreign = [one for one in frames if not one.filename.startswith(PACKAGE)]
-        trace = "".join(traceback.format_list(foreign))[-TEXT_MAX:]
+        trace = _trace(error)
+        if (root := _root_cause(error)) is not error:
+            trace = (
+                f"{_trace(root)}{type(root).__qualname__}: {_message(root)}\nThat led to:\n{trace}"
+            )
         return cls(
             str(type(error).__module__),
             type(error).__qualname__,
@@ -315,6 +320,23 @@ def _validation_error(kind: Any, title: str, *lines: Any) -> Exception:
         {"type": custom(name, text), "loc": place, "input": None} for name, text, place in lines
     ]
     error: Exception = kind.from_exception_data(title, details, hide_input=True)
+    return error
+
+
+def _trace(error: Exception) -> str:
+    frames = traceback.extract_tb(error.__traceback__)
+    foreign = [one for one in frames if not one.filename.startswith(PACKAGE)]
+    return "".join(traceback.format_list(foreign))[-TEXT_MAX:]
+
+
+def _root_cause(error: Exception) -> Exception:
+    """Follow `raise … from`, and the first exception of each group."""
+    for _ in range(CAUSES_MAX):
+        inner = error.exceptions[0] if isinstance(error, ExceptionGroup) else error.__cause__
+        # The cause of a `CodecError` may quote the value, which must not reach the log.
+        if not isinstance(inner, Exception) or isinstance(error, CodecError):
+            break
+        error = inner
     return error
 
 

@@ -830,3 +830,32 @@ def test_only_two_colons_keep_keys_in_one_shard() -> None:
     assert 36 == len({shard_of(f"order:{number}") for number in range(40)})
     for name in ("mail", "mail:", "a:b", "a::b", ""):
         assert shard_of(name) == shard_of(f"{name}::key")
+
+
+@pytest.mark.parametrize("in_group", [False, True])
+def test_a_failed_run_is_logged_with_the_root_cause_of_its_exception(
+    in_group: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = App("local://")
+
+    def connect() -> None:
+        raise OSError(111, "refused")
+
+    @app.task(retries=0)
+    async def send() -> None:
+        try:
+            connect()
+        except OSError as error:
+            inner = error
+        if in_group:
+            raise ExceptionGroup("all", [ExceptionGroup("some", [inner])])
+        raise RuntimeError("not sent") from inner
+
+    async def scenario() -> None:
+        with pytest.raises(TaskFailedError):
+            await (await send.submit()).result()
+
+    simulate(app, scenario)
+
+    assert "in connect\n" in caplog.text
+    assert "ConnectionRefusedError: [Errno 111] refused" in caplog.text
