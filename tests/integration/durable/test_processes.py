@@ -11,6 +11,7 @@ import sys
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 from aiohttp import web
@@ -320,9 +321,18 @@ async def test_a_cancelled_command_gets_sigterm_and_then_sigkill(
     os.mkfifo(pipe := tmp_path / "pipe")
     monkeypatch.setattr("cache.durable.ready.KILL_DELAY", 600 if reaction == "exit" else 3)
     line = f"trap 'echo term; {reaction}' TERM; exec >{pipe}; while :; do sleep 0.1; done"
+    create, created = asyncio.create_subprocess_exec, asyncio.Event()
+
+    async def create_and_tell(*args: Any, **kwargs: Any) -> asyncio.subprocess.Process:
+        process = await create(*args, **kwargs)
+        created.set()  # Until now, asyncio would answer a cancellation with SIGKILL.
+        return process
+
+    monkeypatch.setattr(asyncio, "create_subprocess_exec", create_and_tell)
     running = asyncio.create_task(shell(line))
 
     with await asyncio.to_thread(pipe.open, "rb") as output:
+        await created.wait()
         running.cancel()
         assert b"term\n" == await asyncio.to_thread(output.read)
     with pytest.raises(asyncio.CancelledError):
