@@ -31,7 +31,7 @@ USUAL_NAMES: Final[Mapping[str, str]] = {
 }
 """Maps option names of other libraries to ours, for suggestions in errors."""
 
-SECRET_INSIDE: Final = re.compile(r"(secret|password)\s*=|://.*:.*@", re.IGNORECASE)
+SECRET_INSIDE: Final = re.compile(r"(secret|password|http_token)\s*=|://.*:.*@", re.IGNORECASE)
 """Finds a secret that a typo has put into another part of a URL, or the password of an inner URL."""
 
 SIZE: Final = re.compile(r"(\d+(?:\.\d+)?) ?([A-Za-z]*)", re.ASCII)
@@ -176,7 +176,7 @@ def split_url(url: str) -> SplitResult:
     # Errors, logs and the names of maps show these parts, so no secret may get past this point in one.
     pairs = parse_qsl(parts.query, keep_blank_values=True)
     shown = [unquote(f"://{parts.netloc}"), unquote(parts.path), *(name for name, _ in pairs)]
-    shown += [value for name, value in pairs if not name.endswith(("secret", "password"))]
+    shown += [value for name, value in pairs if not name.endswith(("secret", "password", "token"))]
     if any(map(SECRET_INSIDE.search, shown)):
         raise ConfigError(
             f"{parts.scheme}://: a secret must be an option of its own, after a ? or an &"

@@ -121,6 +121,9 @@ class NodeProcess:
         if node.resp_address is not None:
             event["resp_address"] = node.resp_address
             line += f" resp_address={node.resp_address}"
+        if node.http_address is not None:
+            event["http_address"] = node.http_address
+            line += f" http_address={node.http_address}"
         self._say(event, line)
 
     def _say(self, event: Mapping[str, Any], line: str) -> None:  # Any: JSON values

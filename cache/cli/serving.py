@@ -77,6 +77,17 @@ def _map_ttls(_: object, __: object, texts: tuple[str, ...]) -> dict[str, Any]:
     envvar="CACHE_RESP_PASSWORD",
     help="Password of Redis clients; better in the environment.  [env: CACHE_RESP_PASSWORD]",
 )
+@click.option(
+    "--http",
+    "http_bind",
+    metavar="HOST:PORT",
+    help="Serve probes, metrics and the dashboard there, for example 127.0.0.1:7480.  [default: off]",
+)
+@click.option(
+    "--http-token",
+    envvar="CACHE_HTTP_TOKEN",
+    help="Token for metrics and the dashboard; better in the environment.  [env: CACHE_HTTP_TOKEN]",
+)
 @click.option("--replicas", "replica_count", type=int, help="Replicas of each key.  [default: 2]")
 @click.option(
     "--partitions",

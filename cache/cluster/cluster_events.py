@@ -152,7 +152,7 @@ class ClusterEventSource:
         self._readers: list[weakref.ref[ClusterEvents]] = []
         self._known: dict[MemberId, Member] = {}
         membership.subscribe(self._on_members)
-        membership.on_noted = self._on_noted
+        membership.note_listeners.append(self._on_noted)
         partitions.subscribe(self._on_table)
         repair.on_merged = lambda report: self.publish(SplitMerged(report))
         self._on_members()

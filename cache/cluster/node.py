@@ -17,6 +17,7 @@ from enum import StrEnum, auto
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, overload
 
 from cache.cluster.admission.requests import JoinRequest
+from cache.cluster.client.member import RemoteMember
 from cache.cluster.cluster_events import ClusterEvents
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.checks import port_choices
@@ -26,6 +27,7 @@ from cache.cluster.discovery.standbys import Standbys
 from cache.cluster.environment import Environment, member_name, store_of
 from cache.cluster.feed import COUNT_MAX
 from cache.cluster.ids import (
+    PROCESS_TAG,
     Address,
     MemberId,
     new_member_id,
@@ -66,6 +68,8 @@ from cache.serializers import Serializer
 
 if TYPE_CHECKING:
     from cache.cluster.admission.approvals import Approvals
+    from cache.cluster.monitoring.observer import Observer
+    from cache.cluster.monitoring.port import HttpPort
 
 logger = logging.getLogger(__name__)
 
@@ -98,6 +102,9 @@ class Node:
         ConfigError: `admit="ask"` is set for one of several worker processes of a host.
         StorageError: `config` has a `data_dir` and no `name`, and the name cannot be read from there.
     """
+
+    _http: HttpPort | None = None
+    _http_port: Takeover[Address] | None = None
 
     def __init__(
         self,
@@ -182,6 +189,11 @@ class Node:
         """The address for Redis clients; None if none is configured, or another worker has the port."""
         return None if self._resp_port is None else self._resp_port.held
 
+    @property
+    def http_address(self) -> Address | None:
+        """The address of the HTTP port; None if none is configured, or another worker has the port."""
+        return None if self._http_port is None else self._http_port.held
+
     def __repr__(self) -> str:
         return f"<Node {self._name} at {self._address} {self._state}>"
 
@@ -245,10 +257,12 @@ class Node:
             _run_setup(self.config.setup, self)
         if self._storage is not None:
             await self._storage.open()
+        self._http = self._build_http_port()  # Its import is slow, and siblings wait after `enter`.
         self.config = await self._finder.enter(self.config)
         transport = await self._listen()
         await self._open_host_member()
         services = self._build(transport)
+        await self._open_http_port()
         await self._finder.listening(self._address)
         await services.consensus.open()
         if services.gate is not None:
@@ -420,6 +434,50 @@ class Node:
         else:
             await self._resp_port.open()
 
+    def _build_http_port(self) -> HttpPort | None:
+        if (bind := self.config.http_bind) is None:
+            return None
+        from cache.cluster.monitoring.port import HttpPort  # noqa: PLC0415  # It loads aiohttp.
+
+        observer = self.observer()
+        return HttpPort(
+            token=self.config.http_token,
+            why_unready=self._why_unready,
+            metrics=lambda: observer.metrics(bind),
+            reads=observer.endpoints(),
+            changes={},
+        )
+
+    async def _open_http_port(self) -> None:
+        """Serve HTTP if `http_bind` is configured. The probes answer while the node still joins."""
+        if self._http is None or (bind := self.config.http_bind) is None:
+            return
+        self._services.monitoring.meter.start(math.inf)
+        patience = self.config.join_timeout
+        port = SharedPort(
+            bind, self._http.start, self._members_of_host, self._rpc, patience, "http"
+        )
+        self._http_port = Takeover("http_port", port.open)
+        self._metrics.gauge("http.port", lambda: parse_address(self.http_address or "-:0")[1])
+        if self._has_siblings or self._host_settings or PROCESS_TAG in self.config.tags:
+            await self._open_or_wait(self._http_port)
+        else:
+            await self._http_port.open()
+
+    def _why_unready(self) -> str | None:
+        """Return why this process should get no traffic, or None. Other members' troubles are no reason."""
+        if self._state is not _State.SERVING:
+            return f"not ready: the member is {self._state}"
+        count, quorum = len(self.members()), self.config.member_quorum
+        if count < quorum:
+            return f"not ready: {count} of {quorum} members are in view (member_quorum)"
+        # The workers of a host share the port, so one that leaves answers for those that stay.
+        siblings = self._members_of_host() if self._has_siblings else []
+        is_leaving = self._draining.locked() or self._receipt is not None
+        if is_leaving and not any(one.holds_data and not one.leaving for one in siblings):
+            return "not ready: the member is leaving"
+        return None
+
     def _members_of_host(self) -> list[Member]:
         """Return the other members that run on this host."""
         local = self._services.membership.local()
@@ -510,6 +568,8 @@ class Node:
             if self._built is not None:
                 steps.callback(self._services.dumps.close)
             steps.push_async_callback(self._abort_host_member)
+            if self._http is not None:
+                steps.push_async_callback(self._http.close)
             steps.push_async_callback(self._scope.close)
             steps.push_async_callback(self._finder.withdraw)
             if self._built is not None:
@@ -744,15 +804,26 @@ class Node:
         self._require_serving()
         return self._services.repair.merges.reports()
 
+    def observer(self) -> Observer:
+        """Return an object that describes the whole cluster, with the data of the dashboard."""
+        from cache.cluster.monitoring.observer import ASK_TIMEOUT, Observer  # noqa: PLC0415  # Rarely used.
+
+        async def ask(address: Address, what: str) -> Any:  # Any: MessagePack values
+            if address == self._address:
+                return self.inspect(what)
+            return await RemoteMember(self._rpc, address, ASK_TIMEOUT).inspect(what)
+
+        return Observer(ask, lambda: [self._address])
+
     def inspect(self, what: str) -> Any:  # Any: MessagePack values
         """Return a diagnostic report on this node.
 
         `what` is one of "status", "members", "table", "stats", "digests", "lost" (partitions), "merges",
         "consensus", "consensus:states" (digests), "consensus:members" (voters), "copies:<map>:<hex key>",
-        "keys:<map>".
+        "keys:<map>". `observer` combines further ones.
         """
         self._require_serving()
-        return self._services.inspection.answer(what)
+        return self._services.monitoring.answer(what)
 
     @property
     def _services(self) -> Services:

@@ -35,6 +35,9 @@ from cache.cluster.maps.open_maps import OpenMaps
 from cache.cluster.maps.owner import MapOwner
 from cache.cluster.maps.removals import Removals
 from cache.cluster.membership.service import MembershipService
+from cache.cluster.monitoring.history import History
+from cache.cluster.monitoring.meter import Meter
+from cache.cluster.monitoring.reports import Monitoring
 from cache.cluster.near.caller import NearReader
 from cache.cluster.near.owner import NearOwner
 from cache.cluster.owner.changes import ChangeFeed
@@ -114,6 +117,7 @@ class Services:
     dumps: Dumps
     leaving: Leaving
     inspection: Inspection
+    monitoring: Monitoring
     work_link: WorkLink
     gate: AdmissionGate | None = None
     """Set if `admit="ask"`."""
@@ -220,8 +224,7 @@ def _build_upper_layers(
     consensus: ConsensusService,
     inspection: Inspection,
 ) -> Services:
-    seed, metrics, scope = context.environment.seed, context.metrics, context.scope
-    clock = context.environment.clock
+    clock, metrics, scope = context.environment.clock, context.metrics, context.scope
     replication, commits, handover, upkeep, repair = replicating
     map_owner = _build_map_owner(context, replication, commits)
     dumps = _dumps(context, membership, replication, repair)
@@ -231,15 +234,16 @@ def _build_upper_layers(
         tables=partitions,
         site=replication,
         dispatch=map_owner.dispatch,
-        operations=OperationIds(seed("operations")),
+        operations=OperationIds(context.environment.seed("operations")),
         clock=clock,
         metrics=metrics,
     )
     topics = TopicService(membership=membership, rpc=context.rpc, scope=scope, metrics=metrics)
     map_owner.serve(TopicOwner(replication, commits, map_owner.changes, metrics).handlers)
-    events = ClusterEventSource(membership, partitions, repair)
     _serve_clients(context, partitions, replication)
     consistent = _consistent(consensus, clock, scope)
+    maps = OpenMaps(router, NearReader(router, scope, metrics))
+    history, meter = History(membership, replication, repair), Meter(replication, map_owner, maps)
     return Services(
         membership=membership,
         partitions=partitions,
@@ -252,13 +256,14 @@ def _build_upper_layers(
         map_owner=map_owner,
         consensus=consensus,
         consistent=consistent,
-        maps=OpenMaps(router, NearReader(router, scope, metrics)),
+        maps=maps,
         router=router,
         topics=topics,
-        events=events,
+        events=ClusterEventSource(membership, partitions, repair),
         dumps=dumps,
         leaving=leaving,
         inspection=inspection,
+        monitoring=Monitoring(inspection, membership, replication, history, meter, metrics),
         work_link=WorkLink(context.environment, ShardCalls(context.rpc), membership, consistent),
     )
 

@@ -61,7 +61,7 @@ DISCOVERIES: Final[Mapping[str, type]] = {
 }
 """The values of `discovery=`. Each is also the prefix of the options for its class."""
 
-SECRETS: Final = ("secret", "etcd.password")
+SECRETS: Final = ("secret", "etcd.password", "http_token")
 """Options that may also be given as `…_env` or `…_file`."""
 
 ALIASES: Final[Mapping[str, str]] = {"replicas": "replica_count", "partitions": "partition_count"}
@@ -83,7 +83,7 @@ Values = dict[str, Any]
 
 def _option(field: Field[Any]) -> Option:  # Any: of any type
     kind = str(field.type)
-    if field.name.endswith(("secret", "password")):
+    if field.name.endswith(("secret", "password", "token")):
         return SECRET
     if field.name in PARTS or field.name in ("lookup", "raft"):
         return OBJECT
@@ -163,8 +163,9 @@ def client_from_url(parts: SplitResult, given: Mapping[str, Any]) -> ClientCache
 
 def client_options() -> dict[str, Option]:
     """Return the options that apply to a client."""
-    roots = (*CLIENT_SETTINGS, *SECRETS, *OF_MAP, *DISCOVERIES)
-    known = {*roots, "discovery", *(f"{name}_{how}" for name in SECRETS for how in ("env", "file"))}
+    secrets = [name for name in SECRETS if name != "http_token"]
+    roots = (*CLIENT_SETTINGS, *secrets, *OF_MAP, *DISCOVERIES)
+    known = {*roots, "discovery", *(f"{name}_{how}" for name in secrets for how in ("env", "file"))}
     return {
         name: option
         for name, option in _options().items()

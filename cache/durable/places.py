@@ -129,7 +129,7 @@ class OnCluster:
 def _own_settings(config: ClusterConfig, *, is_worker: bool) -> ClusterConfig:
     """Return the settings of a node that the app starts. It leaves the cache to others where it can."""
     if isinstance(config.discovery, Siblings):
-        return config.with_changes(data=False, resp_bind=None)
+        return config.with_changes(data=False, resp_bind=None, http_bind=None)
     if is_worker:
         return config
     visitor = config if config.bind.endswith(":0") else settings_beside(config)

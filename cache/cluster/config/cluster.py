@@ -198,6 +198,15 @@ class ClusterConfig:
     """Password of Redis clients (`AUTH`), of at least 8 characters; required for a `resp_bind` that is not
     loopback. Their streams are not encrypted."""
 
+    http_bind: Address | None = None
+    """Address at which this member serves probes, metrics and the dashboard, `host:port`. Port 0 lets the
+    system choose. Off by default. See docs/dashboard.md.
+    """
+
+    http_token: str | None = field(default=None, repr=False)
+    """Bearer token for metrics and the dashboard, of at least 8 characters; required for an `http_bind` that
+    is not loopback, and for changes. The port is not encrypted."""
+
     data_dir: str | None = None
     """Folder for state that must outlive the process: Raft's terms, votes and logs. Created if absent.
     `Siblings` of one application share it; every other member needs its own. If `name` is not set, a name is
@@ -247,6 +256,7 @@ class ClusterConfig:
         )
         require(self.admit in ("all", "ask"), "admit", self.admit, 'must be "all" or "ask"')
         self._check_resp()
+        check_http(self.http_bind, self.http_token)
         self._check_consistent()
         self._check_names()
         self._check_quorums()
@@ -414,6 +424,18 @@ class ClusterConfig:
     def with_changes(self, **changes: Any) -> ClusterConfig:  # Any: field values
         """Return a validated copy with some fields changed."""
         return replace(self, **changes)
+
+
+def check_http(bind: Address | None, token: str | None) -> None:
+    """Raise `ConfigError` unless an HTTP port is on loopback or has a token."""
+    if token is not None:
+        rule = f"must be at least {SECRET_LENGTH_MIN} ASCII characters, without spaces"
+        is_plain = _is_secret(token) and re.fullmatch(r"[!-~]+", token) is not None
+        require(is_plain, "http_token", "…", rule)
+    if bind is not None:
+        check_address("http_bind", bind)
+        rule = "other hosts can reach this address, and key names are private: set `http_token`"
+        require(token is not None or is_loopback(parse_address(bind)[0]), "http_bind", bind, rule)
 
 
 def _is_secret(given: object) -> bool:

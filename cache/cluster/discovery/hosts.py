@@ -200,6 +200,7 @@ def settings_of_door(config: ClusterConfig) -> ClusterConfig:
         dump_lifetime=None,
         port_range=None,
         resp_bind=None,
+        http_bind=None,
         setup=None,
         stores={},
     )

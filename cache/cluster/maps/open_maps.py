@@ -10,6 +10,7 @@ from cache.cluster.config.maps import HIDDEN
 from cache.cluster.maps.map import DistributedMap
 from cache.cluster.near.caller import NearReader
 from cache.cluster.near.settings import NearCache
+from cache.cluster.replication.owned import Counts
 from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.router import Router
 from cache.cluster.routing.state import MapState
@@ -56,6 +57,10 @@ class OpenMaps:
         if not self.router.site.member:
             self._client_accesses.add(access)
         return DistributedMap(access, state)
+
+    def counts(self) -> dict[str, Counts]:
+        """Return the operation counts of the maps that this process uses, by name."""
+        return {name: state.counts for name, state in self._states.items()}
 
     def set_read_through(self, names: list[str]) -> None:
         """Change which maps of a client load from a store, including the open ones."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -134,6 +134,7 @@ class MapOwner:
         }
         loading.wrap(self._handlers)
         self._uncommitted = self._handlers
+        self._unwrapped: dict[type, Handler] = {}
         self._handlers = read_committed(replication, self._uncommitted)
         for message_type, handler in self._handlers.items():
             replication.rpc.register(message_type, handler)
@@ -148,6 +149,13 @@ class MapOwner:
         for message_type, handler in handlers.items():
             self._handlers[message_type] = handler
             self._replication.rpc.register(message_type, handler)
+
+    def intercept(self, kinds: Iterable[type], wrap: Callable[[Handler], Handler] | None) -> None:
+        """Replace the handlers of these request types by wrapped ones. None restores them."""
+        for kind in kinds:
+            plain = self._unwrapped.setdefault(kind, self._handlers[kind])
+            self._handlers[kind] = plain if wrap is None else wrap(plain)
+            self._replication.rpc.replace_handler(kind, self._handlers[kind])
 
     def dispatch(self, request: Any) -> Answer:  # Any: one of the requests registered above
         """Run a request that was made on this member."""

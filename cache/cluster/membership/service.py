@@ -154,7 +154,7 @@ class MembershipService:
             stall_threshold=config.gossip.probe_timeout,
         )
         self._subscribers: list[Callable[[], None]] = []
-        self.on_noted: Callable[[str, MemberId], None] | None = None
+        self.note_listeners: list[Callable[[str, MemberId], None]] = []
         """Called with the name of each logged event, such as "member.suspect", and the member concerned."""
         self.may_begin = True
         """Whether `join` may form a cluster, or join one whose members are all leaving."""
@@ -496,8 +496,8 @@ class MembershipService:
                 self._metrics.counter(event).add()
                 level = logging.WARNING if event in WARNINGS else logging.INFO
                 logger.log(level, "%s member=%s by=%s", event, member, self.local().id)
-                if self.on_noted is not None:
-                    self.on_noted(event, member)
+                for listener in self.note_listeners:
+                    listener(event, member)
 
     async def _probe_by_stream(self, probe: StreamProbe) -> None:
         self._refused.pop(probe.address, None)

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from cache.cluster.partitions.table import Table
+from cache.cluster.replication.differences import Version
+from cache.cluster.replication.messages import KeyVersion
 
 REPORTS_MAX: Final = 16
 """Number of reports to keep. The oldest is discarded first."""
@@ -35,6 +38,23 @@ class Merges:
 
     def __init__(self) -> None:
         self._reports: deque[MergeReport] = deque(maxlen=REPORTS_MAX)
+        self.latest: MergeReport | None = None
+        """The report that was opened last, even if it had nothing to merge."""
+        self.on_difference: Callable[[str, bytes, Version, Version], None] = lambda *_: None
+        """Receives the map, the key and both versions of an entry in which replicas differ in a merge."""
+
+    @property
+    def is_merging(self) -> bool:
+        """Whether a merge is in progress."""
+        return self.latest is not None and not self.latest.complete
+
+    def compare(self, mine: Sequence[KeyVersion], theirs: Sequence[KeyVersion]) -> None:
+        """Report the keys of which both sides have a version, but not the same one."""
+        here = {(one.map, one.key): (one.hlc, one.origin) for one in mine}
+        for other in theirs:
+            version = (other.hlc, other.origin)
+            if (held := here.get((other.map, other.key), version)) != version:
+                self.on_difference(other.map, other.key, held, version)
 
     def reports(self) -> list[MergeReport]:
         """Return the reports, oldest first."""
@@ -51,7 +71,8 @@ class Merges:
                 return current
             self._reports.pop()  # Every epoch changed, but there was nothing to merge.
         elif _may_join_branches(old, new):
-            self._reports.append(MergeReport(str(new.id)))
+            self.latest = MergeReport(str(new.id))
+            self._reports.append(self.latest)
         return None
 
     def count(self, *, won: int, lost: int, tombstones: int) -> None:

@@ -336,7 +336,10 @@ class Repair:
                 await send(ownership, replica.everything(), address, round_trip)
             for batch in buckets:
                 theirs = await self._versions(partition, batch, address)
-                later, fetch = difference(replica.versions(batch), theirs)
+                mine = replica.versions(batch)
+                later, fetch = difference(mine, theirs)
+                if self.merges.is_merging:
+                    self.merges.compare(mine, theirs)
                 await send(ownership, by_map(later), address, round_trip)
                 await self._fetch(ownership, fetch, address)
 
@@ -400,6 +403,8 @@ class Repair:
             entry = self._replication.received(record, counted_from)
             entry = ownership.replica.screen(record.map, record.key, entry, counted_from)
             held = ownership.replica.entry(record.map, record.key)
+            if held is not None and self.merges.is_merging:
+                self.merges.on_difference(record.map, record.key, held.version, entry.version)
             if ownership.replica.prevails(record.map, record.key, entry):
                 changes.append((record.map, record.key, entry))
             elif held is not None and held.version > entry.version:

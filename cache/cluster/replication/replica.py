@@ -462,6 +462,10 @@ class PartitionReplica:
         """Return the names of maps with entries here, sorted."""
         return sorted(name for name, entries in self._maps.items() if entries)
 
+    def value_counts(self) -> list[tuple[str, int]]:
+        """Return each map's name and its `value_count`, without visiting a key."""
+        return [(name, len(held) - self._tombstones[name]) for name, held in self._maps.items()]
+
     def keys(self, map_name: str, now: float) -> list[bytes]:
         """Return the live keys of a map, sorted."""
         entries = self._maps.get(map_name)

@@ -1,4 +1,4 @@
-"""The port for Redis clients, which only one process of a host can hold at a time.
+"""A port for Redis clients or for HTTP, which only one process of a host can hold at a time.
 
 The other processes wait for it (`Takeover`). They periodically check that a member on this host holds it,
 because they would otherwise wait unnoticed for an unrelated program.
@@ -26,14 +26,15 @@ ASK_TIMEOUT: Final = 1.0
 
 
 class SharedPort:
-    """Opens the Redis port, and detects when an unrelated program holds it.
+    """Opens a port, and detects when an unrelated program holds it.
 
     Args:
-        bind: the address in `resp_bind`.
+        bind: the address in `resp_bind` or `http_bind`.
         start: listens on an address, and returns the bound address.
         others: returns the other members on this host.
         rpc: queries those members.
         patience: seconds before the first check, and between checks.
+        kind: "resp" or "http", the prefix of the setting and of the gauge.
     """
 
     def __init__(
@@ -43,7 +44,9 @@ class SharedPort:
         others: Callable[[], Sequence[Member]],
         rpc: RpcEndpoint,
         patience: float,
+        kind: str = "resp",
     ) -> None:
+        self._kind = kind
         self._bind = bind
         self._start = start
         self._others = others
@@ -65,8 +68,8 @@ class SharedPort:
         except OSError as error:
             if error.errno == errno.EADDRINUSE and await self._is_taken_by_other_program():
                 raise ConfigError(
-                    f"resp_bind={self._bind!r}: another program has this port, and this member waits for it"
-                    " to serve Redis clients; stop that program, or choose another port"
+                    f"{self._kind}_bind={self._bind!r}: another program has this port, and this member waits"
+                    " for it; stop that program, or choose another port"
                 ) from error
             raise
 
@@ -86,7 +89,7 @@ class SharedPort:
             except CacheError:
                 return True
             assert isinstance(answer, Inspected)
-            if msgpack.unpackb(answer.result).get(GAUGE) == port:
+            if msgpack.unpackb(answer.result).get(f"{self._kind}.port") == port:
                 self._holder = member.id
                 return True
         return False

@@ -1,0 +1,284 @@
+"""Measures the calls on one member: durations, rates by map, and hot and slow keys.
+
+The meter is off, and costs nothing, until the member has an HTTP port or somebody reads it. It then wraps the
+owner's handlers. A duration therefore lasts from the arrival of a request until its replicas have confirmed
+it. Reads of the member's own memory pass no handler. They count as hits and misses, but have no duration.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import weakref
+from bisect import bisect_left
+from collections import Counter, deque
+from collections.abc import Coroutine
+from dataclasses import dataclass, field
+from itertools import islice, pairwise
+from typing import Any, Final, NamedTuple
+
+from cache.cluster.config.maps import HIDDEN
+from cache.cluster.maps.messages import Execute, Get, GetEntry, GetMany, Modify, Set, SetMany
+from cache.cluster.maps.open_maps import OpenMaps
+from cache.cluster.maps.owner import MapOwner
+from cache.cluster.monitoring.histogram import BOUNDS, add_up, empty
+from cache.cluster.owner.answers import Answer, Handler
+from cache.cluster.replication.entries import ENTRY_BYTES
+from cache.cluster.replication.service import ReplicationService
+from cache.cluster.transport.rpc import Peer
+from cache.cluster.wire.registry import Reply
+
+# Any: requests of several types, and MessagePack values, in this whole module.
+
+READS: Final = (Get, GetMany, GetEntry)
+WRITES: Final = (Set, SetMany, Modify, Execute)
+
+STEP: Final = 5
+"""Seconds between two snapshots. Members take them at the same multiples of their wall time."""
+
+STEPS: Final = 120
+"""Number of steps that are remembered. A meter without a port stops when nobody has read it for as long."""
+
+MAPS_MAX: Final = 256
+KEYS_MAX: Final = 256
+"""Maps that are measured, and keys that are tracked in one step. Further ones are ignored."""
+
+KEYS_SHOWN: Final = 10
+SAMPLE_EVERY: Final = 31
+"""One read of this many counts for the hot keys. It is a prime, so that it meets all keys of a loop."""
+
+SLOW: Final = 0.01
+"""Seconds from which a call makes its key a slow one."""
+
+SIZE_SAMPLES: Final = 256
+"""Entries of a map from which its memory is estimated, because a sum would visit every key."""
+
+
+class _Totals(NamedTuple):
+    hits: int = 0
+    misses: int = 0
+    sets: int = 0
+    deletes: int = 0
+    evicted: int = 0
+    asked: int = 0
+    """Reads that reached this member as the owner."""
+
+
+@dataclass(slots=True)
+class _Snapshot:
+    """The running totals at the start of a step, and the keys of that step."""
+
+    at: float
+    step: int
+    totals: dict[str, _Totals]
+    durations: dict[str, list[int]]
+    hot: Counter[tuple[str, bytes]] = field(default_factory=Counter)
+    slow: dict[tuple[str, bytes], tuple[float, bool]] = field(default_factory=dict)
+    """The longest call of each key, and whether it was a read."""
+
+
+@dataclass(slots=True)
+class _Durations:
+    counts: list[int] = field(default_factory=empty)
+    seconds: float = 0.0
+
+
+class Meter:
+    """Measures the traffic of one member."""
+
+    def __init__(self, replication: ReplicationService, owner: MapOwner, maps: OpenMaps) -> None:
+        self._replication = replication
+        self._owner = owner
+        self._maps = maps
+        self._now = replication.clock.monotonic
+        self._durations: dict[tuple[str, bool], _Durations] = {}
+        """By map, and by whether the calls are reads."""
+        self._snapshots: deque[_Snapshot] = deque(maxlen=STEPS + 1)
+        self._is_on = False
+        self._until = -math.inf
+        self._skipped = 0
+
+    def start(self, seconds: float = STEP * STEPS) -> None:
+        """Measure for at least `seconds` from now."""
+        self._until = max(self._until, self._now() + seconds)
+        if not self._is_on:
+            self._is_on = True
+            self._snapshots.clear()
+            self._snapshots.append(self._snapshot())
+            self._owner.intercept((*READS, *WRITES), self._timed)
+            self._replication.scope.spawn_if_open(self._take_snapshots(), name="meter")
+
+    def totals(self) -> dict[str, Any]:
+        """Return the counts since the start: `maps` by name, and `durations` as [map, kind, counts, sum]."""
+        sizes, totals = self._sizes(), self._totals()
+        return {
+            "maps": {
+                name: totals.get(name, _Totals())._asdict() | sizes.get(name, _size(0, 0, 0))
+                for name in sorted(totals | sizes)
+            },
+            "durations": [
+                [name, "read" if is_read else "write", list(one.counts), one.seconds]
+                for (name, is_read), one in sorted(self._durations.items())
+            ],
+        }
+
+    def recent(self) -> dict[str, Any]:
+        """Return the counts of the last `seconds`, which are 5 to 10 once the meter has run for as long."""
+        self.start()
+        steps = list(self._snapshots)[-2:]
+        first, last, sizes = steps[0], self._snapshot(), self._sizes()
+        maps = {
+            name: {
+                **_Totals(
+                    *_since(first.totals.get(name), last.totals.get(name, _Totals()))
+                )._asdict(),
+                **sizes.get(name, _size(0, 0, 0)),
+                "durations": _since(first.durations.get(name), last.durations.get(name, empty())),
+                "limit": _finite(self._replication.policies.of(name).max_bytes),
+            }
+            for name in sorted(last.totals | sizes)
+        }
+        hot = sum((step.hot for step in steps), Counter[tuple[str, bytes]]())
+        slow = sorted(
+            ((call, key) for step in steps for key, call in step.slow.items()), reverse=True
+        )
+        return {
+            "seconds": last.at - first.at,
+            "maps": maps,
+            "hot": [[*key, count * SAMPLE_EVERY] for key, count in hot.most_common(KEYS_SHOWN)],
+            "slow": [[*key, *call] for call, key in slow[:KEYS_SHOWN]],
+        }
+
+    def trends(self) -> list[list[Any]]:
+        """Return [number, durations, reads by map] for each finished step."""
+        self.start()
+        return [
+            [
+                first.step,
+                _since(add_up(first.durations.values()), add_up(last.durations.values())),
+                {
+                    name: sum(_since(first.totals.get(name), totals)[:2])
+                    for name, totals in last.totals.items()
+                },
+            ]
+            for first, last in pairwise(self._snapshots)
+        ]
+
+    # -- snapshots ---------------------------------------------------------------------------
+
+    async def _take_snapshots(self) -> None:
+        while self._now() < self._until:
+            await asyncio.sleep(STEP - self._replication.clock.wall() % STEP + 0.01)
+            self._snapshots.append(self._snapshot())
+            for old in list(self._snapshots)[-3:-2]:
+                old.hot.clear()
+                old.slow.clear()
+        self._owner.intercept((*READS, *WRITES), None)
+        self._is_on = False
+
+    def _snapshot(self) -> _Snapshot:
+        durations: dict[str, list[int]] = {}
+        for (name, _), one in self._durations.items():
+            durations[name] = add_up((one.counts, durations.get(name, empty())))
+        step = int(self._replication.clock.wall() // STEP)
+        return _Snapshot(self._now(), step, self._totals(), durations)
+
+    def _totals(self) -> dict[str, _Totals]:
+        """Return the calls that this process has made, and the entries that it has evicted."""
+        totals = dict.fromkeys((name for name, _ in self._durations), _Totals())
+        for name, one in self._maps.counts().items():
+            totals[name] = _Totals(one.hits, one.misses, one.sets, one.deletes)
+        return {
+            name: one._replace(
+                evicted=self._replication.usage_of(name).evicted,
+                asked=sum(self._durations.get((name, True), _Durations()).counts),
+            )
+            for name, one in islice(totals.items(), MAPS_MAX)
+        }
+
+    def _sizes(self) -> dict[str, dict[str, int]]:
+        owned, held = Counter[str](), Counter[str]()
+        samples: dict[str, list[int]] = {}
+        for partition, copy in self._replication.copies.items():
+            for name, count in copy.value_counts():
+                if name.startswith(HIDDEN) or (name not in held and len(held) >= MAPS_MAX):
+                    continue
+                held[name] += count
+                owned[name] += count * (partition in self._replication.owned)
+                if len(sample := samples.setdefault(name, [])) < SIZE_SAMPLES:
+                    entries = islice(copy.entries(name).items(), 4)
+                    sample += (len(key) + len(one.value) for key, one in entries if one.value)
+        return {
+            name: _size(owned[name], count, sum(samples[name]) / (len(samples[name]) or 1))
+            for name, count in held.items()
+            if count
+        }
+
+    # -- calls -------------------------------------------------------------------------------
+
+    def _timed(self, handler: Handler) -> Handler:
+        now, record = self._now, self._record
+
+        def handle(request: Any, peer: Peer | None) -> Answer:
+            began = now()
+            answer = handler(request, peer)
+            if isinstance(answer, asyncio.Future):
+                answer.add_done_callback(lambda _: record(request, began))
+            elif isinstance(answer, Coroutine):
+                timed = finish(answer, request, began)
+                weakref.finalize(timed, answer.close)  # `timed` may be closed before it starts.
+                return timed
+            else:
+                record(request, began)
+            return answer
+
+        async def finish(answer: Coroutine[Any, Any, Reply], request: Any, began: float) -> Reply:
+            try:
+                return await answer
+            finally:
+                record(request, began)
+
+        return handle
+
+    def _record(self, request: Any, began: float) -> None:
+        seconds, name, kind = self._now() - began, request.map, type(request)
+        is_read = kind in READS
+        durations = self._durations.get((name, is_read))
+        if durations is None:
+            if name.startswith(HIDDEN) or len(self._durations) >= 2 * MAPS_MAX:
+                return
+            durations = self._durations[name, is_read] = _Durations()
+        keys = request.keys if kind is GetMany or kind is SetMany else (request.key,)
+        durations.counts[bisect_left(BOUNDS, seconds)] += len(keys)
+        durations.seconds += seconds * len(keys)
+        if is_read:
+            self._skipped += len(keys)
+            if self._skipped >= SAMPLE_EVERY:
+                self._skipped %= SAMPLE_EVERY
+                self._count_hot(name, keys[len(keys) - 1 - self._skipped :: -SAMPLE_EVERY])
+        if seconds >= SLOW and len(keys) == 1:
+            slow, place = self._snapshots[-1].slow, (name, keys[0])
+            if place in slow or len(slow) < KEYS_MAX:
+                slow[place] = max(slow.get(place, (0.0, False)), (seconds, is_read))
+
+    def _count_hot(self, name: str, keys: Any) -> None:
+        step = self._snapshots[-1]
+        for key in keys:
+            step.hot[name, key] += 1
+        if len(step.hot) > KEYS_MAX:
+            step.hot = Counter(dict(step.hot.most_common(KEYS_MAX // 2)))
+
+
+def _size(owned: int, held: int, average_bytes: float) -> dict[str, int]:
+    return {"entries": owned, "memory": round(held * (average_bytes + ENTRY_BYTES))}
+
+
+def _since(before: Any, now: Any) -> list[int]:
+    """Return how far each count has risen. The counts of a map restart when its handles are dropped."""
+    if before is None:
+        return list(now)
+    return [max(0, count - earlier) for earlier, count in zip(before, now, strict=True)]
+
+
+def _finite(limit: float) -> float | None:
+    return None if limit == math.inf else limit

@@ -1,0 +1,191 @@
+"""Describes a whole cluster by questioning its members, from inside a member or from a client.
+
+It asks only when somebody reads, and all readers share the answers of one second.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from cache.cluster.ids import Address
+from cache.cluster.monitoring import views
+from cache.cluster.monitoring.meter import STEP
+from cache.cluster.monitoring.prometheus import exposition
+from cache.cluster.monitoring.views import Json, Picture
+from cache.codec import encode_key
+from cache.errors import CacheError, UnavailableError
+
+# Any: MessagePack values, in this whole module.
+
+Ask = Callable[[Address, str], Awaitable[Any]]
+"""Returns a report of the member at an address, as `Node.inspect` does, or raises `CacheError`."""
+
+ASK_TIMEOUT: Final = 0.7
+"""Seconds to wait for a member. The page allows three seconds for three questions in a row."""
+
+FRESH: Final = 0.9
+"""Seconds for which answers are reused."""
+
+
+class Observer:
+    """Answers an operator's questions with JSON values. docs/dashboard.md lists the fields.
+
+    A member begins to measure at the first question, unless it has an HTTP port. Rates are None until then.
+    Every method raises `UnavailableError` if no member answers.
+
+    Args:
+        ask: questions one member.
+        seeds: returns the addresses of some members. The first one that answers lists the others.
+    """
+
+    def __init__(self, ask: Ask, seeds: Callable[[], Sequence[Address]]) -> None:
+        self._ask = ask
+        self._seeds = seeds
+        self._seed = Address("")
+        self._picture: Picture | None = None
+        self._steps: list[list[Any]] = []
+        self._pictured_at = self._steps_at = -math.inf
+        self._asking = asyncio.Lock()
+        """Guards a round of questions, so that concurrent readers share it."""
+
+    def endpoints(self) -> dict[str, Callable[[Mapping[str, Any]], Awaitable[object]]]:
+        """Return the methods by name, each as a function of an HTTP query."""
+        names = ("overview", "partitions", "events", "maps", "groups", "keys", "traffic")
+        return {
+            **{name: _without_query(getattr(self, name)) for name in names},
+            "explain": lambda query: self.explain(query.get("map", ""), query.get("key", "")),
+        }
+
+    async def overview(self) -> Json:
+        """Return the problems, the members, the state of the copies, and whether a member may restart."""
+        return views.overview(await self.picture())
+
+    async def partitions(self) -> Json:
+        """Return the holders of each partition."""
+        return views.partitions(await self.picture(), await self._ask(self._seed, "table"))
+
+    async def events(self) -> list[Json]:
+        """Return the events that the oldest member has seen, newest first, with causes and consequences."""
+        return (await self.picture()).events
+
+    async def maps(self) -> list[Json]:
+        """Return the size, hit rate, rates and percentiles of each map."""
+        return views.maps(await self.picture(), await self._trends(), STEP)
+
+    async def groups(self) -> list[Json]:
+        """Return the leader and the voters of each consensus group."""
+        return views.groups(await self.picture())
+
+    async def keys(self) -> Json:
+        """Return the hot and the slow keys."""
+        return views.keys(await self.picture())
+
+    async def traffic(self) -> Json:
+        """Return the percentiles of all calls over the last ten minutes."""
+        return views.traffic(await self._trends(), STEP)
+
+    async def explain(self, map_name: str, key: str | bytes | int) -> Json:
+        """Return the owner, copies, version and expiry of a key, never its value.
+
+        Text of digits also finds an integer key.
+
+        Raises:
+            ValueError: the map's name is empty.
+        """
+        if not map_name:
+            raise ValueError("explain needs a map and a key: explain?map=users&key=ada")
+        await self.picture()
+        what = f"explain:{map_name}:{encode_key(key).hex()}"
+        found = await self._ask(self._seed, what)
+        if found["address"] not in (None, self._seed):
+            found = await self._ask(found["address"], what)
+        if not found["present"] and isinstance(key, str) and key.isdecimal() and len(key) < 19:
+            if (number := await self.explain(map_name, int(key)))["present"]:
+                return number
+        return {"map": map_name, "key": str(key), **found}
+
+    async def metrics(self, http_bind: str = "") -> str:
+        """Return the text for Prometheus: of all members, or of the seed's and those that share its port."""
+        members = (await self._view())["members"]
+        own = next(one for one in members if one["is_self"])
+        if http_bind.endswith(":0"):
+            members = [own]
+        elif http_bind:
+            members = [one for one in members if _place(one) == _place(own)]
+        reports = await self._ask_all(members, f"metrics:{http_bind}")
+        return exposition([report for report in reports.values() if report])
+
+    async def picture(self) -> Picture:
+        """Return the reports of the members, from the last second."""
+        async with self._asking:
+            if self._picture is None or _now() > self._pictured_at + FRESH:
+                view = await self._view()
+                samples = await self._ask_all(view["members"], "sample")
+                events = await self._events(
+                    [one for one in view["members"] if one["id"] in samples]
+                )
+                self._picture = Picture(view=view, samples=samples, events=events)
+                self._pictured_at = _now()
+            return self._picture
+
+    async def _view(self) -> Json:
+        problem = "none is running"
+        known = [one["address"] for one in self._picture.view["members"]] if self._picture else []
+        seeds = list(self._seeds())
+        if self._seed in seeds or self._seed in known:
+            seeds.insert(0, self._seed)
+        for seed in dict.fromkeys((*seeds, *known)):
+            try:
+                view: Json = await self._ask(seed, "view")
+            except CacheError as error:
+                problem = str(error)
+            else:
+                self._seed = seed
+                return view
+        raise UnavailableError(f"no member answers: {problem}")
+
+    async def _events(self, members: list[Json]) -> list[Json]:
+        witness = [one for one in members if one["holds_data"]][:1] or members[:1]
+        history = [
+            one for all_ in (await self._ask_all(witness, "history")).values() for one in all_
+        ]
+        has_healed = any(event["kind"] == "healed" for event in history)
+        dropped = await self._ask_all(members if has_healed else [], "dropped")
+        return views.events(history, (write for writes in dropped.values() for write in writes))
+
+    async def _trends(self) -> list[list[Any]]:
+        picture = await self.picture()
+        if _now() > self._steps_at + STEP - 1:
+            self._steps_at = _now()
+            members = [one for one in picture.view["members"] if one["id"] in picture.samples]
+            answers = await self._ask_all(members, "trends")
+            self._steps = [step for steps in answers.values() for step in steps]
+        return self._steps
+
+    async def _ask_all(self, members: list[Json], what: str) -> dict[str, Any]:
+        """Return the reports of the members that answer, by id."""
+        answers: dict[str, Any] = {}
+
+        async def ask(member: Json) -> None:
+            with suppress(CacheError):
+                address = self._seed if member["is_self"] else member["address"]
+                answers[member["id"]] = await self._ask(address, what)
+
+        await asyncio.gather(*map(ask, members))
+        return answers
+
+
+def _without_query(read: Callable[[], Awaitable[object]]) -> Callable[[object], Awaitable[object]]:
+    return lambda _: read()
+
+
+def _place(member: Json) -> tuple[str | None, str]:
+    return member["host"], member["address"].rpartition(":")[0]
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

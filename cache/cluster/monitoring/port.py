@@ -1,0 +1,216 @@
+"""The HTTP port: probes, metrics, the dashboard's pages and their JSON. docs/dashboard.md has the rules.
+
+Importing this module loads aiohttp, so a node imports it only if it has an `http_bind`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hashlib
+import hmac
+import json
+import logging
+import re
+from collections.abc import Awaitable, Callable, Mapping
+from importlib.resources import files
+from typing import Any, Final
+
+from aiohttp import web
+from aiohttp.http import HttpProcessingError
+
+from cache.cluster.config.checks import is_loopback
+from cache.cluster.ids import Address, format_address, parse_address
+from cache.cluster.monitoring.prometheus import CONTENT_TYPE
+from cache.cluster.transport.inherited import let_go
+from cache.cluster.transport.sockets import serve_tcp
+from cache.errors import CacheError, ConfigError
+from cache.forks import watch
+from cache.threads import resolve
+
+logger = logging.getLogger(__name__)
+
+Endpoint = Callable[[Mapping[str, Any]], Awaitable[object]]  # Any: JSON values
+"""Takes the query of a GET or the body of a POST, and returns JSON values.
+
+It raises `ValueError` for bad input, and `CacheError` if the cluster cannot answer.
+"""
+
+PAGES: Final = {"/": "index.html", "/index.html": "index.html", "/runs.html": "runs.html"}
+
+CONNECTIONS_MAX: Final = 128
+"""Open connections. One more closes the oldest, so that idle ones cannot lock a probe out."""
+
+BODY_BYTES_MAX: Final = 64 * 1024
+BODY_TIMEOUT: Final = 10.0
+
+POLICY: Final = (
+    "default-src 'none'; connect-src 'self'; img-src data:; style-src 'unsafe-inline';"
+    " base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+)
+HEADERS: Final = {
+    "Cache-Control": "no-store",
+    "Referrer-Policy": "same-origin",
+    "X-Content-Type-Options": "nosniff",
+}
+
+
+class HttpPort:
+    """Serves HTTP on one address.
+
+    Args:
+        token: the bearer token for everything but the probes and the empty pages. Without one, only requests
+            for a loopback host are served, and nothing can be changed.
+        why_unready: returns the reason why `/readyz` fails, or None.
+        metrics: returns the text of `/metrics`.
+        reads, changes: the endpoints below `/api/`, by name, for GET and for POST.
+    """
+
+    def __init__(
+        self,
+        *,
+        token: str | None,
+        why_unready: Callable[[], str | None],
+        metrics: Callable[[], Awaitable[str]],
+        reads: Mapping[str, Endpoint],
+        changes: Mapping[str, Endpoint],
+    ) -> None:
+        self._token = token
+        self._why_unready = why_unready
+        self._metrics = metrics
+        self._reads = reads
+        self._changes = changes
+        self._listener: asyncio.Server | None = None
+        self._server = web.Server(self._handle, access_log=None, logger=_quiet_logger())
+
+    async def start(self, bind: Address) -> Address:
+        """Listen; return the bound address.
+
+        Raises:
+            OSError: the address cannot be bound.
+        """
+        host, port = parse_address(bind)
+        try:
+            self._listener = await serve_tcp(self._accept, await resolve(host), port)
+        except OSError as error:
+            raise OSError(error.errno, f"http_bind={bind}: {error.strerror or error}") from error
+        watch(self, HttpPort._forked)
+        bound = format_address(host, self._listener.sockets[0].getsockname()[1])
+        logger.info("http.serving address=%s", bound)
+        return bound
+
+    async def close(self) -> None:
+        """Stop listening and close every connection; idempotent."""
+        if self._listener is not None:
+            self._listener.close()
+            self._listener = None
+            for transport in self._transports():
+                transport.abort()
+            await self._server.shutdown(0.1)
+
+    def _accept(self) -> asyncio.Protocol:
+        for transport in self._transports()[: 1 - CONNECTIONS_MAX]:
+            transport.abort()
+        return self._server()
+
+    def _transports(self) -> list[asyncio.Transport]:
+        return [one.transport for one in self._server.connections if one.transport is not None]
+
+    def _forked(self) -> None:
+        """Release the inherited sockets in a forked child, because they belong to the parent."""
+        if self._listener is not None:
+            streams = (one.get_extra_info("socket") for one in self._transports())
+            let_go([*self._listener.sockets, *filter(None, streams)])
+            self._listener = None
+
+    # -- requests ----------------------------------------------------------------------------
+
+    async def _handle(self, request: web.BaseRequest) -> web.Response:
+        try:
+            response = await self._respond(request)
+        except web.HTTPException as refusal:
+            response = web.Response(status=refusal.status, text=f"{refusal.text}\n")
+        except (ValueError, ConfigError) as error:
+            response = web.Response(status=400, text=f"{error}\n")
+        except CacheError as error:
+            response = web.Response(status=503, text=f"{error}\n")
+        if response.status == 401:
+            response.headers["WWW-Authenticate"] = "Bearer"
+        response.headers.update(HEADERS)
+        response.headers.setdefault("Content-Security-Policy", POLICY)
+        return response
+
+    async def _respond(self, request: web.BaseRequest) -> web.Response:
+        path, is_read = request.path, request.method in ("GET", "HEAD")
+        if is_read and path in ("/livez", "/readyz"):
+            reason = self._why_unready() if path == "/readyz" else None
+            return web.Response(status=503 if reason else 200, text=f"{reason or 'ok'}\n")
+        if self._token is None and not is_loopback(_host_name(request)):
+            # A web page could point its own host name at this machine, and then read the answers.
+            raise web.HTTPForbidden(text="foreign Host header: use localhost, or set http_token")
+        if is_read and path in PAGES:
+            return _page(PAGES[path])
+        self._check_token(request)
+        if is_read and path == "/metrics":
+            text = await self._metrics()
+            return web.Response(body=text.encode(), headers={"Content-Type": CONTENT_TYPE})
+        name = path.removeprefix("/api/")
+        if is_read and name in self._reads:
+            return web.json_response(await self._reads[name](request.query))
+        if request.method == "POST" and name in self._changes:
+            body = await self._checked_body(request)
+            said = await self._changes[name](body)
+            logger.warning("http.changed action=%s by=%s: %r", name, request.remote, said)
+            return web.json_response({"said": said})
+        raise web.HTTPNotFound(text="no such path for this method; try GET /, /metrics or /readyz")
+
+    def _check_token(self, request: web.BaseRequest) -> None:
+        given = request.headers.get("Authorization", "").encode(errors="replace")
+        if self._token and not hmac.compare_digest(given, f"Bearer {self._token}".encode()):
+            raise web.HTTPUnauthorized(text="send the http_token as `Authorization: Bearer TOKEN`")
+
+    async def _checked_body(self, request: web.BaseRequest) -> dict[str, Any]:  # Any: JSON values
+        """Return the body of a change. Any web page can send a plain form, even to a loopback address."""
+        if self._token is None:
+            raise web.HTTPForbidden(text="changes need a token, also on loopback: set http_token")
+        if request.headers.get("Origin") not in (
+            f"http://{request.host}",
+            f"https://{request.host}",
+        ):
+            raise web.HTTPForbidden(text="changes need the Origin header of this server")
+        if request.content_type != "application/json":
+            raise web.HTTPUnsupportedMediaType(text="changes need Content-Type: application/json")
+        if not 0 < (length := request.content_length or 0) <= BODY_BYTES_MAX:
+            raise ValueError(f"the body needs a Content-Length of 1 to {BODY_BYTES_MAX} bytes")
+        try:
+            async with asyncio.timeout(BODY_TIMEOUT):
+                body = json.loads(await request.content.readexactly(length))
+        except (TimeoutError, EOFError, RecursionError):
+            raise ValueError("the body is incomplete, or nested too deeply") from None
+        if not isinstance(body, dict):
+            raise ValueError("the body must be a JSON object")
+        return body
+
+
+def _host_name(request: web.BaseRequest) -> str:
+    return re.sub(r":\d+$", "", request.headers.get("Host", "")).strip("[]").lower()
+
+
+def _page(name: str) -> web.Response:
+    """Return a page, with a policy that lets only its own script run."""
+    text = (files(__package__) / name).read_text("utf-8")
+    script = text.partition("<script>")[2].partition("</script>")[0]
+    digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
+    headers = {"Content-Security-Policy": f"{POLICY}; script-src 'sha256-{digest}'"}
+    return web.Response(text=text, content_type="text/html", headers=headers)
+
+
+def _quiet_logger() -> logging.Logger:
+    """Return aiohttp's logger, without the tracebacks by which a stranger could flood the log."""
+    quiet = logger.getChild("requests")
+    quiet.addFilter(_is_our_fault)
+    return quiet
+
+
+def _is_our_fault(record: logging.LogRecord) -> bool:
+    return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))

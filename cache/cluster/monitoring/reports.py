@@ -1,0 +1,130 @@
+"""The reports of one member from which `Observer` describes the cluster. `Node.inspect` serves them."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from cache.cluster.discovery.siblings import Siblings
+from cache.cluster.hlc import made_at, origin_hash
+from cache.cluster.ids import member_name
+from cache.cluster.inspection import Inspection
+from cache.cluster.membership.service import MembershipService
+from cache.cluster.monitoring.history import History
+from cache.cluster.monitoring.meter import Meter
+from cache.cluster.replication.service import ReplicationService
+from cache.cluster.routing.updates import format_version
+from cache.metrics import Metrics
+
+# Any: MessagePack values, in this whole module.
+
+
+class Monitoring:
+    """Adds the reports for monitoring to those of `Inspection`."""
+
+    def __init__(
+        self,
+        inspection: Inspection,
+        membership: MembershipService,
+        replication: ReplicationService,
+        history: History,
+        meter: Meter,
+        metrics: Metrics,
+    ) -> None:
+        self.meter = meter
+        self._inspect = inspection.answer
+        self._membership = membership
+        self._replication = replication
+        self._config = replication.config
+        self._history = history
+        self._metrics = metrics
+
+    def answer(self, what: str) -> Any:
+        """Return the report that `what` names; see `Node.inspect`."""
+        topic, _, rest = what.partition(":")
+        match topic:
+            case "view":
+                return self._view()
+            case "sample":
+                return self._sample()
+            case "trends":
+                return self.meter.trends()
+            case "history":
+                return self._history.events()
+            case "dropped":
+                return self._history.dropped()
+            case "metrics":  # With an address, only the members that share this HTTP port report.
+                return self._readings() if rest in ("", self._config.http_bind) else None
+            case "explain":
+                return self._explain(rest)
+            case _:
+                return self._inspect(what)
+
+    def _view(self) -> dict[str, Any]:
+        config, table = self._config, self._replication.partitions.table
+        live = {one.id: one for one in self._membership.members()}
+        staying = sum(one.holds_data and not one.leaving for one in live.values())
+        possible = max(1, min(config.replica_count, staying))
+        held = (sum(holder in live for holder in row.replicas) for row in table.rows)
+        discovery, own = config.discovery, self._replication.member
+        return {
+            "now": self._replication.clock.wall(),
+            "cluster": discovery.app if isinstance(discovery, Siblings) else config.cluster_name,
+            "has_siblings": isinstance(discovery, Siblings),
+            "seen_by": self._membership.local().name,
+            "version": sys.modules["cache"].__version__,  # An import would form a circle.
+            "members": [
+                one | {"holds_data": live[one["id"]].holds_data, "is_self": one["id"] == own}
+                for one in self._inspect("members")
+            ],
+            "member_quorum": config.member_quorum,
+            "table": f"{table.id}/{origin_hash(' '.join(live)):x}",
+            "partitions": len(table.rows),
+            "wanted": config.replica_count,
+            "possible": possible,
+            "missing": sum(max(0, possible - count) for count in held),
+        }
+
+    def _sample(self) -> dict[str, Any]:
+        status = self._inspect("status")
+        return {
+            **self.meter.recent(),
+            "uptime": status["uptime"],
+            "settled": status["settled"],
+            "memory": self._replication.budget.usage.bytes,
+            "memory_limit": status["memory_bytes_max"],
+            "groups": self._inspect("consensus"),
+        }
+
+    def _readings(self) -> dict[str, Any]:
+        self.meter.start()
+        gauges, names = self._metrics.snapshot(), self._metrics.counter_names()
+        counters = {name: gauges.pop(name) for name in names}
+        name = self._membership.local().name
+        return {"name": name, "counters": counters, "gauges": gauges, **self.meter.totals()}
+
+    def _explain(self, place: str) -> dict[str, Any]:
+        """Describe the key in "<map>:<hex key>" by this member's table and replica, without its value."""
+        copy, table = self._inspect(f"copies:{place}"), self._replication.partitions.table
+        map_name, _, key = place.rpartition(":")
+        row, clock = table.rows[copy["partition"]], self._replication.clock
+        found = {
+            "partition": copy["partition"],
+            "epoch": row.epoch,
+            "owner": row.owner and member_name(row.owner),
+            "address": row.owner and table.addresses[row.owner],
+            "copies": [member_name(one) for one in row.replicas[1:]],
+            "present": copy["held"],
+            **dict.fromkeys(("bytes", "version", "age", "ttl", "written_by")),
+        }
+        if not copy["held"]:
+            return found
+        (hlc, origin), replica = copy["version"], self._replication.copies[copy["partition"]]
+        writers = (member_name(one) for one in table.addresses if origin_hash(one) == origin)
+        return found | {
+            "bytes": len(copy["value_bytes"]),
+            "version": format_version(hlc, origin),
+            "age": max(0.0, clock.wall() - made_at(hlc, origin)),
+            "ttl": replica.remaining(map_name, bytes.fromhex(key), clock.monotonic()),
+            "written_by": next(writers, None),
+        }

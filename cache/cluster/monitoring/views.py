@@ -1,0 +1,377 @@
+"""Turns the reports of members into the answers of the dashboard. Pure.
+
+Times are Unix seconds, durations seconds, sizes bytes, rates per second, and shares 0 to 1. None means
+unknown. docs/dashboard.md lists the fields.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from statistics import median_low
+from typing import Any, Final
+
+from cache.cluster.monitoring.histogram import add_up, percentiles
+from cache.cluster.monitoring.words import listed, many, span
+from cache.cluster.raft.directory import replica_member
+from cache.codec import decode_key
+from cache.errors import CodecError
+
+Json = dict[str, Any]  # Any: JSON or MessagePack values, in this whole module
+
+RECENT: Final = 600.0
+"""Seconds for which a dead member, a loss or a healed split stays in the overview."""
+
+SLOW_P99: Final = 0.01
+SLOW_FACTOR: Final = 5
+SLOW_STALL: Final = 1.0
+"""A member is slow above this stall, or if its p99 exceeds `SLOW_P99` and that multiple of the median."""
+
+SECONDS_MIN: Final = 0.5
+"""A member must have measured for this long before it has rates."""
+
+BEHIND_MIN: Final = 100
+"""A voter is behind if it lacks this many entries. A busy group always has a few under way."""
+
+LEVELS: Final = ("act", "look", "wait", "note")
+KEYS_SHOWN: Final = 5
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Picture:
+    """The reports that one round of questions has collected."""
+
+    view: Json
+    """The cluster as one member sees it: its `inspect("view")`."""
+    samples: Mapping[str, Json]
+    """The `inspect("sample")` of each member that answered, by id."""
+    events: list[Json]
+    """The result of `events`."""
+
+
+def overview(picture: Picture) -> Json:
+    """Return the problems, the members, the state of the copies, and whether a member may restart."""
+    view, rows, missing = picture.view, members(picture), picture.view["missing"]
+    repairs = [one for one in picture.events if one["kind"] == "died" and not one["ended_at"]]
+    at_first = max(missing, sum(one["copies"] for one in repairs))
+    left = None
+    if repairs and missing < at_first:
+        left = (view["now"] - repairs[-1]["at"]) * missing / (at_first - missing)
+    troubles = [one for one in picture.events if one["level"] != "note" or one["kind"] == "started"]
+    problems = sorted(_problems(picture, rows), key=lambda one: LEVELS.index(one["level"]))
+    return {
+        **{name: view[name] for name in ("now", "cluster", "seen_by", "version")},
+        "quiet_since": max((one["ended_at"] or view["now"] for one in troubles), default=None),
+        "problems": problems,
+        "members": rows,
+        "copies": {
+            **{
+                name: view[name]
+                for name in ("table", "partitions", "wanted", "possible", "missing")
+            },
+            "missing_at_first": at_first,
+            "seconds_left": left,
+            "lost": len(_lost(picture)),
+        },
+        "restart": _restart(picture, rows),
+    }
+
+
+def members(picture: Picture) -> list[Json]:
+    """Return the live members, oldest first, and then those that died recently."""
+    rows = [_member(one, picture.samples.get(one["id"])) for one in picture.view["members"]]
+    usual = median_low([row["p99"] for row in rows if row["p99"] is not None] or [0.0])
+    for row in rows:
+        why = None
+        if row["stall"] > SLOW_STALL:
+            why = f"Its event loop stood still for {span(row['stall'])}."
+        elif (row["p99"] or 0) > max(SLOW_P99, SLOW_FACTOR * usual):
+            why = f"It needs {span(row['p99'])} where others need {span(usual)}."
+        row["slow"], row["why"] = why is not None, row["why"] or why
+    nothing = dict.fromkeys(rows[0])
+    for event in _recent(picture, "died"):
+        (member,) = event["members"]
+        if event["copies"] and not _is_replaced(picture, event):
+            rows.append(nothing | member | {"state": "dead", "why": event["because"]})
+    return list({(row["name"], row["address"]): row for row in rows}.values())
+
+
+def _is_replaced(picture: Picture, death: Json) -> bool:
+    """Return whether a dead member is back, or a later one has started on its host."""
+    (dead,), since = death["members"], picture.view["now"] - death["at"]
+    return any(
+        dead["name"] == one["name"]
+        or dead["address"] == one["address"]
+        or (
+            dead["host"]
+            and dead["host"] == one["host"]
+            and picture.samples.get(one["id"], {}).get("uptime", since) < since
+        )
+        for one in picture.view["members"]
+    )
+
+
+def _member(member: Json, sample: Json | None) -> Json:
+    state, why = member["state"], None
+    if state == "suspect" or sample is None:
+        state, why = "suspect", "It does not answer. If it stays silent, it is declared dead."
+    elif member["leaving"]:
+        state, why = "leaving", f"It still hands over {many(member['copies'], 'copy', 'copies')}."
+    elif member["holds_data"] and not member["copies"]:
+        state, why = "joining", "It is receiving its first copies."
+    durations = add_up(one["durations"] for one in (sample or {}).get("maps", {}).values())
+    is_measured = sample is not None and sample["seconds"] >= SECONDS_MIN
+    return {
+        **{name: member[name] for name in ("name", "address", "zone", "host", "owned", "copies")},
+        **{name: (sample or {}).get(name) for name in ("memory", "memory_limit", "uptime")},
+        **percentiles(durations),
+        "coordinator": member["is_coordinator"],
+        "holds_data": member["holds_data"],
+        "state": state,
+        "why": why,
+        "stall": member["lag"],
+        "calls": sum(durations) / sample["seconds"] if sample and is_measured else None,
+    }
+
+
+def _recent(picture: Picture, kind: str) -> list[Json]:
+    since = picture.view["now"] - RECENT
+    return [one for one in picture.events if one["kind"] == kind and one["at"] > since]
+
+
+def _lost(picture: Picture) -> list[int]:
+    return sorted({one for event in _recent(picture, "lost") for one in event["partitions"]})
+
+
+def _problem(level: str, title: str, detail: str, todo: str, **more: object) -> Json:
+    return {"level": level, "title": title, "detail": detail, "todo": todo, **more}
+
+
+def _problems(picture: Picture, rows: list[Json]) -> Iterator[Json]:
+    view = picture.view
+    if lost := _lost(picture):
+        title = f"{many(len(lost), 'partition')} lost all copies."
+        detail = f"{_recent(picture, 'lost')[0]['because']} Their keys are gone."
+        yield _problem("act", title, detail, "Load them again. A higher replica_count prevents it.")
+    if len(view["members"]) < view["member_quorum"]:
+        detail = f"{len(view['members'])} are here, and member_quorum is {view['member_quorum']}."
+        yield _problem("act", "Too few members to serve.", detail, "Start the missing ones.")
+    for group in groups(picture):
+        if group["voters"] and group["spare"] < 0:
+            gone = listed([one["member"] for one in group["voters"] if one["state"] == "gone"])
+            detail = f"The group {group['name']} has no majority of its voters."
+            yield _problem("act", "Locks are not given.", detail, f"Start {gone} again.")
+    for event in _recent(picture, "healed")[:1]:
+        if count := len(event["dropped"]):
+            title = f"A split healed, and dropped {many(count, 'older write')}."
+            detail = f"{event['because']} Where both sides wrote a key, the later write stays."
+            yield _problem("look", title, detail, "See which ones", event=event["id"])
+    yield from _problems_of_members(view, rows, has_lost=bool(lost))
+
+
+def _problems_of_members(view: Json, rows: list[Json], *, has_lost: bool) -> Iterator[Json]:
+    def named(state: str) -> str:
+        return listed([row["name"] for row in rows if row["state"] == state])
+
+    if named("dead") and view["missing"]:
+        title = f"{named('dead')} died{'' if has_lost else ', nothing is lost'}."
+        yield _problem("wait", title, "Others take over, and make new copies.", "Nothing to do.")
+    elif named("dead"):
+        detail = "The others carry everything."
+        yield _problem("look", f"{named('dead')} died.", detail, "Start a replacement.")
+    if named("suspect"):
+        detail = "Calls for its keys wait until it answers or is declared dead."
+        yield _problem("wait", f"No answer from {named('suspect')}.", detail, "Nothing to do yet.")
+    if named("leaving"):
+        detail = "The data is handed over first. Reads and writes go on."
+        yield _problem("wait", f"Stopping {named('leaving')}.", detail, "Nothing to do.")
+    elif view["missing"] and not named("dead"):
+        detail = f"{many(view['missing'], 'copy is', 'copies are')} still missing."
+        yield _problem("wait", "Copies are being made.", detail, "Nothing to do.")
+    for row in [row for row in rows if row["slow"]][:3]:
+        todo = "Look for a blocking call there, or a busy host."
+        yield _problem("look", f"{row['name']} is slow.", row["why"], todo)
+    if sum(bool(row["holds_data"]) for row in rows) == 1 and not named("dead"):
+        detail = "One member holds all data. If it dies, the data is gone."
+        yield _problem("note", "Yes, but it is alone.", detail, "Start a second one.")
+
+
+def _restart(picture: Picture, rows: list[Json]) -> Json:
+    """Return whether one more member may stop, and which: the longest up, but the coordinator last."""
+    live = [row for row in rows if row["state"] != "dead"]
+    holders = [row for row in live if row["holds_data"]]
+    tight = [one["name"] for one in groups(picture) if one["voters"] and one["spare"] < 1]
+    why = None
+    if len(holders) < 2:
+        why = "Nobody could take over its data."
+    elif busy := [row for row in live if row["state"] != "alive"]:
+        why = f"Wait for {busy[0]['name']}. {busy[0]['why']}"
+    elif picture.view["missing"] or not all(one["settled"] for one in picture.samples.values()):
+        why = "Wait until all copies are made, and no partition moves."
+    elif len(live) <= picture.view["member_quorum"]:
+        why = "With one member fewer, the cluster would be below its member_quorum."
+    elif tight:
+        why = f"The group {tight[0]} has no voter to spare."
+    if why is not None:
+        return {"safe": False, "next": None, "command": None, "why": why}
+    chosen = max(holders, key=lambda row: (not row["coordinator"], row["uptime"]))
+    command, why = f"cache drain --at {chosen['address']}", "The others can take all that it holds."
+    if picture.view["has_siblings"]:
+        why = "Let your server replace its workers one by one."
+    return {
+        "safe": True,
+        "next": chosen["name"],
+        "command": None if picture.view["has_siblings"] else command,
+        "why": why,
+    }
+
+
+def partitions(picture: Picture, table: Json) -> Json:
+    """Return the live holders of each partition, owner first, as places in `members`."""
+    live = picture.view["members"]
+    places = {one["id"]: place for place, one in enumerate(live)}
+    return {
+        "table": picture.view["table"],
+        "members": [one["name"] for one in live],
+        "holders": [[places[one] for one in row[1] if one in places] for row in table["rows"]],
+        "lost": _lost(picture),
+    }
+
+
+def events(history: list[Json], dropped: Iterable[Json]) -> list[Json]:
+    """Return a member's history, newest first. Each healed split gets the writes that it dropped."""
+    rest = sorted(dropped, key=lambda write: write["at"])
+    found = []
+    for event in history:
+        if event["kind"] != "healed":
+            found.append(event)
+            continue
+        # Another member may have begun to merge shortly before this one noticed.
+        own = [
+            write | {"key": key_text(write["key"])}
+            for write in rest
+            if write["at"] > event["at"] - 5
+        ]
+        rest = rest[: len(rest) - len(own)]
+        found.append(event | {"dropped": own})
+    return found
+
+
+def maps(picture: Picture, trends: Sequence[list[Any]] = (), step: float = 5) -> list[Json]:
+    """Return the figures of each map for the whole cluster. `trends` has the steps of all members."""
+    samples = picture.samples.values()
+    is_measured = all(one["seconds"] >= SECONDS_MIN for one in samples)
+    numbers = sorted({one[0] for one in trends})
+    found = []
+    for name in sorted({name for sample in samples for name in sample["maps"]}):
+        parts = [(one["maps"][name], one["seconds"]) for one in samples if name in one["maps"]]
+
+        def rate(*counts: str, parts: list[tuple[Json, float]] = parts) -> float | None:
+            rates = (part[count] / seconds for part, seconds in parts for count in counts)
+            return sum(rates) if is_measured else None
+
+        reads, hits = rate("hits", "misses"), rate("hits")
+        by_step = Counter[int]()
+        for number, _, reads_by_map in trends:
+            by_step[number] += reads_by_map.get(name, 0)
+        # Four steps make one point, so that ten minutes have 30.
+        points = [numbers[max(0, end - 4) : end] for end in range(len(numbers), 0, -4)][::-1]
+        found.append(
+            {
+                "name": name,
+                "entries": sum(part["entries"] for part, _ in parts),
+                "memory": sum(part["memory"] for part, _ in parts),
+                "memory_limit": sum(part["limit"] or 0 for part, _ in parts if part["memory"])
+                or None,
+                "hits": hits / reads if reads and hits is not None else None,
+                "reads": reads,
+                "writes": rate("sets", "deletes"),
+                "evicted": rate("evicted"),
+                **percentiles(add_up(part["durations"] for part, _ in parts)),
+                "trend": [
+                    sum(by_step[one] for one in point) / len(point) / step for point in points
+                ],
+            }
+        )
+    return found
+
+
+def traffic(trends: Sequence[list[Any]], step: float) -> Json:
+    """Return the percentiles of all calls for each step, oldest first; None for a step without calls."""
+    by_step: dict[int, list[list[int]]] = {}
+    for number, durations, _ in trends:
+        by_step.setdefault(number, []).append(durations)
+    numbers = range(min(by_step, default=0), max(by_step, default=-1) + 1)[-120:]
+    steps = [percentiles(add_up(by_step.get(number, ()))) for number in numbers]
+    return {"step": step, **{name: [one[name] for one in steps] for name in ("p50", "p99")}}
+
+
+def keys(picture: Picture) -> Json:
+    """Return the keys whose owners receive most reads, and those with the longest calls."""
+    samples = [one for one in picture.samples.values() if one["seconds"] >= SECONDS_MIN]
+    hot = []
+    for sample in samples:
+        for name, key, count in sample["hot"]:
+            total = sum(
+                one["maps"].get(name, {}).get("asked", 0) / one["seconds"] for one in samples
+            )
+            reads = count / sample["seconds"]
+            share = min(1.0, reads / total) if total else None
+            hot.append({"map": name, "key": key_text(key), "reads": reads, "share": share})
+    slow: dict[tuple[str, bytes], Json] = {}
+    calls = (call for sample in samples for call in sample["slow"])
+    for name, key, seconds, is_read in sorted(calls, key=lambda call: -call[2]):
+        why = (
+            "A read waited for a write or a store"
+            if is_read
+            else "A write waited for copies or a store"
+        )
+        slow.setdefault(
+            (name, key), {"map": name, "key": key_text(key), "longest": seconds, "why": why}
+        )
+    hot.sort(key=lambda one: -one["reads"])
+    return {"hot": hot[:KEYS_SHOWN], "slow": list(slow.values())[:KEYS_SHOWN]}
+
+
+def groups(picture: Picture) -> list[Json]:
+    """Return each consensus group as its leader sees it, or else as the best informed member does."""
+    live = {one["name"] for one in picture.view["members"]}
+    found = []
+    for name in sorted({name for one in picture.samples.values() for name in one["groups"]}):
+        info = max(
+            (one["groups"][name] for one in picture.samples.values() if name in one["groups"]),
+            key=lambda one: (one["term"], one["role"] == "leader", one["commit"]),
+        )
+        voters = []
+        for voter in [] if info["shared_log"] else info["voters"]:
+            member, behind = replica_member(voter), info["lag"].get(voter, 0)
+            state = "behind" if behind >= BEHIND_MIN else "ok"
+            is_gone = voter in info["gone"] or member not in live
+            voters.append(
+                {"member": member, "state": "gone" if is_gone else state, "behind": behind}
+            )
+        spare = sum(one["state"] != "gone" for one in voters) - len(voters) // 2 - 1
+        leader = replica_member(info["leader"]) if info["leader"] else None
+        has_leader = leader in live and spare >= 0
+        waits_for = "an election" if spare >= 0 else "most voters are gone"
+        found.append(
+            {
+                "name": name,
+                "leader": leader if has_leader else None,
+                "term": info["term"],
+                "voters": voters,
+                "spare": spare if voters else 0,
+                "is_shared_log": bool(info["shared_log"]),
+                "waits_for": None if has_leader else waits_for if voters else info["waits_for"],
+            }
+        )
+    return found
+
+
+def key_text(encoded: bytes) -> str:
+    """Return a stored key for display."""
+    try:
+        return str(decode_key(encoded))
+    except CodecError:
+        return repr(encoded)

@@ -1,0 +1,201 @@
+"""The data of the dashboard, in simulated clusters."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+import pytest
+
+from cache.cluster.monitoring import meter
+from cache.testing import TestCluster, cluster_test, run_cluster
+from tests.integration.inside import node_of, run_on
+
+pytestmark = pytest.mark.slow
+
+# Any: JSON values, in this whole module.
+
+
+async def look(cluster: TestCluster, what: str, *arguments: object, at: int = 0) -> Any:
+    return await run_on(
+        cluster, at, lambda: getattr(node_of(cluster, at).observer(), what)(*arguments)
+    )
+
+
+def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
+    ours = (one for one in caplog.records if one.name.endswith("history"))
+    return [one.getMessage() for one in ours if one.levelno == logging.WARNING]
+
+
+@cluster_test("simulated")
+async def test_a_healthy_cluster_may_restart_its_oldest_member_but_the_coordinator(
+    cluster: TestCluster,
+) -> None:
+    await cluster.sleep(2)
+
+    overview = await look(cluster, "overview")
+
+    assert [] == overview["problems"]
+    assert (True, node_of(cluster, 1).name) == (
+        overview["restart"]["safe"],
+        overview["restart"]["next"],
+    )
+    assert {2} == set(map(len, (await look(cluster, "partitions"))["holders"]))
+
+
+@cluster_test("simulated")
+async def test_figures_of_a_map_add_up_over_the_members(cluster: TestCluster) -> None:
+    assert [] == await look(cluster, "maps")
+    await cluster.member(0).map("users").set_many(dict.fromkeys(range(90), b"x" * 1000))
+    for member in cluster.members:
+        await member.map("users").get_many(range(60, 100))
+        for _ in range(100):
+            await member.map("users").get(61)
+    await cluster.sleep(1)
+
+    (users,), keys = await look(cluster, "maps"), await look(cluster, "keys")
+
+    assert (90, pytest.approx(130 / 140)) == (users["entries"], users["hits"])
+    assert users["reads"] / users["writes"] == pytest.approx(420 / 90, rel=0.1)
+    assert users["memory"] == pytest.approx(2 * 90 * 1250, rel=0.05)
+    assert ("users", "61") == (keys["hot"][0]["map"], keys["hot"][0]["key"])
+    await cluster.sleep(2 * meter.STEP)
+    assert any((await look(cluster, "traffic"))["p99"])
+    assert any((await look(cluster, "maps"))[0]["trend"])
+
+
+@cluster_test("simulated", size=2)
+async def test_a_write_that_waits_for_its_backup_is_a_slow_key(cluster: TestCluster) -> None:
+    await look(cluster, "keys")
+    cluster.link(0, 1, latency=0.03)
+    cluster.link(1, 0, latency=0.03)
+
+    await cluster.member(0).map("users").set("ada", 1)
+    await cluster.sleep(1)
+
+    (slow,) = (await look(cluster, "keys"))["slow"]
+    assert ("ada", True) == (slow["key"], slow["longest"] >= 0.03)
+
+
+@cluster_test("simulated", size=1)
+async def test_a_meter_runs_only_while_somebody_looks(cluster: TestCluster) -> None:
+    handlers = node_of(cluster, 0)._rpc._handlers
+    plain = dict(handlers)
+
+    await look(cluster, "overview")
+    assert plain != handlers
+
+    await cluster.sleep(meter.STEP * (meter.STEPS + 2))
+    assert plain == handlers
+
+
+@cluster_test("simulated")
+async def test_a_key_is_explained_by_its_owner(cluster: TestCluster) -> None:
+    await cluster.member(0).map("a:b").set(7, "value", ttl=60)
+    await cluster.sleep(10)
+    holders = {node_of(cluster, index).name for index in await cluster.copies("a:b", 7)}
+
+    for index in range(3):
+        found = await look(cluster, "explain", "a:b", "7", at=index)
+
+        assert holders == {found["owner"], *found["copies"]}
+        assert [10, 50] == pytest.approx([found["age"], found["ttl"]], abs=1)
+        assert found["owner"] == found["written_by"]
+    assert not (await look(cluster, "explain", "a:b", "8"))["present"]
+
+
+def test_a_death_is_a_warning_with_its_cause_and_consequences(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        name = node_of(cluster, 2).name
+        await cluster.kill(2)
+        await cluster.wait_for_convergence()
+
+        overview, (event, *_) = await look(cluster, "overview"), await look(cluster, "events")
+
+        assert [f"{name} died."] == [one["title"] for one in overview["problems"]]
+        assert ["alive", "alive", "dead"] == [one["state"] for one in overview["members"]]
+        assert (f"{name} died", True) == (event["title"], event["owned"] > 0)
+        assert "No partition was lost" in event["then"]
+        assert any("cluster.member_died" in one and "refused" in one for one in warnings(caplog))
+        assert any("every partition had 2 copies" in one for one in warnings(caplog))
+        await cluster.restart(2)
+        await cluster.wait_for_convergence()
+        assert [] == (await look(cluster, "overview"))["problems"]
+
+    run_cluster(scenario)
+
+
+def test_a_planned_stop_is_no_warning(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.remove_member(2)
+        await cluster.wait_for_convergence()
+
+        (event, *_) = await look(cluster, "events")
+
+        assert ("left", ["No partition was lost"]) == (event["kind"], event["then"])
+        assert ([], []) == (warnings(caplog), (await look(cluster, "overview"))["problems"])
+
+    run_cluster(scenario)
+
+
+@cluster_test("simulated", replica_count=1)
+async def test_lost_partitions_are_the_worst_problem(cluster: TestCluster) -> None:
+    owned = node_of(cluster, 0).partition_table().owned_by(node_of(cluster, 2).id)
+
+    await cluster.kill(2)
+    await cluster.wait_for_convergence()
+
+    assert "act" == (await look(cluster, "overview"))["problems"][0]["level"]
+    assert owned == (await look(cluster, "partitions"))["lost"]
+    (death,) = (one for one in await look(cluster, "events") if one["kind"] == "died")
+    assert f"{len(owned)} partitions had no other copy" in death["then"]
+
+
+@cluster_test("simulated")
+async def test_no_restart_while_a_member_is_silent_or_a_voter_is_missing(
+    cluster: TestCluster,
+) -> None:
+    await run_on(cluster, 0, lambda: node_of(cluster, 0).consistent.counter("n").add(1))
+    await cluster.wait_for_voters(3)
+    assert 1 == (await look(cluster, "groups"))[0]["spare"]
+
+    await cluster.pause(2)
+    assert "does not answer" in (await look(cluster, "overview"))["restart"]["why"]
+
+    await cluster.kill(2)
+    await cluster.wait_for_convergence()
+    assert "no voter to spare" in (await look(cluster, "overview"))["restart"]["why"]
+
+
+@pytest.mark.parametrize("later", [0, 3])
+def test_a_healed_split_lists_the_writes_that_it_dropped(
+    caplog: pytest.LogCaptureFixture, later: int
+) -> None:
+    """Keys that only one side wrote during the split are not listed."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("m").set_many({f"old{n}": 0 for n in range(20)})
+        await cluster.sleep(5)
+        cluster.partition([0, 1], [2, 3])
+        await cluster.sleep(30)
+        both = {f"both{n}": 1 for n in range(20)}
+        await cluster.member(3 - later).map("m").set_many(both)
+        await cluster.sleep(1)
+        await cluster.member(later).map("m").set_many(both | {f"old{n}": 2 for n in range(20)})
+        cluster.heal()
+        await cluster.wait_for_convergence()
+
+        for index in (0, 3):
+            overview = await look(cluster, "overview", at=index)
+            assert ["A split healed, and dropped 20 older writes."] == [
+                one["title"] for one in overview["problems"]
+            ]
+        event = next(one for one in await look(cluster, "events") if one["kind"] == "healed")
+        assert set(both) == {write["key"] for write in event["dropped"]}
+        assert all(write["lost_at"] < write["kept_at"] for write in event["dropped"])
+        assert any("cluster.split_healed" in one for one in warnings(caplog))
+        assert not any("both1" in one for one in warnings(caplog))
+
+    run_cluster(scenario, size=4)

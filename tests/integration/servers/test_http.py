@@ -1,0 +1,180 @@
+"""The HTTP port: probes, metrics, and who may read them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+
+import cache
+from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
+from cache.cluster.ids import parse_address
+from cache.cluster.monitoring.port import CONNECTIONS_MAX
+from cache.errors import ConfigError
+from tests.integration.http_client import fetch, free_address
+from tests.integration.waiting import eventually
+
+TOKEN = "a-long-token"
+
+
+def node_with(**settings: Any) -> Node:  # Any: field values
+    return Node(
+        ClusterConfig.local(**{"http_bind": "127.0.0.1:0", "partition_count": 16} | settings)
+    )
+
+
+async def status_becomes(address: str | None, path: str, status: int) -> None:
+    async def has_it() -> bool:
+        with suppress(aiohttp.ClientError):
+            return (await fetch(address, path)).status == status
+        return False
+
+    await eventually(has_it, within=20, what=f"{status} at {path}")
+
+
+async def test_metrics_have_hits_by_map_and_a_histogram() -> None:
+    async with node_with(name="a") as node:
+        users = node.map('us"ers')
+        await users.set_many({"ada": 1, "bob": 2})
+        await users.set("cy", 3)
+        await users.get_many(["ada", "bob", "nobody"])
+
+        lines = (await fetch(node.http_address, "/metrics")).text.splitlines()
+
+    labels = r'member="a",map="us\"ers"'
+    assert f"cache_map_hits_total{{{labels}}} 2" in lines
+    assert f"cache_map_misses_total{{{labels}}} 1" in lines
+    assert f"cache_map_entries{{{labels}}} 3" in lines
+    assert f'cache_call_duration_seconds_bucket{{{labels},call="write",le="+Inf"}} 3' in lines
+    assert 'cache_member_count{member="a"} 1.0' in lines
+    typed = [line.split()[2] for line in lines if line.startswith("# TYPE")]
+    assert typed == [line.split()[2] for line in lines if line.startswith("# HELP")]
+    assert len(typed) == len(set(typed))
+    named = {
+        re.sub(r"(seconds)_\w+$", r"\1", line.split("{")[0]) for line in lines if line[0] != "#"
+    }
+    assert set(typed) == named
+
+
+async def test_the_death_of_another_member_leaves_this_one_ready() -> None:
+    async with node_with() as node, node_with(peers=(node.address,)) as other:
+        await other.abort()
+
+        assert 200 == (await fetch(node.http_address, "/readyz")).status
+
+
+async def test_a_member_below_its_quorum_lives_but_is_not_ready() -> None:
+    async with node_with(member_quorum=2, leave_timeout=0.1) as node:
+        answer = await fetch(node.http_address, "/readyz")
+        assert (503, True) == (answer.status, "1 of 2" in answer.text)
+        assert 200 == (await fetch(node.http_address, "/livez")).status
+
+        async with node_with(member_quorum=2, leave_timeout=0.1, peers=(node.address,)):
+            await status_becomes(node.http_address, "/readyz", 200)
+
+
+async def test_a_leaving_member_is_not_ready(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with node_with() as node:
+        leaving, seen = node._services.leaving, []
+        hand_over = leaving.hand_over
+
+        async def probe_first() -> Any:  # Any: the receipt
+            seen.extend([(await fetch(node.http_address, p)).status for p in ("/livez", "/readyz")])
+            return await hand_over()
+
+        monkeypatch.setattr(leaving, "hand_over", probe_first)
+
+    assert [200, 503] == seen
+
+
+async def test_siblings_share_the_port_and_report_together(tmp_path: Path) -> None:
+    address = free_address()
+    config = siblings_config("d1", discovery=Siblings("d1", tmp_path), http_bind=address)
+    async with AsyncExitStack() as stack:
+        first, second = [await stack.enter_async_context(Node(config)) for _ in range(2)]
+        await second.map("users").get("nobody")
+
+        text = (await fetch(address, "/metrics")).text
+        assert (address, None) == (first.http_address, second.http_address)
+        assert f'cache_map_misses_total{{member="{second.name}",map="users"}} 1' in text
+        assert f'cache_member_count{{member="{first.name}"}}' in text
+
+        await first.abort()
+        await status_becomes(address, "/readyz", 200)
+
+
+async def test_members_with_ports_of_their_own_report_only_themselves() -> None:
+    async with (
+        node_with(name="a", http_bind=free_address()) as node,
+        node_with(name="b", http_bind=free_address(), peers=(node.address,)),
+    ):
+        text = (await fetch(node.http_address, "/metrics")).text
+
+    assert {"a"} == set(re.findall(r'member="(\w+)"', text))
+
+
+async def test_a_taken_port_fails_the_start_and_names_the_setting() -> None:
+    async with node_with() as node:
+        with pytest.raises(OSError, match="http_bind="):
+            await node_with(http_bind=node.http_address).start()
+
+
+@pytest.mark.parametrize("host", ["evil.example", "127.0.0.1.evil.example:80", "localhost@evil"])
+async def test_a_foreign_host_gets_only_the_probes(host: str) -> None:
+    async with node_with() as node:
+        paths = ("/livez", "/readyz", "/metrics", "/api/keys", "/")
+        statuses = [(await fetch(node.http_address, path, Host=host)).status for path in paths]
+
+    assert [200, 200, 403, 403, 403] == statuses
+
+
+async def test_a_token_from_the_url_guards_all_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HTTP_TOKEN", TOKEN)
+    url = "cluster://127.0.0.1:0/users?http_bind=127.0.0.1:0&http_token_env=HTTP_TOKEN"
+    opened: Any = cache.open(url)  # Any: of a cluster, as the URL says
+    async with opened:
+        address = opened.node.http_address
+        for path in ("/metrics", "/api/overview"):
+            assert 401 == (await fetch(address, path)).status
+            assert 401 == (await fetch(address, path, Authorization=f"Bearer {TOKEN}x")).status
+            given = await fetch(address, path, Authorization=f"Bearer {TOKEN}", Host="web:7480")
+            assert 200 == given.status
+        assert 200 == (await fetch(address, "/readyz")).status
+        assert TOKEN not in repr(opened.config)
+
+
+def test_a_reachable_port_needs_a_token() -> None:
+    with pytest.raises(ConfigError, match="set `http_token`"):
+        ClusterConfig.local(http_bind="0.0.0.0:7480", allow_insecure_bind=True)
+    with pytest.raises(ConfigError, match="http_token"):
+        ClusterConfig.local(http_token="short")
+
+
+async def test_every_endpoint_answers_with_json_and_bad_input_with_a_reason() -> None:
+    async with node_with() as node:
+        await node.map("users").set("ada", "a private value")
+        for name in node.observer().endpoints():
+            answer = await fetch(node.http_address, f"/api/{name}?map=users&key=ada")
+            assert json.loads(answer.text) is not None
+            assert "private" not in answer.text
+
+        assert 400 == (await fetch(node.http_address, "/api/explain")).status
+        assert 404 == (await fetch(node.http_address, "/api/nothing")).status
+
+
+async def test_idle_connections_cannot_lock_a_probe_out() -> None:
+    async with node_with() as node, AsyncExitStack() as stack:
+        place, readers = parse_address(node.http_address or ""), []
+        for _ in range(CONNECTIONS_MAX + 8):
+            reader, writer = await asyncio.open_connection(*place)
+            stack.callback(writer.close)
+            readers.append(reader)
+
+        assert 200 == (await fetch(node.http_address, "/livez")).status
+        assert b"" == await readers[0].read()
