@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import click
 
+from cache.cli.dashboard import dashboard
 from cache.cli.data import delete, get, incr, set_
 from cache.cli.inspecting import drain, members, ready, stats
 from cache.cli.joins import approve, pending, reject
@@ -47,5 +48,5 @@ def demo(key_count: int, *, as_json: bool) -> None:
 
 for command in (node, members, stats, raft, ready, drain, get, set_, delete, incr, runs, check):
     cli.add_command(command)
-for command in (pending, approve, reject):
+for command in (pending, approve, reject, dashboard):
     cli.add_command(command)

@@ -22,7 +22,7 @@ STATES: Final = ("waiting", "running", "changed", "done", "failed", "cancelled")
 ERROR_LENGTH_MAX: Final = 80
 
 
-def _load_app(_: object, __: object, name: str) -> App:
+def load_app(_: object, __: object, name: str) -> App:
     """Return the app that `module:attribute` names, or one without tasks for a URL."""
     from cache.durable import App, SyncApp
     from cache.durable.sync import IS_INSPECTED
@@ -55,7 +55,7 @@ app_option = click.option(
     show_envvar=True,
     required=True,
     metavar="URL|MODULE:NAME",
-    callback=_load_app,
+    callback=load_app,
     help="The application, such as cluster://siblings/shop or shop.jobs:app.",
 )
 
@@ -193,7 +193,7 @@ def salvage(*, app: App) -> None:
 
 
 @click.command()
-@click.argument("app", metavar="MODULE:NAME", callback=_load_app)
+@click.argument("app", metavar="MODULE:NAME", callback=load_app)
 @json_option
 def check(app: App, *, as_json: bool) -> None:
     """Replay this host's unfinished runs against new code, before a deploy.

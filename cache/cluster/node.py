@@ -437,15 +437,22 @@ class Node:
     def _build_http_port(self) -> HttpPort | None:
         if (bind := self.config.http_bind) is None:
             return None
+        from cache.cluster.monitoring.dashboard import Dashboard  # noqa: PLC0415
         from cache.cluster.monitoring.port import HttpPort  # noqa: PLC0415  # It loads aiohttp.
 
+        async def review(action: str, name: str) -> object:
+            if action == "pending":
+                return [asdict(one) for one in await self.pending()]
+            return await (self.approve(name) if action == "approve" else self.reject(name))
+
         observer = self.observer()
+        pages = Dashboard(self.config.cluster_name, observer, review, lambda: self.work_link.board)
         return HttpPort(
             token=self.config.http_token,
             why_unready=self._why_unready,
             metrics=lambda: observer.metrics(bind),
-            reads=observer.endpoints(),
-            changes={},
+            reads=pages.reads,
+            changes=pages.changes,
         )
 
     async def _open_http_port(self) -> None:

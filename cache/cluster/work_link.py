@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Final
+from typing import Any, Final, Protocol
 
 from cache.cluster.client.messages import Called, CallShard
 from cache.cluster.consistent.access import GroupAccess
@@ -55,6 +55,18 @@ class ShardCalls:
         return handler(call.request)
 
 
+class WorkSource(Protocol):
+    """Durable work as the dashboard shows and changes it. A `ConfigError` means that there is none."""
+
+    # Any: JSON values.
+
+    async def read(self, name: str, query: Mapping[str, Any]) -> Any:
+        """Return the answer of the endpoint `name`."""
+
+    async def change(self, action: str, body: Mapping[str, Any]) -> str:
+        """Retry, cancel or signal runs; return a sentence on the result, or raise `ValueError`."""
+
+
 class WorkLink:
     """Gives an application the node's network, its Raft groups and its knowledge of deaths."""
 
@@ -67,6 +79,8 @@ class WorkLink:
     ) -> None:
         self.environment = environment
         self.calls = calls
+        self.board: WorkSource | None = None
+        """The work of the application that runs on this node, for the HTTP port."""
         self._membership = membership
         self._consistent = consistent
         self.next_number = itertools.count(1).__next__

@@ -6,7 +6,7 @@ import asyncio
 import functools
 import inspect
 import re
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import Field
 from types import TracebackType
@@ -21,6 +21,7 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.config.checks import require
 from cache.cluster.discovery.etcd import EtcdPeers
 from cache.cluster.node import Node
+from cache.durable.board import Board
 from cache.durable.caller import Caller
 from cache.durable.catalog import Catalog, EntitySpec, Schedule, TaskSpec, Tick
 from cache.durable.check import Difference, differences
@@ -29,7 +30,7 @@ from cache.durable.entities import TASK_MARK, E, Entities, Entity
 from cache.durable.host.store import HostStore
 from cache.durable.member import Member
 from cache.durable.placement import Workers, check_priority
-from cache.durable.places import place_of
+from cache.durable.places import OnCluster, place_of
 from cache.durable.records import decode_shard
 from cache.durable.reports import Report
 from cache.durable.store import SHARD_COUNT, Store
@@ -319,6 +320,8 @@ class App:
                 opened, catalog=self._catalog, config=self.config, is_worker=worker
             )
             await member.start()
+            if isinstance(self._place, OnCluster) and self._place.link is not None:
+                self._place.link.board = self._board(self.report)
         except BaseException:
             self._forget_member()
             raise
@@ -360,9 +363,21 @@ class App:
 
     async def report(self) -> Report:
         """Read all stored work. The app need not be running. The cost grows with the number of records."""
+        async with self._reading() as read:
+            return await read()
+
+    @asynccontextmanager
+    async def _reading(self) -> AsyncIterator[Callable[[], Awaitable[Report]]]:
+        """Yield a function that reads a report, from a store that stays open."""
         async with self._inspecting() as (store, clock):
-            contents = await store.read_all()
-        return Report(map(decode_shard, contents.values()), clock.wall())
+
+            async def read() -> Report:
+                return Report(map(decode_shard, (await store.read_all()).values()), clock.wall())
+
+            yield read
+
+    def _board(self, report: Callable[[], Awaitable[Report]]) -> Board:
+        return Board(report, self.run, self._catalog.tasks)
 
     @asynccontextmanager
     async def _inspecting(self) -> AsyncIterator[tuple[Store, Clock]]:

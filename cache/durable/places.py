@@ -19,6 +19,7 @@ from cache.cluster.ids import format_address
 from cache.cluster.node import Node
 from cache.cluster.opened import ClusterCache, settings_beside
 from cache.cluster.system import system_environment
+from cache.cluster.work_link import WorkLink
 from cache.durable.config import AppConfig
 from cache.durable.host.store import HostStore
 from cache.durable.network import Network, OwnNetwork
@@ -105,6 +106,8 @@ class OnCluster:
     source: Node | ClusterCache[Any] | ClusterConfig
     """The application's node, the cache that has it, or the settings of a node that only the app uses."""
     name: str
+    link: WorkLink | None = None
+    """The link of the node that a worker opened last, if it has an HTTP port."""
 
     async def open(self, config: AppConfig, *, is_worker: bool, may_create: bool = True) -> Opened:
         """See `Place.open`."""
@@ -121,6 +124,8 @@ class OnCluster:
             await source.open()
             source = source.node
         link = source.work_link
+        if is_worker and source.config.http_bind is not None:
+            self.link = link
         member = f"{source.id}/{link.next_number()}"
         store = RaftStore(source, self.name, member, config, close)
         return Opened(member, store, link.environment, Network(self.name, link.calls))

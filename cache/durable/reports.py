@@ -123,7 +123,8 @@ class Report:
 
     def __init__(self, shards: Iterable[ShardRecords], now: float) -> None:
         self._shards = list(shards)
-        self._now = now
+        self.now = now
+        """The wall time at which the work was read."""
         self.stored: dict[str, RunParts] = {
             run_id: run for shard in self._shards for run_id, run in shard.runs.items()
         }
@@ -137,7 +138,7 @@ class Report:
             if state in (None, run.record.state) and task in (None, run.record.task)
         ]
         records.sort(key=lambda record: (record.submitted, record.sequence))
-        return [status_of(record, self._now) for record in records]
+        return [status_of(record, self.now) for record in records]
 
     def counts(self) -> dict[str, dict[str, int]]:
         """Return the number of runs by task and state."""
@@ -149,7 +150,7 @@ class Report:
     def run(self, run_id: str) -> RunStatus | None:
         """Return one run, or None if it is not remembered."""
         run = self.stored.get(run_id)
-        return None if run is None else status_of(run.record, self._now)
+        return None if run is None else status_of(run.record, self.now)
 
     def steps(self, run_id: str) -> list[StepStatus]:
         """Return the recorded steps of a run in order. A call appears at its first inner step or outcome."""

@@ -110,7 +110,7 @@ class Observer:
 
     async def metrics(self, http_bind: str = "") -> str:
         """Return the text for Prometheus: of all members, or of the seed's and those that share its port."""
-        members = (await self._view())["members"]
+        members = (await self.view())["members"]
         own = next(one for one in members if one["is_self"])
         if http_bind.endswith(":0"):
             members = [own]
@@ -123,7 +123,7 @@ class Observer:
         """Return the reports of the members, from the last second."""
         async with self._asking:
             if self._picture is None or _now() > self._pictured_at + FRESH:
-                view = await self._view()
+                view = await self.view()
                 samples = await self._ask_all(view["members"], "sample")
                 events = await self._events(
                     [one for one in view["members"] if one["id"] in samples]
@@ -132,7 +132,8 @@ class Observer:
                 self._pictured_at = _now()
             return self._picture
 
-    async def _view(self) -> Json:
+    async def view(self) -> Json:
+        """Return the members and the counts of copies, as the first member that answers sees them."""
         problem = "none is running"
         known = [one["address"] for one in self._picture.view["members"]] if self._picture else []
         seeds = list(self._seeds())

@@ -31,7 +31,7 @@ from cache.threads import resolve
 logger = logging.getLogger(__name__)
 
 Endpoint = Callable[[Mapping[str, Any]], Awaitable[object]]  # Any: JSON values
-"""Takes the query of a GET or the body of a POST, and returns JSON values.
+"""Takes the query of a GET, or the body of a POST with its sender in `by`, and returns JSON values.
 
 It raises `ValueError` for bad input, and `CacheError` if the cluster cannot answer.
 """
@@ -159,7 +159,7 @@ class HttpPort:
             return web.json_response(await self._reads[name](request.query))
         if request.method == "POST" and name in self._changes:
             body = await self._checked_body(request)
-            said = await self._changes[name](body)
+            said = await self._changes[name](body | {"by": request.remote})
             logger.warning("http.changed action=%s by=%s: %r", name, request.remote, said)
             return web.json_response({"said": said})
         raise web.HTTPNotFound(text="no such path for this method; try GET /, /metrics or /readyz")

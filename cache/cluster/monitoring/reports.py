@@ -77,6 +77,7 @@ class Monitoring:
                 one | {"holds_data": live[one["id"]].holds_data, "is_self": one["id"] == own}
                 for one in self._inspect("members")
             ],
+            "admit": config.admit,
             "member_quorum": config.member_quorum,
             "table": f"{table.id}/{origin_hash(' '.join(live)):x}",
             "partitions": len(table.rows),

@@ -66,10 +66,8 @@ def overview(picture: Picture) -> Json:
         "problems": problems,
         "members": rows,
         "copies": {
-            **{
-                name: view[name]
-                for name in ("table", "partitions", "wanted", "possible", "missing")
-            },
+            **{name: view[name] for name in ("partitions", "wanted", "possible", "missing")},
+            "table": _table_text(picture),
             "missing_at_first": at_first,
             "seconds_left": left,
             "lost": len(_lost(picture)),
@@ -142,6 +140,11 @@ def _recent(picture: Picture, kind: str) -> list[Json]:
 
 def _lost(picture: Picture) -> list[int]:
     return sorted({one for event in _recent(picture, "lost") for one in event["partitions"]})
+
+
+def _table_text(picture: Picture) -> str:
+    """Return a text that changes whenever the result of `partitions` does."""
+    return f"{picture.view['table']}/{len(_lost(picture))}"
 
 
 def _problem(level: str, title: str, detail: str, todo: str, **more: object) -> Json:
@@ -217,6 +220,8 @@ def _restart(picture: Picture, rows: list[Json]) -> Json:
         return {"safe": False, "next": None, "command": None, "why": why}
     chosen = max(holders, key=lambda row: (not row["coordinator"], row["uptime"]))
     command, why = f"cache drain --at {chosen['address']}", "The others can take all that it holds."
+    if picture.view["cluster"] != "cache":
+        command += f" --cluster-name {picture.view['cluster']}"
     if picture.view["has_siblings"]:
         why = "Let your server replace its workers one by one."
     return {
@@ -232,7 +237,7 @@ def partitions(picture: Picture, table: Json) -> Json:
     live = picture.view["members"]
     places = {one["id"]: place for place, one in enumerate(live)}
     return {
-        "table": picture.view["table"],
+        "table": _table_text(picture),
         "members": [one["name"] for one in live],
         "holders": [[places[one] for one in row[1] if one in places] for row in table["rows"]],
         "lost": _lost(picture),

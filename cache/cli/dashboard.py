@@ -1,0 +1,70 @@
+"""`cache dashboard`: serves the dashboard of an application or a cluster, without joining it."""
+
+from __future__ import annotations
+
+import secrets
+
+import click
+
+from cache.cli.options import Target, target_options
+from cache.cli.outcome import run
+from cache.cli.runs import load_app
+
+
+@click.command()
+@click.option(
+    "--app", "name", metavar="NAME", help="The name in cluster://siblings/NAME, instead of --at."
+)
+@click.option(
+    "--directory",
+    type=click.Path(resolve_path=True),
+    metavar="FOLDER",
+    help="The directory= of that URL, if it has one.",
+)
+@click.option(
+    "--work",
+    metavar="URL|MODULE:NAME",
+    help="The durable work, as `cache runs --app` takes it.  [default: cluster://siblings/NAME]",
+)
+@click.option(
+    "--http",
+    "bind",
+    default="127.0.0.1:7480",
+    show_default=True,
+    metavar="HOST:PORT",
+    help="Where to serve.",
+)
+@click.option(
+    "--http-token",
+    "token",
+    envvar="CACHE_HTTP_TOKEN",
+    help="Token for the pages.  [env: CACHE_HTTP_TOKEN; default: random]",
+)
+@target_options
+def dashboard(
+    *,
+    name: str | None,
+    directory: str | None,
+    work: str | None,
+    bind: str,
+    token: str | None,
+    target: Target,
+) -> None:
+    """Serve the dashboard until Ctrl-C, and print its address. It outlasts restarts of the workers."""
+    from cache.cli.dashboard_server import serve
+
+    work = work or (name and f"cluster://siblings/{name}")
+    app = load_app(None, None, work) if work else None
+    # A given token is not printed, because the output may go to a log.
+    fragment = "" if token else f"#token={(token := secrets.token_urlsafe(18))}"
+    run(
+        serve(
+            target,
+            name=name,
+            directory=directory,
+            app=app,
+            bind=bind,
+            token=token,
+            fragment=fragment,
+        )
+    )

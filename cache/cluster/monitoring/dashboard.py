@@ -1,0 +1,113 @@
+"""The endpoints of both pages: the cluster, the requests to join, and durable work if there is a source."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, Literal
+
+from cache.cluster.monitoring.observer import Observer
+from cache.cluster.monitoring.port import Endpoint
+from cache.cluster.monitoring.views import Json
+from cache.cluster.work_link import WorkSource
+from cache.errors import CacheError, ConfigError
+
+# Any: JSON values, in this whole module.
+
+Review = Callable[[Literal["pending", "approve", "reject"], str], Awaitable[Any]]
+"""Lists or decides requests to join, like `RemoteMember.review_joins`."""
+
+LISTS: Final = ("failed", "waiting", "tasks", "schedules", "singletons")
+CHANGES_MAX: Final = 20
+"""Number of changes that appear among the events."""
+
+JOINS_TIMEOUT: Final = 1.0
+
+
+class Dashboard:
+    """Provides `reads` and `changes` for `HttpPort`.
+
+    Args:
+        name: the title while no member of a cluster answers.
+        observer: describes the cluster.
+        review: reaches the requests to join.
+        work: returns the source of durable work, if this process has one.
+    """
+
+    def __init__(
+        self, name: str, observer: Observer, review: Review, work: Callable[[], WorkSource | None]
+    ) -> None:
+        self._name = name
+        self._observer = observer
+        self._review = review
+        self._work = work
+        self._changes: deque[Json] = deque(maxlen=CHANGES_MAX)
+        self.reads: dict[str, Endpoint] = {
+            **observer.endpoints(),
+            **{name: partial(self._read_work, name) for name in (*LISTS, "run")},
+            "events": self._events,
+            "work": self._summary,
+        }
+        self.changes: dict[str, Endpoint] = {
+            name: partial(self._change, name)
+            for name in ("retry", "cancel", "send", "approve", "reject")
+        }
+
+    async def _events(self, _: object) -> list[Json]:
+        events = [*await self._observer.events(), *self._changes]
+        return sorted(events, key=lambda event: -event["at"])
+
+    async def _summary(self, _: object) -> Json:
+        head: Json = {"cluster": self._name, "seen_by": None, "version": None, "joins": []}
+        with suppress(CacheError, TimeoutError):  # Durable work needs no cluster.
+            async with asyncio.timeout(JOINS_TIMEOUT):
+                view = await self._observer.view()
+                head |= {name: view[name] for name in ("cluster", "seen_by", "version")}
+                if view["admit"] == "ask":
+                    head["joins"] = await self._review("pending", "")
+        try:
+            return {**head, "is_known": True, **await self._source().read("work", {})}
+        except ConfigError as error:
+            problem = {
+                "level": "note",
+                "title": "No durable work",
+                "detail": str(error),
+                "todo": "",
+            }
+            return head | {
+                "is_known": False,
+                "now": time.time(),
+                "declared": 0,
+                "problems": [problem],
+            }
+
+    async def _read_work(self, name: str, query: Mapping[str, Any]) -> object:
+        try:
+            return await self._source().read(name, query)
+        except ConfigError:
+            return [] if name in LISTS else None
+
+    def _source(self) -> WorkSource:
+        if (source := self._work()) is None:
+            raise ConfigError(
+                "No App runs here. To see the work of an application, run: cache dashboard --app NAME"
+            )
+        return source
+
+    async def _change(self, action: str, body: Mapping[str, Any]) -> str:
+        if action in ("approve", "reject"):
+            if not isinstance(name := body.get("name"), str):
+                raise ValueError(f"{action} needs a name, as text")
+            if not await self._review("approve" if action == "approve" else "reject", name):
+                raise ValueError(f"{name} has no pending request")
+            said = f"{name} may join." if action == "approve" else f"{name} was turned away."
+        else:
+            said = await self._source().change(action, body)
+        now, because = time.time(), f"Somebody at {body['by']} chose {action} on this dashboard."
+        event = {"id": f"c{now}", "at": now, "kind": "changed", "level": "note", "then": []}
+        self._changes.append(event | {"title": said.removesuffix("."), "because": because})
+        return said

@@ -1,0 +1,255 @@
+"""Both pages in a real browser, against real members and workers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import cache
+from cache.cluster import ClusterConfig, ConsistentConfig, Node
+from cache.durable import App, TaskFailedError, Tick, signal
+from cache.testing import TestCluster, cluster_test
+from tests.integration.browser import browser, needs_chromium
+from tests.integration.http_client import fetch
+
+# Any: JSON values and tasks, in this whole module.
+
+TOKEN = "a-long-token"
+HOSTILE = "<img src=x onerror=alert(1)>"
+FIRST, WHO, COPIES, RESTART = (f"#ask .q:nth-child({number})" for number in range(1, 5))
+
+
+@needs_chromium
+@cluster_test("sockets", size=4, faults=True, http_bind="127.0.0.1:0", partition_count=256)
+async def test_the_page_follows_a_split_a_kill_and_a_drain(cluster: TestCluster) -> None:
+    nodes = [member.node for member in cluster.members]
+    await nodes[0].map("sessions").set_many({f"s:{n}": "x" * 400 for n in range(2000)})
+    await nodes[0].map("users").set(HOSTILE, 1)
+    async with browser() as page:
+        await page.open(f"http://{nodes[0].http_address}/")
+        await page.shows(WHO, "All 4")
+        await page.shows("#maps", "sessions", "2,000")
+        await page.evaluate("document.querySelector('#find select').value = 'users'")
+        await page.submit("#find input", HOSTILE)
+        await page.shows("#found", HOSTILE, "never expires")
+        assert 0 == await page.evaluate("document.images.length")
+        await page.submit("#find input", "")
+        await page.photograph("healthy")
+
+        cluster.partition([0, 1], [2, 3])
+        await page.shows(WHO, "2 of 4 are here")
+        await cluster.eventually(
+            lambda: _sees(nodes[3], 2), within=30, what="the other side's view"
+        )
+        for node in (nodes[3], nodes[0]):
+            await node.map("carts").set("cart:7", node.name)
+        await page.photograph("split")
+        cluster.heal()
+        await page.shows(FIRST, "dropped 1 older write")
+        await page.click(f"{FIRST} a")
+        await page.shows("#log", "cart:7", "overruled by")
+        await cluster.wait_for_convergence()
+        await page.photograph("healed")
+
+        await cluster.kill(3)
+        await page.shows(WHO, "3 of 4 are here", f"{nodes[3].name} died")
+        await page.shows("#log li", f"{nodes[3].name} died", "every partition had 2 copies")
+        await page.shows(RESTART, "Yes", "cache drain --at")
+        await page.photograph("killed")
+
+        await cluster.remove_member(2)
+        await page.shows("#log li", f"{nodes[2].name} left", "No partition was lost")
+        await page.shows(COPIES, "512 copies on 2 members")
+
+        await cluster.kill(0)
+        await page.shows(FIRST, "Not known")
+        assert "Yes" not in await page.text("#ask")
+
+
+async def _sees(node: Node, count: int) -> bool:
+    return count == len(node.members())
+
+
+def declare(app: App, broken: list[bool]) -> Any:
+    @app.task(retries=0)
+    async def reserve(number: int) -> None: ...
+
+    @app.task(retries=1, backoff=0.01)
+    async def charge(number: int) -> None:
+        if broken:
+            raise ConnectionError(f"the bank did not answer for card {number}")
+
+    @app.task(retries=0)
+    async def order(number: int) -> bool:
+        await reserve(number)
+        await charge(number)
+        return await signal("approved", bool)
+
+    @app.cron("0 3 * * *")
+    async def nightly(tick: Tick) -> None: ...
+
+    return order
+
+
+async def fail(order: Any, *numbers: int) -> list[Any]:
+    runs = [await order.options(key=f"order-{number}").submit(number) for number in numbers]
+    for run in runs:
+        with pytest.raises(TaskFailedError):
+            await run.result()
+    return runs
+
+
+@asynccontextmanager
+async def command(*arguments: str) -> AsyncIterator[str]:
+    """Run `cache dashboard`, and yield the URL that it prints."""
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "cache", "dashboard", "--http", "127.0.0.1:0", *arguments),
+        stdout=subprocess.PIPE,
+    )
+    try:
+        assert process.stdout is not None
+        yield (await process.stdout.readline()).decode().strip()
+    finally:
+        process.terminate()
+        assert 0 == await process.wait()
+
+
+@needs_chromium
+async def test_the_command_shows_an_application_and_steers_its_runs(tmp_path: Path) -> None:
+    """It finds the workers again after all of them were replaced, although their secret has changed."""
+    url, broken = f"cluster://siblings/d1shop?directory={tmp_path}&data_dir={tmp_path}", [True]
+    app = App(url)
+    order = declare(app, broken)
+    arguments = ("--app", "d1shop", "--directory", str(tmp_path), "--work", url)
+    async with app, command(*arguments) as address, browser() as page:
+        runs = await fail(order, 1, 2, 3)
+        await page.open(address)
+        for key in ("first", "second"):
+            opened: Any = cache.open(url)
+            async with opened:
+                await opened.set(key, 1)
+                await page.shows("#members", opened.node.name)
+        assert "token" not in await page.evaluate("location.href")
+
+        await page.click("nav a[href='runs.html']")
+        await page.shows("#failed", "order", "in charge", "the bank did not answer")
+        await page.shows("#run", "order-1", "reserve", "2 attempts")
+        await page.shows("#schedules", "nightly")
+        await page.photograph("runs")
+
+        broken.clear()
+        await page.click("#failed [data-act=retry]")
+        await page.click("#sure .go")
+        await page.shows("#said", "3 runs begin again")
+        await page.shows("#run", "Waits for signal 'approved'")
+        await page.photograph("waiting")
+        await page.click("#run [data-act=send]")
+        await page.submit("#sure input", "true")
+        assert await runs[0].result()
+
+        await page.submit("#find input", "order-2")
+        await page.shows("#run", "order-2", "Cancel")
+        await page.click("#run [data-act=cancel]")
+        await page.click("#sure .go")
+        await page.shows("#run", "cancelled")
+        assert "waiting" == (await runs[2].status()).state
+
+
+def test_the_command_says_when_the_application_does_not_run(tmp_path: Path) -> None:
+    arguments = ("dashboard", "--app", "d1nothing", "--directory", str(tmp_path))
+
+    done = subprocess.run(
+        [sys.executable, "-m", "cache", *arguments], capture_output=True, check=False
+    )
+
+    assert (3, True) == (done.returncode, b"start the application first" in done.stderr)
+
+
+def config_with(**settings: Any) -> ClusterConfig:
+    consistent = ConsistentConfig.local(expected_size=1)
+    return ClusterConfig.local(
+        partition_count=16, consistent=consistent, leave_timeout=0.5, **settings
+    )
+
+
+@needs_chromium
+async def test_a_member_s_page_asks_for_the_token_and_approves_a_join() -> None:
+    shared = {"admit": "ask", "secret": "a long secret"}
+    async with (
+        Node(config_with(http_bind="127.0.0.1:0", http_token=TOKEN, **shared)) as node,
+        browser() as page,
+        asyncio.TaskGroup() as group,
+    ):
+        await page.open(f"http://{node.http_address}/runs.html")
+        await page.shows("#enter", "needs the token")
+        await page.submit("#enter input", TOKEN)
+        await page.shows(FIRST, "No App runs here")
+        newcomer = Node(config_with(name="newcomer", peers=(node.address,), **shared))
+        starting = group.create_task(newcomer.start())
+        try:
+            await page.shows("#joins", "newcomer")
+            await page.photograph("joins")
+            await page.click("#joins [data-act=approve]")
+            await page.click("#sure .go")
+            await starting
+
+            await page.click("nav a[href='index.html']")
+            await page.shows("#log", "newcomer may join", "newcomer joined")
+        finally:
+            await newcomer.abort()
+
+
+async def test_a_change_needs_the_token_its_own_origin_and_json() -> None:
+    async with Node(config_with(http_bind="127.0.0.1:0", http_token=TOKEN)) as node:
+        app, address = App(node, memory=True), node.http_address
+        order = declare(app, [True])
+        good = {"Authorization": f"Bearer {TOKEN}", "Origin": f"http://{address}"}
+        good["Content_Type"] = "application/json"
+
+        async def post(body: object, **headers: str) -> tuple[int, str]:
+            return (await fetch(address, "/api/retry", json.dumps(body), **good | headers))[:2]
+
+        async with app:
+            (run,) = await fail(order, 1)
+            (cause,) = json.loads((await fetch(address, "/api/failed", **good)).text)
+            await fail(order, 2)
+            body = {"causes": [cause["id"]], "until": cause["last"]}
+
+            assert 401 == (await post(body, Authorization=""))[0]
+            assert 403 == (await post(body, Origin="http://evil.example"))[0]
+            assert 415 == (await post(body, Content_Type="text/plain"))[0]
+            assert 404 == (await fetch(address, f"/api/retry?run={run.id}", **good)).status
+            assert [400, 400] == [(await post(bad))[0] for bad in ([], {"run": 5})]
+            assert cause["same_code"]
+            assert (200, '{"said": "1 run begins again."}') == await post(body)
+
+
+async def test_without_a_token_nothing_can_be_changed() -> None:
+    async with Node(config_with(http_bind="127.0.0.1:0")) as node:
+        headers = {"Origin": f"http://{node.http_address}", "Content_Type": "application/json"}
+
+        answer = await fetch(node.http_address, "/api/approve", '{"name": "a"}', **headers)
+        page = await fetch(node.http_address, "/")
+
+    assert (403, True) == (answer.status, "http_token" in answer.text)
+    assert "default-src 'none'" in page.headers["Content-Security-Policy"]
+    assert "script-src 'sha256-" in page.headers["Content-Security-Policy"]
+
+
+def test_a_member_with_a_port_does_not_import_durable_work() -> None:
+    program = (
+        "import asyncio, sys; from cache.cluster import *\n"
+        "async def main():\n"
+        " async with Node(ClusterConfig.local(http_bind='127.0.0.1:0')): pass\n"
+        "asyncio.run(main()); print('aiohttp' in sys.modules, 'cache.durable' in sys.modules)"
+    )
+
+    assert b"True False\n" == subprocess.check_output([sys.executable, "-c", program])
