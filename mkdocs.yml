@@ -82,6 +82,7 @@ nav:
       - From other job runners: from_job_runners.md
   - Run in production:
       - Deploys: deploys.md
+      - Dashboard: dashboard.md
       - security.md
       - Discovery: discovery.md
       - client.md

@@ -187,10 +187,12 @@ class History:
         for member in old.addresses:
             if member not in new.addresses and member in self._known:
                 _remember(self._last_listed, member, _share(old, member), MEMBERS_MAX)
+        # A merged table also lists the losses of the other side, whose holders were on this one.
         lost = [
             one
-            for one, version in self._partitions.lost.items()
-            if version == new.rows[one].lost > old.rows[one].lost
+            for one in self._partitions.lost
+            if new.rows[one].lost > old.rows[one].lost
+            and not any(holder in new.addresses for holder in old.rows[one].replicas)
         ]
         if lost and not self._partitions.expects_dumps:
             self._on_lost(old, lost)
@@ -198,7 +200,7 @@ class History:
 
     def _on_lost(self, old: Table, lost: list[int]) -> None:
         holders = sorted({holder for partition in lost for holder in old.rows[partition].replicas})
-        because = f"All their copies were on {listed([member_name(one) for one in holders])}."
+        because = f"Their last copies were on {listed([member_name(one) for one in holders])}."
         title = f"{many(len(lost), 'partition')} lost all copies"
         event = self._add("lost", "act", title, because)
         event.then, event.partitions, event.ended_at = ["They begin anew, empty"], lost, event.at
@@ -212,15 +214,16 @@ class History:
         holders = {one.id for one in self._known.values() if one.holds_data and not one.leaving}
         wanted = min(self._config.replica_count, len(holders))
         placed = {holder for row in table.rows for holder in row.replicas}
-        if placed != holders or any(len(row.replicas) < wanted for row in table.rows):
+        if placed - holders or len(placed) < min(len(holders), len(table.rows)):
+            return
+        if any(len(row.replicas) < wanted for row in table.rows):
             return
         for event in events:
             event.ended_at = self._wall()
             event.then = self._outcome(event, wanted)
-            if event.level in ("wait", "look"):
-                self._warn(
-                    "split_healed" if event.kind == "healed" else "repaired", event, event.then
-                )
+            if event.level != "note":
+                name = "split_healed" if event.kind == "healed" else "repaired"
+                self._warn(name, event, event.then)
 
     def _progress(self, event: _Event) -> list[str]:
         if not any(member.holds_data for member in event.members):
@@ -268,6 +271,8 @@ class History:
 
     def _on_difference(self, map_name: str, key: bytes, one: Version, other: Version) -> None:
         """Record the earlier version if the two sides wrote the key while they were apart."""
+        if one == other or not self._absent_since:
+            return
         lost, kept = sorted((one, other))
         writers = [self._writer(lost[1]), self._writer(kept[1])]
         since = [self._absent_since[writer] for writer in writers if writer in self._absent_since]

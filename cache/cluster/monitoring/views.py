@@ -155,7 +155,9 @@ def _problems(picture: Picture, rows: list[Json]) -> Iterator[Json]:
     view = picture.view
     if lost := _lost(picture):
         title = f"{many(len(lost), 'partition')} lost all copies."
-        detail = f"{_recent(picture, 'lost')[0]['because']} Their keys are gone."
+        detail = (
+            f"{_recent(picture, 'lost')[0]['because']} Their keys are gone, unless that is a split."
+        )
         yield _problem("act", title, detail, "Load them again. A higher replica_count prevents it.")
     if len(view["members"]) < view["member_quorum"]:
         detail = f"{len(view['members'])} are here, and member_quorum is {view['member_quorum']}."
@@ -208,6 +210,8 @@ def _restart(picture: Picture, rows: list[Json]) -> Json:
     why = None
     if len(holders) < 2:
         why = "Nobody could take over its data."
+    elif _lost(picture) and len(live) < len(rows):
+        why = "Partitions were just lost. Find out first whether the network is split."
     elif busy := [row for row in live if row["state"] != "alive"]:
         why = f"Wait for {busy[0]['name']}. {busy[0]['why']}"
     elif picture.view["missing"] or not all(one["settled"] for one in picture.samples.values()):

@@ -169,6 +169,32 @@ async def test_no_restart_while_a_member_is_silent_or_a_voter_is_missing(
     assert "no voter to spare" in (await look(cluster, "overview"))["restart"]["why"]
 
 
+@cluster_test("simulated", size=4)
+async def test_losses_of_a_split_forbid_a_restart_and_end_when_it_heals(
+    cluster: TestCluster,
+) -> None:
+    for sides in (([0, 1], [2, 3]), ([0], [1, 2, 3])):
+        cluster.partition(*sides)
+        await cluster.sleep(30)
+        overview = await look(cluster, "overview")
+        assert (True, False) == (overview["copies"]["lost"] > 0, overview["restart"]["safe"])
+
+        cluster.heal()
+        await cluster.wait_for_convergence()
+        assert [] == (await look(cluster, "overview"))["problems"]
+
+
+@cluster_test("simulated", size=5)
+async def test_the_other_side_s_losses_are_no_problem_after_a_merge(cluster: TestCluster) -> None:
+    cluster.partition([0, 1], [2, 3, 4])
+    await cluster.sleep(30)
+
+    cluster.heal()
+    await cluster.wait_for_convergence()
+
+    assert 0 == (await look(cluster, "overview"))["copies"]["lost"]
+
+
 @pytest.mark.parametrize("later", [0, 3])
 def test_a_healed_split_lists_the_writes_that_it_dropped(
     caplog: pytest.LogCaptureFixture, later: int

@@ -58,6 +58,7 @@ async def test_the_page_follows_a_split_a_kill_and_a_drain(cluster: TestCluster)
         await page.shows("#log", "cart:7", "overruled by")
         await cluster.wait_for_convergence()
         await page.photograph("healed")
+        await page.evaluate("scrollTo(0, 0)")
 
         await cluster.kill(3)
         await page.shows(WHO, "3 of 4 are here", f"{nodes[3].name} died")
