@@ -135,7 +135,8 @@ class _Pages:
     def __init__(self, report: Report, tasks: Mapping[str, TaskSpec]) -> None:
         self._report, self._tasks, self._now = report, tasks, report.now
         runs = report.runs()
-        by_task = {name: [] for name in tasks} | _grouped(runs, lambda run: run.task)
+        by_task: dict[str, list[RunStatus]] = {name: [] for name in tasks}
+        by_task |= _grouped(runs, lambda run: run.task)
         self.failed = _grouped((run for run in runs if run.state is RunState.FAILED), self._cause)
         waiting = _grouped((run for run in runs if _kind(run)), _reason)
         self.answers: Json = {

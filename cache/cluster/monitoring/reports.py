@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import Any
+from typing import Any, Final
 
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.hlc import made_at, origin_hash
@@ -17,6 +17,9 @@ from cache.cluster.routing.updates import format_version
 from cache.metrics import Metrics
 
 # Any: MessagePack values, in this whole module.
+
+UNFINISHED: Final = ("under_replicated", "migrating", "unsettled", "orphans")
+"""The counts of `NodeStats` that are 0 on a settled member."""
 
 
 class Monitoring:
@@ -91,7 +94,8 @@ class Monitoring:
         return {
             **self.meter.recent(),
             "uptime": status["uptime"],
-            "settled": status["settled"],
+            "name": status["name"],
+            "unfinished": {name: status[name] for name in UNFINISHED if status[name]},
             "memory": self._replication.budget.usage.bytes,
             "memory_limit": status["memory_bytes_max"],
             "groups": self._inspect("consensus"),

@@ -214,8 +214,11 @@ def _restart(picture: Picture, rows: list[Json]) -> Json:
         why = "Partitions were just lost. Find out first whether the network is split."
     elif busy := [row for row in live if row["state"] != "alive"]:
         why = f"Wait for {busy[0]['name']}. {busy[0]['why']}"
-    elif picture.view["missing"] or not all(one["settled"] for one in picture.samples.values()):
-        why = "Wait until all copies are made, and no partition moves."
+    elif picture.view["missing"]:
+        why = f"Wait for {many(picture.view['missing'], 'missing copy', 'missing copies')}."
+    elif moving := [one for one in picture.samples.values() if one["unfinished"]]:
+        counts = ", ".join(f"{name}={count}" for name, count in moving[0]["unfinished"].items())
+        why = f"Wait until no partition moves. {moving[0]['name']} reports {counts}."
     elif len(live) <= picture.view["member_quorum"]:
         why = "With one member fewer, the cluster would be below its member_quorum."
     elif tight:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+import sys
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
+from subprocess import PIPE
 from typing import Any
 
 import aiohttp
@@ -178,3 +180,36 @@ async def test_idle_connections_cannot_lock_a_probe_out() -> None:
 
         assert 200 == (await fetch(node.http_address, "/livez")).status
         assert b"" == await readers[0].read()
+
+
+async def test_a_malformed_request_leaves_no_traceback(caplog: pytest.LogCaptureFixture) -> None:
+    async with node_with() as node:
+        reader, writer = await asyncio.open_connection(*parse_address(node.http_address or ""))
+        writer.write(b"GET / HTTP/1.1\r\nContent-Length: x\r\n\r\n")
+        answer = await reader.read()
+        writer.close()
+
+    assert b" 400 " in answer
+    assert [] == [record for record in caplog.records if record.exc_info]
+
+
+async def test_the_node_command_opens_the_port() -> None:
+    arguments = (
+        "node",
+        "--bind",
+        "127.0.0.1:0",
+        "--http",
+        "127.0.0.1:0",
+        "--json",
+        "--stop-at-eof",
+    )
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "cache", *arguments, stdin=PIPE, stdout=PIPE
+    )
+    try:
+        assert process.stdout is not None
+        ready = json.loads(await process.stdout.readline())
+
+        assert 200 == (await fetch(ready["http_address"], "/readyz")).status
+    finally:
+        await process.communicate(b" ")

@@ -1,0 +1,75 @@
+"""The data of the page on durable work, from records that are written by hand."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from cache.durable.board import OVERDUE, ROWS_MAX, Board
+from cache.durable.records import (
+    RunParts,
+    RunRecord,
+    RunState,
+    ShardRecords,
+    StepKind,
+    StepRecord,
+    Why,
+)
+from cache.durable.reports import Report
+from cache.durable.values import Failure
+
+# Any: fields of records, and JSON values, in this whole module.
+
+NOW = 1000.0
+
+
+def stored(run_id: str, *, submitted: float = NOW, **fields: Any) -> RunParts:
+    return RunParts(RunRecord(run_id, "order", 1, 0, None, False, submitted, 0, 0.0, **fields))
+
+
+async def read(name: str, *runs: RunParts) -> Any:
+    async def report() -> Report:
+        return Report([ShardRecords({run.record.id: run for run in runs})], NOW)
+
+    no_runs: Any = None
+    return await Board(report, no_runs, {}).read(name, {"id": "a"})
+
+
+async def test_errors_that_differ_only_in_details_have_one_cause() -> None:
+    errors = {"a": KeyError("ada"), "b": KeyError("bob"), "c": ValueError("ada")}
+    runs = [
+        stored(n, state=RunState.FAILED, ended=NOW, failure=Failure.of(e))
+        for n, e in errors.items()
+    ]
+
+    assert [["a", "b"], ["c"]] == [cause["runs"] for cause in await read("failed", *runs)]
+
+
+async def test_only_runs_that_cannot_go_on_need_a_look() -> None:
+    changed = stored("a", state=RunState.CHANGED, difference="step 2 differs")
+
+    rows = await read("waiting", changed, stored("b", why=Why.CODE), stored("c"))
+
+    assert {"changed": "look", "code": "look", "queue": None} == {
+        r["kind"]: r["level"] for r in rows
+    }
+    assert ["step 2 differs"] == [step["why"] for step in (await read("run", changed))["steps"]]
+
+
+async def test_overdue_runs_are_a_problem_only_if_nothing_runs() -> None:
+    late = stored("a", submitted=NOW - OVERDUE - 1)
+
+    assert ["act"] == [problem["level"] for problem in (await read("work", late))["problems"]]
+    assert [] == (await read("work", late, stored("b", state=RunState.RUNNING)))["problems"]
+    assert [] == (await read("work", stored("a")))["problems"]
+
+
+async def test_a_long_timeline_keeps_its_open_step() -> None:
+    run = stored("a", state=RunState.RUNNING)
+    run.steps = {str(n): StepRecord(StepKind.CALL, "step", 0, result=b"") for n in range(1, 61)}
+    run.steps["1"].result = None
+
+    shown = await read("run", run)
+
+    assert (ROWS_MAX, 10) == (len(shown["steps"]), shown["left_out"])
+    assert ("1", "running") == (shown["steps"][0]["place"], shown["steps"][0]["state"])
+    assert await read("run") is None
