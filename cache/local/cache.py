@@ -122,7 +122,7 @@ class LocalCache(Cache[V]):
         self._ttl = _check_ttl("ttl", ttl)
         self._clock: Clock = clock or SystemClock()
         self.copies_values = copy or strict
-        self.copy_value: Callable[[V], V] = _round_trip(serializer) if strict else deepcopy
+        self.copy_value: Callable[[V], V] = _round_trip(serializer) if strict else _deep_copy
         self._is_strict, self._serializer = strict, serializer
         self.flights: SingleFlight[V] = SingleFlight()
         self._closed = False
@@ -528,6 +528,15 @@ class LocalCache(Cache[V]):
                 self._timer.cancel()
             self._timer = None
         await self.flights.close()
+
+
+def _deep_copy(value: V) -> V:
+    try:
+        return deepcopy(value)
+    except TypeError as error:
+        raise CodecError(
+            f"the value cannot be copied ({error}); convert it, or open the cache without copy=true"
+        ) from error
 
 
 def _round_trip(serializer: Serializer | None) -> Callable[[Any], Any]:  # Any: of every type

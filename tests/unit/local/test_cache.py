@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from cache.errors import CacheError, ClosedError, ConfigError
+from cache.errors import CacheError, ClosedError, CodecError, ConfigError
 from cache.interface import CacheEntry
 from cache.keys import Key
 from cache.local import LocalCache, NullCache
@@ -159,6 +159,17 @@ async def test_values_are_shared_unless_copied() -> None:
 
     assert await shared.get("k") is value
     assert await copying.get("k") == [1]
+
+
+async def test_a_value_that_cannot_be_copied_is_rejected_with_its_key() -> None:
+    """The old value stays."""
+    cache = LocalCache[object](copy=True)
+    await cache.set("k", 1)
+
+    with pytest.raises(CodecError, match=r"key 'k': .*dict_values.*without copy"):
+        await cache.set("k", [{"a": 1}.values()])
+
+    assert await cache.get("k") == 1
 
 
 async def test_copies_of_one_load_are_not_shared() -> None:
