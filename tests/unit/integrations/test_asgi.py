@@ -155,6 +155,14 @@ async def test_a_write_invalidates_all_variants() -> None:
     assert [4, 5, 4, 5] == [await site.get(accept=kind) for kind in "abab"]
 
 
+async def test_a_response_with_a_new_vary_reaches_only_matching_requests() -> None:
+    site = Site({"vary": "Accept"})
+    await site.get(accept="a")
+    site.headers["vary"] = "Accept, Cookie"
+
+    assert [2, 3, 2] == [await site.get(accept="b", cookie=user) for user in ("ada", "bob", "ada")]
+
+
 async def test_a_known_etag_gets_no_body() -> None:
     site = Site()
     tag = (await site.client.get("/")).headers["etag"]

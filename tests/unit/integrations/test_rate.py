@@ -35,6 +35,16 @@ def test_the_window_agrees_with_a_complete_log(limit: int, slack: int) -> None:
         assert len(hits) <= SLOT_COUNT + 1
 
 
+async def test_limiters_share_counts_only_if_name_and_rate_are_equal() -> None:
+    cache = LocalCache[object](clock=ManualClock())
+    await Limiter(cache, "2/h", name="a").hit("ada")
+
+    others = [("2/hour", "a"), ("2/h", "b"), ("2/m", "a"), ("3/h", "a")]
+    verdicts = [await Limiter(cache, rate, name=name).hit("ada", cost=0) for rate, name in others]
+
+    assert [1, 2, 2, 3] == [verdict.remaining for verdict in verdicts]
+
+
 async def test_hits_bypass_the_value_type_of_a_strict_cache_as_in_a_cluster() -> None:
     limiter = Limiter(LocalCache(strict=True, serializer=ValueType(Verdict)), "2/10s")
 
