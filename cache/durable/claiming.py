@@ -45,7 +45,7 @@ class ClaimingStore(ABC):
         member: a name that no other member ever has.
         interval: the longest time between two looks, in seconds.
         lease: seconds for which this member serves its shards after a successful look began. Others may
-            have them after that. None means that no member can be cut off from the store.
+            have them after that. With None, it serves them until the store calls `_lapse`.
     """
 
     def __init__(self, member: str, *, clock: Clock, interval: float, lease: float | None) -> None:

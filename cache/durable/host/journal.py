@@ -65,6 +65,11 @@ class Journal:
         self._is_receipt_due = False
         self._failure: StorageError | None = None
 
+    @property
+    def has_stopped(self) -> bool:
+        """Whether every further call fails, because of damage, a failed flush or `close`."""
+        return self._failure is not None
+
     def grants(self) -> dict[int, Grant]:
         """Read the new entries, and return the owners. A write that uses them checks that they hold."""
         with self._using():

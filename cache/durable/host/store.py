@@ -104,6 +104,8 @@ class HostStore(ClaimingStore):
     # -- ownership -------------------------------------------------------------------------------
 
     async def _observe(self, offer: Offer) -> View:
+        if self._journal.has_stopped:  # This member would never see that others take its shards.
+            self._lapse()
         # Only time in which this member ran counts as silence. The whole host may have been paused.
         before, self._observed_at = self._observed_at, self._clock.monotonic()
         elapsed = min(self._observed_at - before, 2 * self._interval)

@@ -227,6 +227,44 @@ async def test_a_full_disk_holds_bodies_and_calls_until_there_is_room(
     assert ["k/1", "k/2", "k/3"] == [start[0] for start in starts]
 
 
+@pytest.mark.slow
+def test_a_worker_whose_journal_has_stopped_cancels_its_singleton(tmp_path: Path) -> None:
+    tokens: list[int] = []
+
+    def load() -> Code:
+        code = Code([])
+
+        @code.app.singleton
+        async def only() -> None:
+            tokens.append(token())
+            try:
+                await asyncio.Event().wait()
+            except asyncio.CancelledError:
+                tokens.remove(token())
+                raise
+
+        return code
+
+    async def scenario(host: Host[Code]) -> None:
+        broken = await host.start()
+        await wait(1)
+        assert 1 == len(tokens)
+
+        with (
+            mock.patch.object(LogFile, "flush", side_effect=OSError(errno.EIO, "I/O error")),
+            pytest.raises(IndeterminateError),
+        ):
+            await broken.run(broken.code.step.submit(0))
+        successor = await host.start()
+        await wait(5)
+
+        assert [successor.owned()[shard_of("only")]] == tokens
+        with pytest.raises(UnavailableError, match="restart this process"):
+            await broken.run(broken.code.step.submit(0))
+
+    simulate_host(tmp_path, load, scenario)
+
+
 @on_host
 async def test_the_calls_of_one_turn_of_the_loop_share_one_flush(
     host: Host[Code], starts: Starts
