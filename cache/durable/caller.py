@@ -147,11 +147,9 @@ class Caller:
         return Failure.of(outcome) if isinstance(outcome, Exception) else outcome
 
     async def _outcome(self, run_id: str) -> bytes | Exception:
-        request = Watch(run_id, self.config.operation_timeout / 2)
         while True:
-            await self.running().wait_if_owned(run_id)
             try:
-                answer = await self.running().ask(request)
+                answer = await self.running().watch(run_id)
             except (RejectedError, IndeterminateError):
                 continue
             if answer.failure is not None:

@@ -9,6 +9,7 @@ from collections.abc import Coroutine
 from contextlib import AsyncExitStack, suppress
 from contextvars import Context
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 import msgspec
 from msgspec.structs import replace
@@ -27,11 +28,12 @@ from cache.durable.messages import (
     Answer,
     Progress,
     Request,
+    Watch,
     WorkerRequest,
 )
 from cache.durable.owner.committer import Committer
 from cache.durable.owner.dispatch import Dispatcher
-from cache.durable.owner.gates import Gate
+from cache.durable.owner.gates import Gate, Slot
 from cache.durable.owner.owner import Owner
 from cache.durable.owner.shard import Workplace
 from cache.durable.owner.threads import Threads
@@ -110,6 +112,8 @@ class Member:
         """The lost token of each shard. It is never served again, even if the keeper lists it."""
         self._calls: dict[asyncio.Future[Reply], tuple[int, Address]] = {}
         """The calls to other members that are under way, each with its shard and that shard's owner."""
+        self._watches: WeakValueDictionary[Address | None, Gate] = WeakValueDictionary()
+        """Limits the requests that wait at each other member."""
         self._problem = ""
         """The reason why shards cannot be read; empty if there is none."""
         self._idle = asyncio.Event()
@@ -314,10 +318,30 @@ class Member:
             raise UnavailableError(f"{request.target}: no worker served it in time ({problem})")
         raise problem
 
-    async def wait_if_owned(self, run_id: str) -> None:
-        """Wait for the end of a run while this member owns it. That takes no polling."""
-        if (owner := self._owners.get(shard_of(run_id))) is not None:
+    async def watch(self, run_id: str) -> Answer:
+        """Ask for the record of a run when it has ended, or earlier if another member owns it.
+
+        A request waits at that member only while few others do, because they would fill the connection.
+        Otherwise this call waits here, and then polls. It raises the errors of `ask`.
+        """
+        number, wait = shard_of(run_id), self.config.operation_timeout / 2
+        if (owner := self._owners.get(number)) is not None:
             await owner.runs.wait_for_end(run_id)
+        if self._network is None or number in self._owners:
+            return await self.ask(Watch(run_id, wait))
+        gate = self._watches.setdefault(self.store.owner(number), Gate(self._network.held_max))
+        granted = asyncio.Event()
+        slot = Slot([gate], granted.set)
+        slot.request()
+        try:
+            if not granted.is_set():
+                with suppress(TimeoutError):  # Without jitter, many calls would poll at once.
+                    async with asyncio.timeout(wait * self.rng.uniform(0.5, 1.0)):
+                        await granted.wait()
+                slot.withdraw()
+            return await self.ask(Watch(run_id, wait if granted.is_set() else 0.0))
+        finally:
+            slot.release()
 
     async def _ask_once(self, number: int, request: Request, deadline: float) -> Answer:
         address = self.store.owner(number)

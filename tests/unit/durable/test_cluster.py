@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from cache.cluster import LimitsConfig
 from cache.durable import App, AppConfig, Entity, call_id, signal, token
 from cache.durable.store import SHARD_COUNT, shard_of
 from cache.errors import ConfigError, IndeterminateError, NoQuorumError, OverloadedError
@@ -384,6 +385,24 @@ async def test_a_write_without_a_quorum_is_not_acknowledged(
 
     with pytest.raises(IndeterminateError):
         await owner.run(owner.code.counter.add(1))
+
+
+def test_waiting_for_results_does_not_crowd_out_the_signal_that_ends_the_wait() -> None:
+    async def scenario(cluster: Cluster[Code]) -> list[int]:
+        workers = await cluster.start_all()
+        caller = next(one for one in workers if shard_of("k") not in one.owned())
+
+        async def wait_and_send() -> list[int]:
+            run = await caller.code.hold.options(key="k").submit(b"abc")
+            results = asyncio.gather(*(run.result() for _ in range(100)))
+            await wait(1)
+            await run.send("go")
+            return await results
+
+        return await caller.run(wait_and_send())
+
+    load = partial(Code, [], AppConfig())
+    assert [3] * 100 == simulate_cluster(load, scenario, limits=LimitsConfig(in_flight_max=64))
 
 
 @pytest.mark.parametrize("seed", range(2))
