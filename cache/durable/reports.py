@@ -43,7 +43,7 @@ class RunStatus:
     code: int | None
     """A hash of the task's source at the last failed attempt. `Task.code` has the current one."""
     member: str | None
-    """The worker that executed it last: its process id and a random suffix."""
+    """The worker that executed it last. The name begins with its process id, or on Raft its node's id."""
     submitted: float
     ended: float | None
 

@@ -120,7 +120,7 @@ class _Run(StoredRun):
         """Exists while somebody waits for the end."""
 
     @property
-    def lane(self) -> str:
+    def backlog(self) -> str:
         """The name under which the run counts toward `waiting_max`."""
         return self.record.queue or self.record.task
 
@@ -155,7 +155,7 @@ class Runs:
                 if record.needs_cleanup and record.crashes < self._workplace.config.crashes_max:
                     self._enqueue(run)
                 continue
-            self._workplace.unfinished[run.lane] += 1
+            self._workplace.unfinished[run.backlog] += 1
             if record.state is RunState.RUNNING:
                 self._count_crash(run)
             else:
@@ -227,7 +227,7 @@ class Runs:
         )
         run = self._runs[record.id] = _Run(RunParts(record), self._shard)
         run.set_arguments(request.arguments)
-        self._workplace.unfinished[run.lane] += 1
+        self._workplace.unfinished[run.backlog] += 1
         self._wait(run, *((Why.DELAY, now + request.delay) if request.delay else (Why.QUEUE, 0.0)))
 
     async def watch(self, request: Watch) -> RunRecord:
@@ -286,7 +286,7 @@ class Runs:
         record = run.record
         if record.state is RunState.FAILED:
             run.reopen("")
-            self._workplace.unfinished[run.lane] += 1
+            self._workplace.unfinished[run.backlog] += 1
             record.failures, record.crashes, record.ended = 0, 0, None
         elif record.state is not RunState.CHANGED:
             return False
@@ -494,9 +494,9 @@ class Runs:
 
     def _uncount(self, run: _Run) -> None:
         unfinished = self._workplace.unfinished
-        unfinished[run.lane] -= 1
-        if not unfinished[run.lane]:
-            del unfinished[run.lane]
+        unfinished[run.backlog] -= 1
+        if not unfinished[run.backlog]:
+            del unfinished[run.backlog]
 
     def _forget_later(self, run: _Run, earliest: float) -> None:
         record, config = run.record, self._workplace.config
