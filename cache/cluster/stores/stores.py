@@ -241,8 +241,9 @@ class Store:
             raise OperationTimeoutError(
                 f"{name} did not respond within {self.config.timeout:g} s"
             ) from result
-        is_unknown = isinstance(result, TimeoutError | IndeterminateError)
-        failure = IndeterminateError if is_unknown else StoreError
+        # A store that uses a `TaskGroup` raises its errors in a group.
+        unknown = BaseExceptionGroup(name, [result]).subgroup((TimeoutError, IndeterminateError))
+        failure = StoreError if unknown is None else IndeterminateError
         text = "".join(format_exception_only(result)).strip()  # `str(result)` may raise.
         raise failure(f"{name} raised {text}") from result
 

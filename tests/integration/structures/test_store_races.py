@@ -132,8 +132,13 @@ class Moody(RecordingStore):
             raise self.errors.pop(0)
 
 
-def test_a_timeout_of_the_driver_is_not_a_rejection() -> None:
-    rows = Moody(TimeoutError())
+@pytest.mark.parametrize(
+    "error",
+    [TimeoutError(), ExceptionGroup("tasks", [ValueError(), TimeoutError()])],
+    ids=["bare", "from a task group"],
+)
+def test_a_timeout_of_the_driver_is_not_a_rejection(error: Exception) -> None:
+    rows = Moody(error)
 
     async def use(node: Node) -> None:
         assert 1 == await node.map("users").incr("sum") == rows.rows["sum"]
