@@ -521,6 +521,24 @@ def test_a_run_that_needs_much_is_not_passed_by_later_ones() -> None:
     assert ["small", "large", "later"] == started
 
 
+def test_a_backlog_of_large_runs_takes_turns_with_later_small_ones() -> None:
+    app, started = App("local://", AppConfig(resources={"cpu": 4})), list[int]()
+
+    @app.task(on=ANY)
+    async def work(cpu: int) -> None:
+        started.append(cpu)
+        await wait(1)
+
+    async def scenario() -> None:
+        for cpu in [4, 4, 4, 4, 1, 1, 1]:
+            await work.options(on=Workers(resources={"cpu": cpu})).submit(cpu)
+            await wait(0.1)
+        await wait(10)
+
+    simulate(app, scenario)
+    assert [4, 4, 1, 4, 1, 4, 1] == started
+
+
 @pytest.mark.parametrize(
     ("make", "message"),
     [
