@@ -22,6 +22,8 @@ from cache.durable import (
     Workers,
     call_id,
     sleep,
+    token,
+    version,
 )
 from cache.durable.store import shard_of
 from cache.errors import ConfigError
@@ -238,6 +240,21 @@ async def test_a_run_that_kills_three_workers_fails(site: Site) -> None:
 
 
 @on_host
+async def test_runs_that_have_seen_two_crashes_execute_one_at_a_time(site: Site) -> None:
+    a = await site.start("a")
+    for one in "12":
+        await a.run(a.code.work.options(key=f"{site.key_of(a)}::{one}", on=GPU).submit(10))
+    for name in "bc":
+        (await site.start(name, tags=["gpu"])).kill()
+        await wait(1)
+
+    await site.start("d", tags=["gpu"])
+    await wait(25)
+
+    assert ["d starts", "d ends"] * 2 == [one for one in site.events if one.startswith("d")]
+
+
+@on_host
 async def test_a_leaving_worker_finishes_its_calls_and_takes_no_more(site: Site) -> None:
     a, b = await site.start("a"), await site.start("b", tags=["gpu"], bodies_max=1)
     task, key = a.code.work, site.key_of(a)
@@ -391,6 +408,22 @@ def test_a_placed_task_times_out_may_block_and_makes_no_steps() -> None:
         with pytest.raises(TaskFailedError, match="without on="):
             await (await nap.submit()).result()
         assert "key" == await (await block.options(key="key").submit()).result()
+
+    simulate(app, scenario)
+
+
+def test_a_placed_task_gets_the_token_of_its_owner_and_the_version_of_its_run() -> None:
+    app = App("local://")
+
+    async def read() -> list[int]:
+        return [token(), version()]
+
+    local, placed = app.task(read), app.task(read, name="placed", on=ANY, version=2)
+
+    async def scenario() -> None:
+        owners_token, _ = await (await local.options(key="a::1").submit()).result()
+
+        assert [owners_token, 2] == await (await placed.options(key="a::2").submit()).result()
 
     simulate(app, scenario)
 
