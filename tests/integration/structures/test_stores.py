@@ -840,6 +840,7 @@ def test_owners_die_at_random_and_the_store_ends_with_what_was_acknowledged(
 
 
 @pytest.mark.sim
+@pytest.mark.slow
 @pytest.mark.parametrize("bad_count", [1, 40])
 def test_rows_that_the_store_refuses_hold_back_no_others(
     bad_count: int, caplog: pytest.LogCaptureFixture
