@@ -23,8 +23,8 @@ from cache.errors import CacheError, ClosedError, WrongLoopError
 from cache.exits import call_at_sigterm
 from cache.flights import Flight, Loaded, check_factory
 from cache.forks import watch
-from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache, NamespacedCache
-from cache.keys import Key, Ttl, check_plain_key, check_tags
+from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache
+from cache.keys import Key, Ttl, check_tags
 from cache.local import LocalCache, NullCache
 from cache.sharing import private_error
 from cache.waits import CURRENT, Waits
@@ -94,13 +94,6 @@ class Engine(Protocol):
         ...
 
 
-def root_of(cache: Cache[Any], key: Key) -> tuple[Cache[Any], Key]:  # Any: values of every type
-    """Return the cache behind any namespaces, and the key that it uses for `key`."""
-    while isinstance(cache, NamespacedCache):
-        cache, key = cache.locate(key)
-    return cache, check_plain_key(key)
-
-
 def engine_for(
     cache: Cache[Any],  # Any: values of every type
     loop: asyncio.AbstractEventLoop | None,
@@ -108,7 +101,7 @@ def engine_for(
     may_block_loop: bool = False,
 ) -> Engine:
     """Return an engine for a cache or view that runs on `loop`. None selects the background loop."""
-    root, _ = root_of(cache, "")
+    root = cache._root()
     if isinstance(root, (LocalCache, NullCache)):
         return LocalEngine(root)
     return LoopEngine(root, loop, may_block_loop=may_block_loop)
@@ -193,7 +186,7 @@ class LocalEngine:
         min_ttl: float,
     ) -> Any:
         """Return the value of `key`. If it is absent, one of the calling threads loads it."""
-        _, outer = root_of(cache, key)
+        _, outer = cache._locate(key)
         while True:
             with self.lock:
                 entry: CacheEntry[Any] | None = self.run(cache.get_entry, key)
@@ -403,7 +396,7 @@ class LoopEngine:
 
         def get(key: Key, default: object = None) -> Any:
             if read_here is not None:
-                value = read_here(root_of(cache, key)[1] if is_view else key, MISSING)
+                value = read_here(cache._locate(key)[1] if is_view else key, MISSING)
                 if value is not MISSING:
                     return value
             return self.run(cache.get if loads else cache._peek, key, default)
@@ -422,7 +415,7 @@ class LoopEngine:
     ) -> Any:
         """Return the value of `key`; if this call is the one to load it, the factory runs in this thread."""
         if min_ttl <= 0 and (read_here := self._read_here) is not None:
-            value = read_here(root_of(cache, key)[1], MISSING)
+            value = read_here(cache._locate(key)[1], MISSING)
             if value is not MISSING:
                 return value
         loop = self._loop()

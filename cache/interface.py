@@ -233,9 +233,13 @@ class Cache(ABC, Generic[V]):
         """Return whether default keys may identify objects that exist only in this process."""
         return False
 
+    def _locate(self, key: Key) -> tuple[Cache[V], Key]:
+        """Return the cache behind any namespaces, and the key that it uses for `key`."""
+        return self, check_plain_key(key)
+
     def _root(self) -> Cache[V]:
         """Return the cache behind any namespaces."""
-        return self
+        return self._locate("")[0]
 
     def _outdate_loads(self, prefix: str) -> None:
         """Prevent running loads of keys with `prefix` from being stored."""
@@ -320,9 +324,8 @@ class NamespacedCache(Cache[V]):
             return self._prefix_bytes + key
         return f"{self._prefix}\x00{key}"
 
-    def locate(self, key: Key) -> tuple[Cache[V], Key]:
-        """Return the cache behind this view, and the key that it uses for `key`."""
-        return self._cache, self._outer(key)
+    def _locate(self, key: Key) -> tuple[Cache[V], Key]:
+        return self._cache._locate(self._outer(key))
 
     def _inner(self, key: Key) -> Key:
         if isinstance(key, bytes):
@@ -338,9 +341,6 @@ class NamespacedCache(Cache[V]):
 
     async def _peek_entry(self, key: Key) -> CacheEntry[V] | None:
         return await self._cache._peek_entry(self._outer(key))
-
-    def _root(self) -> Cache[V]:
-        return self._cache._root()
 
     def _or_own(self, ttl: Ttl) -> Ttl:
         return self._ttl if isinstance(ttl, Default) else ttl

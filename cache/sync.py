@@ -24,7 +24,7 @@ from typing import (
 )
 
 from cache.durations import DEFAULT
-from cache.engines import MISSING, Engine, LoopEngine, Method, SyncFactory, engine_for, root_of
+from cache.engines import MISSING, Engine, LoopEngine, Method, SyncFactory, engine_for
 from cache.errors import CacheError, ConfigError, LockLostError, SessionLostError
 from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache, V
 from cache.keys import K, Key, Ttl, check_keys, check_tags
@@ -141,7 +141,7 @@ class SyncCache(Generic[V]):
         With several hosts, call it when a worker starts. A host that has not joined has no vote, and the
         others miss the entries in its dumps.
         """
-        root, _ = root_of(self._cache, "")
+        root = self._cache._root()
         if isinstance(root, ConnectedCache):
             self._run(root.open)
 
@@ -428,7 +428,7 @@ class _HasLocks(Protocol):
 
 async def _lock_of(cache: Cache[V], key: Key, lease: float, wait: float) -> DistributedLock:
     """Return the lock of `key`, including the prefixes of any namespaces."""
-    root, key = root_of(cache, key)
+    root, key = cache._locate(key)
     opened: object = await root.open() if isinstance(root, ConnectedCache) else root
     if not isinstance(opened, _HasLocks):
         raise ConfigError(
@@ -468,7 +468,7 @@ class _ConsistentHold:
 
 async def _consistent_lock_of(cache: Cache[V], name: str, wait: float) -> _ConsistentHold:
     """Return a context manager for a consistent lock of the cache's node."""
-    root, _ = root_of(cache, "")
+    root = cache._root()
     if not (isinstance(root, ConnectedCache) and root.is_member):
         raise ConfigError(
             f"consistent_lock({name!r}): {type(root).__name__} has no node; caches that were opened with "

@@ -258,9 +258,7 @@ class KeyMaker:
         Raises:
             ConfigError: there is such a function, and other processes may share the keys.
         """
-        name = self._prefix
-        while hasattr(cache, "locate") and cache is not cache._root():
-            cache, name = cache.locate(name)
+        cache, name = cache._locate(self._prefix)
         if cache._definitions is None:
             cache._definitions = {}
         own = Definition(function)

@@ -7,7 +7,6 @@ from contextlib import suppress
 from typing import Any, Final  # The cache may hold other values, too.
 
 from cache.durations import parse_ttl
-from cache.engines import root_of
 from cache.errors import ConfigError
 from cache.integrations.stored import digest
 from cache.interface import Cache, ConnectedCache
@@ -63,7 +62,7 @@ async def count_hit(cache: Cache[Any], key: Key, limit: int, window: float, cost
     """Judge a hit, and record it atomically if it is allowed."""
     if not isinstance(cost, int) or cost < 0:
         raise ConfigError(f"cost={cost!r}: must be an integer, 0 or more")
-    root, key = root_of(cache, key)
+    root, key = cache._locate(key)
     if isinstance(root, NullCache):
         return slide((), 0.0, limit=limit, window=window, cost=cost)[0]
     if isinstance(root, LocalCache):
