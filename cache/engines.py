@@ -209,15 +209,14 @@ class LocalEngine:
             with own.waits.awaited(), own.waits.running():
                 loaded = run_factory(factory)
             with self.lock:
-                self._detach(outer, own)
+                self._flights.detach(outer, own)
                 self._keep(cache, key, loaded, own, ttl=ttl, tags=tags)
             own.value = loaded.value
         except Exception as error:
             own.error = private_error(error)  # This thread's caller may change the original.
             raise
         finally:
-            with self.lock:
-                self._detach(outer, own)
+            self._flights.detach(outer, own)
             own.done.set()
         return self._out(loaded.value)
 
@@ -235,10 +234,6 @@ class LocalEngine:
         if loaded.store and not self._flights.is_closed and flight.may_keep(checked_tags):
             own = ttl if isinstance(loaded.ttl, Default) else loaded.ttl
             self.run(cache.set, key, loaded.value, ttl=own, tags=checked_tags)
-
-    def _detach(self, key: Key, flight: Flight[Any]) -> None:
-        if self._flights.loading.get(key) is flight:
-            del self._flights.loading[key]
 
     def _out(self, value: Any) -> Any:
         if isinstance(self.root, LocalCache) and self.root.copies_values:

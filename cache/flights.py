@@ -171,7 +171,7 @@ class SingleFlight(Generic[V]):
         finally:
             flight.waiter_count -= 1
             if flight.waiter_count == 0 and not flight.task.done():
-                self._detach(key, flight)  # New callers must not join a cancelled load.
+                self.detach(key, flight)  # New callers must not join a cancelled load.
                 if not flight.task.get_loop().is_closed():
                     flight.task.cancel()
         raise own
@@ -197,17 +197,18 @@ class SingleFlight(Generic[V]):
                 loaded = await load_value(factory)
                 with self.lock:
                     if not self.is_closed:
-                        self._detach(key, flight)  # The write in `keep` must not outdate this load.
+                        self.detach(key, flight)  # The write in `keep` must not outdate this load.
                         keep(loaded, flight)
                 return loaded.value
             finally:
-                self._detach(key, flight)
+                self.detach(key, flight)
 
         flight.task = asyncio.get_running_loop().create_task(load(), name="cache.load")
         self._tasks[flight.task] = None
         flight.task.add_done_callback(self._ended)
 
-    def _detach(self, key: Key, flight: Flight[V]) -> None:
+    def detach(self, key: Key, flight: Flight[V]) -> None:
+        """Stop new callers from joining `flight`, and writes from outdating it."""
         with self.lock:
             if self.loading.get(key) is flight:
                 self.loading.pop(key, None)

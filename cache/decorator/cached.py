@@ -93,6 +93,10 @@ class Decorated(Generic[Calls]):
                 Plan(plan.function, plan.settings, is_method=True, cache=self._calls.cache)
             )
 
+    def cache_info(self) -> CacheInfo:
+        """Return the counts of this process. For a method, they cover all instances."""
+        return self._calls.info()
+
     def _bind(self, instance: object, owner: type | None) -> Self:
         if self._wrapper is classmethod:
             instance = owner
@@ -196,10 +200,6 @@ class Cached(Decorated[AsyncCalls], Generic[P, R]):
         """Return the key of the value for these arguments in the cache."""
         return self._calls.plan.key_for(self._bound + args, kwargs)
 
-    def cache_info(self) -> CacheInfo:
-        """Return the counts of this process. For a method, they cover all instances."""
-        return self._calls.info()
-
     async def close(self) -> None:
         """Cancel background reloads, as closing the cache does. Idempotent. The function stays usable."""
         await self._calls.close()
@@ -244,10 +244,6 @@ class BlockingCached(Decorated[BlockingCalls], Generic[P, R]):
     def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
         """Return the key of the value for these arguments in the cache."""
         return self._calls.plan.key_for(self._bound + args, kwargs)
-
-    def cache_info(self) -> CacheInfo:
-        """Return the counts of this process. For a method, they cover all instances."""
-        return self._calls.info()
 
     def close(self) -> None:
         """Cancel queued reloads and wait for running ones. The function stays usable."""

@@ -10,7 +10,7 @@ from typing import Final
 from cache.cluster.resp.arguments import SYNTAX, expire_condition, expiry_of, integer, scan_options
 from cache.cluster.resp.client import DATABASES, Client
 from cache.cluster.resp.command import ALL_KEYS, NO_KEYS, ONE_KEY, TWO_KEYS, CommandHandler, command
-from cache.cluster.resp.commands.strings import process
+from cache.cluster.resp.commands.strings import ABSENT, process
 from cache.cluster.resp.cursors import cursor_of, cut, place_of
 from cache.cluster.resp.database import KeyClient
 from cache.cluster.resp.numbers import whole_number
@@ -18,8 +18,6 @@ from cache.cluster.resp.patterns import literal_prefix, matcher
 from cache.cluster.resp.replies import OK, CommandError, Reply, SimpleString
 from cache.cluster.resp.values import NO_TYPE, as_text, from_key, to_key, type_of
 from cache.codec import decode_key
-
-ABSENT: Final = object()
 
 NO_KEY: Final = -2
 NO_EXPIRY: Final = -1

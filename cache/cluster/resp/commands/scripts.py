@@ -85,14 +85,18 @@ def script_exists(client: Client, words: list[bytes]) -> Reply:
 
 
 async def _unlock(client: KeyClient, key: bytes, token: bytes) -> Reply:
-    return await client.map.delete_many([to_key(key)]) if await _read(client, key) == token else 0
+    return (
+        await client.map.delete_many([to_key(key)])
+        if await strings.read(client, key) == token
+        else 0
+    )
 
 
 async def _renew(
     client: KeyClient, key: bytes, token: bytes, lease: bytes, *, may_end: bool = False
 ) -> Reply:
     """Restart a held lock's lease. Only with `may_end` does a lease of zero or less release the lock."""
-    if await _read(client, key) != token:
+    if await strings.read(client, key) != token:
         return 0
     if may_end or integer(lease) > 0:
         await _expire(client, key, integer(lease) / 1000)
@@ -162,7 +166,7 @@ async def _read_sliding(
     await _slide(client, previous, current, seconds)
     reply: list[Reply] = []
     for key in (previous, current):
-        reply += [await _read(client, key), await keys.milliseconds_left(client, key)]
+        reply += [await strings.read(client, key), await keys.milliseconds_left(client, key)]
     return reply
 
 
@@ -174,7 +178,7 @@ async def _hit_sliding(
         return None
     period = await _slide(client, previous, current, seconds)
     overlap = max(0, await keys.milliseconds_left(client, previous))
-    before, now = await _read(client, previous), await _read(client, current)
+    before, now = await strings.read(client, previous), await strings.read(client, current)
     if integer(before or b"0") * overlap // period + integer(now or b"0") > room:
         return None
     await _add(client, current, amount)
@@ -243,11 +247,6 @@ def _positive(word: bytes) -> int:
     if (seconds := integer(word)) <= 0:
         raise CommandError("ERR a window must last at least one second")
     return seconds
-
-
-async def _read(client: KeyClient, key: bytes) -> bytes | None:
-    value = await client.map.get(to_key(key), strings.ABSENT)
-    return None if value is strings.ABSENT else text_of(value)
 
 
 async def _expire(client: KeyClient, key: bytes, seconds: float) -> None:

@@ -43,13 +43,13 @@ async def process(client: KeyClient, raw: bytes, name: str, *arguments: object) 
 
 def get(client: KeyClient, words: list[bytes]) -> Reply | Coroutine[Any, Any, Reply]:
     """GET key; replies without a task if this member owns and has the key."""
-    key = to_key(words[1])
-    value = client.map.read_here(key, ABSENT)
-    return _get(client, key) if value is ABSENT else text_of(value)
+    value = client.map.read_here(to_key(words[1]), ABSENT)
+    return read(client, words[1]) if value is ABSENT else text_of(value)
 
 
-async def _get(client: KeyClient, key: str | bytes) -> Reply:
-    value = await client.map.get(key, ABSENT)
+async def read(client: KeyClient, raw: bytes) -> bytes | None:
+    """Return the value of a key as text, or None if it is absent."""
+    value = await client.map.get(to_key(raw), ABSENT)
     return None if value is ABSENT else text_of(value)
 
 
@@ -95,7 +95,7 @@ async def getex(client: KeyClient, words: list[bytes]) -> Reply:
     """GETEX key [EX | PX | EXAT | PXAT | PERSIST]."""
     changes, ttl = getex_options(words[2:], client.wall())
     if not changes:
-        return await _get(client, to_key(words[1]))
+        return await read(client, words[1])
     text: bytes | None = await process(client, words[1], "cache.resp.getex", ttl)
     return text
 
