@@ -400,7 +400,7 @@ class NamespacedCache(Cache[V]):
         return await self._cache.touch(self._outer(key), self._or_own(ttl))
 
     async def persist(self, key: Key) -> bool:
-        """Let `key` never expire."""
+        """Remove the time to live of `key`."""
         return await self._cache.persist(self._outer(key))
 
     async def incr(

@@ -101,7 +101,7 @@ class SyncCache(Generic[V]):
         and the next call opens a new one. Entering the closed cache again does not make it the shared one.
         """
         handles = SyncCache._shared.get(url)
-        if handles is None:  # The loser of a race discards a cache that has started nothing.
+        if handles is None:  # If two threads race, one discards its cache, which has not started.
             raising, allowing = SyncCache.open(url), SyncCache.__new__(SyncCache)
             allowing._serve(raising.cache, blocking="allow")
             handles = SyncCache._shared.setdefault(url, (raising, allowing))

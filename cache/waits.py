@@ -94,7 +94,7 @@ class Waits:
 def current_waits() -> Waits:
     """Return the waits of the load that runs this code."""
     waits = CURRENT.get()
-    assert waits is not None, "only a load asks"
+    assert waits is not None, "only code inside a load calls this"
     return waits
 
 

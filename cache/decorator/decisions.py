@@ -79,7 +79,7 @@ class Plan:
         self.settings = settings
         self.is_method = is_method
         self.policy = Policy(settings, self.name)
-        inner: Any = getattr(cache, "cache", cache)  # A `SyncCache` has an async one.
+        inner: Any = getattr(cache, "cache", cache)  # A `SyncCache` wraps an async cache.
         self.root: Any = inner._root() if hasattr(inner, "_root") else None
         """The cache behind any `SyncCache` and namespaces. None for a cache of another library."""
         is_local = self.root is not None and self.root._allows_local_keys()
@@ -146,7 +146,7 @@ class Plan:
         return private_copy(value) if self.settings.copy else value
 
     def for_cache(self, call: Call, made: Any) -> Loaded[Any]:
-        """Return the function's result as it may be stored.
+        """Copy the function's result, and convert it to the form that the cache stores.
 
         Raises:
             CodecError: the result can be used only once, or is nested too deeply to copy.

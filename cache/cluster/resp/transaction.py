@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class PartitionCommands:
-    """The share of one partition in a transaction. The owner runs it atomically."""
+    """A transaction's commands for one partition. The partition's owner runs them atomically."""
 
     keys: dict[bytes, None] = field(default_factory=dict)
     commands: list[list[bytes]] = field(default_factory=list)
@@ -28,7 +28,7 @@ class Transaction:
     """The words of each command, and the partition of each of its keys."""
     parts: dict[int, PartitionCommands] = field(default_factory=dict)
     indivisible: str = ""
-    """Name of a command that restricts the transaction to one partition."""
+    """Name of a command that restricts the transaction to one partition, or empty."""
     needs_hash_tag: bool = False
     """Whether a hash tag is the only remedy for `CROSSSLOT`, because a plain pipeline would not help."""
     word_count: int = 0

@@ -129,7 +129,7 @@ async def exec_(client: Client, words: list[bytes]) -> Reply:
 
 
 async def run_alone(client: Client, row: RespCommand, words: list[bytes]) -> Reply:
-    """Run a command of several steps as a transaction of its own."""
+    """Run a script or a command such as `RENAME` as a transaction of its own."""
     transaction = Transaction()
     _add(client, transaction, row, words)
     is_distant_copy = row.name == "copy" and len(transaction.parts) > 1
