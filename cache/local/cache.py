@@ -488,6 +488,9 @@ class LocalCache(Cache[V]):
             keys = [key for tag in checked_tags for key in self._store.tagged(tag)]
             return sum([self._store.delete(key, now) is not None for key in keys])
 
+    def _as_read(self, value: object) -> object:
+        return self.copy_value(cast(V, value)) if self._is_strict else value  # Any value fits.
+
     def _needs_types(self) -> bool:
         return self._is_strict and self._serializer is None
 

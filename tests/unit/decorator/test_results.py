@@ -207,6 +207,18 @@ async def test_each_waiter_gets_an_equal_error_of_its_own(error: Exception) -> N
         assert own.__cause__ is error.__cause__
 
 
+async def test_a_result_that_bypasses_a_strict_cache_has_the_type_of_a_hit() -> None:
+    async with LocalCache[Any](strict=True) as cache:
+
+        @cache.cached(key="{name}")
+        async def counts(name: str) -> Any:
+            return OrderedDict(a=1)
+
+        stored, bypassing = await counts("short"), await counts("too long" * 10_000)
+
+    assert (dict, dict, 1) == (type(stored), type(bypassing), counts.cache_info().failures)
+
+
 async def test_an_error_that_cannot_be_copied_is_shared() -> None:
     error = ValueError(iter([]))
 
