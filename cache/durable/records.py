@@ -145,6 +145,8 @@ class StepRecord(msgspec.Struct, array_like=True):
     attempts: tuple[Attempt, ...] = ()
     operation: str = ""
     """Identifies the run that does the step's work, if its task has `on=`."""
+    is_followed: bool = False
+    """Whether its branch has begun a later step. Set only if this step, or one of its branches, failed."""
 
     @property
     def has_ended(self) -> bool:
@@ -254,6 +256,8 @@ def steps_to_repeat(steps: Mapping[str, StepRecord], prefix: str) -> list[str]:
         return []
     last = f"{prefix}{max(int(rest.partition('/')[0]) for rest in inside)}"
     step = steps.get(last)
+    if step is not None and step.is_followed:
+        return []
     if step is not None and step.kind is StepKind.GATHER:
         branches: dict[str, dict[str, StepRecord]] = {}
         for place in (one for one in steps if one.startswith(f"{last}/")):

@@ -184,6 +184,7 @@ class Branch(Frame):
                 await self._hold_if_replaying(place)
                 await execution.settle()
                 await execution.resume()
+                await self._keep_previous_failure()
                 step = Step(execution, place, record)
                 self._end(step, await work(step))
                 await execution.commit()
@@ -194,6 +195,21 @@ class Branch(Frame):
             raise record.failure.rebuild()
         assert record.result is not None
         return record.result
+
+    async def _keep_previous_failure(self) -> None:
+        """Record that a new step follows a failure, which no later attempt may then repeat.
+
+        The new step may undo earlier ones, and a timeout or a crash may leave it without a record.
+        """
+        execution, run = self.execution, self.execution.run
+        place = f"{self._prefix}{self._count - 1}"
+        if (previous := run.steps.get(place)) is None or previous.is_followed:
+            return
+        inner = run.steps_below(f"{place}/") if previous.kind is StepKind.GATHER else {}
+        if any(one.failure is not None for one in (previous, *inner.values())):
+            previous.is_followed = True
+            run.save_step(place, previous)
+            await execution.commit()
 
     def _end(self, step: Step, outcome: bytes | Failure) -> None:
         run = self.execution.run
@@ -345,7 +361,7 @@ class Branch(Frame):
         """Run coroutines concurrently, each in its own branch. Raise the first error after all have ended."""
         execution, origin = self.execution, _location() or self._origin
         place, record = self._next(StepKind.GATHER, "gather", len(coroutines))
-        if not record.has_ended:
+        if is_new := not record.has_ended:
             record.result = b""
             execution.run.save_step(place, record)
         errors: dict[int, Exception] = {}
@@ -365,8 +381,10 @@ class Branch(Frame):
             if left:  # The parent takes the place of the last branch.
                 execution.add_active(-1)
 
-        execution.add_active(max(0, left - 1))
         try:
+            if is_new and execution.on_replayed is None:
+                await self._keep_previous_failure()
+            execution.add_active(max(0, left - 1))
             async with asyncio.TaskGroup() as group:
                 tasks = [group.create_task(run(number)) for number in range(left)]
                 for task in tasks:

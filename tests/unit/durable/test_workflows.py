@@ -226,6 +226,43 @@ def test_a_new_attempt_does_not_repeat_a_failure_that_was_compensated() -> None:
     assert ["reserve", "charge", "release"] == calls
 
 
+@pytest.mark.parametrize("interruption", ["timeout", "crash"])
+@pytest.mark.parametrize("gathered", ["", "charge", "release"])
+def test_a_new_attempt_does_not_repeat_a_failure_whose_compensation_was_interrupted(
+    interruption: str, gathered: str
+) -> None:
+    """The compensation may have taken effect, although it has no record."""
+    app, calls = App("local://", AppConfig(crashes_max=1)), list[str]()
+
+    @app.task(retries=0)
+    async def do(name: str) -> None:
+        calls.append(name)
+        assert calls != ["charge"]
+        if calls == ["charge", "release"]:
+            await (crash(app) if interruption == "crash" else wait(60))
+
+    def step(name: str) -> Awaitable[object]:
+        return gather(do(name)) if name == gathered else do(name)
+
+    @app.task(retries=0, timeout=5)
+    async def order() -> None:
+        try:
+            await step("charge")
+        except AssertionError:
+            await step("release")
+
+    async def scenario() -> None:
+        run = await order.submit()
+        with pytest.raises(TaskFailedError):
+            await run.result()
+        await run.retry()
+        await run.result()
+
+    simulate(app, scenario)
+
+    assert ["charge", "release", "release"] == calls
+
+
 def test_a_validation_error_of_a_step_keeps_its_class_and_its_details() -> None:
     app = App("local://")
 
