@@ -2,7 +2,7 @@
 
 `SyncCache` runs operations there that need a loop. The thread is a daemon. When the interpreter exits, it
 closes the adopted workers, then the members with stores, then the other caches, and stops.
-A forked child starts its own loop.
+A forked child starts its own loop. It is uvloop's if that is installed; under gevent, see `greenlets.py`.
 """
 
 from __future__ import annotations
@@ -15,12 +15,14 @@ import functools
 import logging
 import threading
 from collections.abc import Callable, Coroutine
+from contextlib import AbstractContextManager
 from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakSet
 
 from cache.errors import ClosedError, ConfigError, WrongLoopError
 from cache.exits import call_at_child_exit, call_before_pools_stop, is_child_exiting
 from cache.forks import watch
+from cache.threads import late_lock, thread_library
 
 logger = logging.getLogger(__name__)
 
@@ -53,7 +55,7 @@ class LoopThread:
         atexit.register(self.exit)
 
     def _renew(self) -> None:
-        self._lock = threading.Lock()  # guards the start
+        self._lock = late_lock()  # guards the start
         self.has_exited = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
@@ -74,15 +76,15 @@ class LoopThread:
         """Return the loop, starting it if necessary.
 
         Raises:
-            ConfigError: threads are greenlets, so the loop would seem to run in every request.
+            ConfigError: eventlet has patched `threading`.
         """
-        with self._lock:
+        with self._lock():
             if self._loop is None or self._loop.is_closed():
-                _require_real_threads()
+                runner = _runner()
                 ready = threading.Event()
                 self._stopped = concurrent.futures.Future()
                 self._thread = threading.Thread(
-                    target=self._run, args=(ready,), name="cache.loop", daemon=True
+                    target=self._run, args=(runner, ready), name="cache.loop", daemon=True
                 )
                 self._thread.start()
                 ready.wait()
@@ -90,10 +92,10 @@ class LoopThread:
             assert self._loop is not None, "the thread said that it was ready"
             return self._loop
 
-    def _run(self, ready: threading.Event) -> None:
+    def _run(self, opening: AbstractContextManager[asyncio.Runner], ready: threading.Event) -> None:
         stopped = self._stopped
         try:
-            with asyncio.Runner() as runner:
+            with opening as runner:
                 runner.run(self._serve(ready))
         finally:
             stopped.set_result(None)
@@ -163,17 +165,26 @@ class LoopThread:
         # Python 3.11 takes a thread for finished once its `join` was interrupted (bpo-45274).
         delay_exit(self._stopped, EXIT_TIMEOUT + STOP_MARGIN)
         thread.join(STOP_MARGIN)
-        with self._lock:
+        with self._lock():
             self._loop = self._thread = self._stopping = None
 
 
-def _require_real_threads() -> None:
-    library = threading.get_ident.__module__.partition(".")[0]
-    if library in ("gevent", "eventlet"):
+def _runner() -> AbstractContextManager[asyncio.Runner]:
+    """Return the runner that suits this process. It creates its loop when a thread enters it."""
+    if thread_library() == "eventlet":
         raise ConfigError(
-            f"{library} has patched `threading`, but this cache needs a real thread; use threads or"
+            "eventlet has patched `threading`, which this cache does not support; use gevent, threads or"
             " processes as workers (gunicorn: --worker-class gthread, Celery: --pool threads)"
         )
+    if thread_library() == "gevent":
+        from cache.greenlets import green_runner  # noqa: PLC0415  # It imports gevent.
+
+        return green_runner()
+    try:
+        import uvloop  # noqa: PLC0415  # It is optional.
+    except ImportError:
+        return asyncio.Runner()
+    return asyncio.Runner(loop_factory=uvloop.new_event_loop)
 
 
 async def _close_all(caches: list[Closable]) -> None:

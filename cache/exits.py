@@ -17,6 +17,8 @@ from contextlib import suppress
 from types import ModuleType
 from typing import Final
 
+from cache.threads import thread_library
+
 HANDLER_PATIENCE: Final = 2.0
 """Seconds for which the SIGTERM handler blocks the main thread. The thread then continues, because it may
 hold a lock that the member needs to leave.
@@ -96,6 +98,11 @@ class _SigtermHandler:
             signal.raise_signal(signal.SIGTERM)
         elif not self._is_leaving:
             self._is_leaving = True
+            if thread_library() == "gevent":
+                from cache.greenlets import spawn_from_signal  # noqa: PLC0415  # It imports gevent.
+
+                spawn_from_signal(self._leave_and_exit)
+                return
             thread = threading.Thread(target=self._leave_and_exit, name="cache.exit")
             thread.start()
             thread.join(HANDLER_PATIENCE)

@@ -12,6 +12,7 @@ import functools
 import ipaddress
 import os
 import socket
+import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -70,6 +71,21 @@ def thread_pool(name: str) -> ThreadPoolExecutor:
 def _pools(_process: int) -> WeakValueDictionary[str, ThreadPoolExecutor]:
     """Return the busy pools of a process. A forked child needs its own, because it inherits no threads."""
     return WeakValueDictionary()
+
+
+def thread_library() -> str:
+    """Return the package that provides threads: "_thread", or "gevent" or "eventlet" after their patch."""
+    return threading.get_ident.__module__.partition(".")[0]
+
+
+def late_lock() -> Callable[[], threading.Lock]:
+    """Return a function that returns one lock, which its first call creates.
+
+    gunicorn's `--preload` imports the application before gevent patches `threading`. A lock from that time
+    would block all greenlets, including its holder.
+    """
+    made: dict[None, threading.Lock] = {}
+    return lambda: made.get(None) or made.setdefault(None, threading.Lock())
 
 
 async def resolve(host: str) -> list[str]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Callable, Coroutine
 from contextvars import Context, ContextVar
 from typing import Any, Final, Generic, ParamSpec, Self, TypeVar
@@ -19,6 +18,7 @@ from cache.durable.tasks import BaseTask, Run
 from cache.errors import ClosedError
 from cache.exits import call_at_sigterm
 from cache.forks import watch
+from cache.threads import late_lock
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -45,7 +45,7 @@ class SyncApp:
         watch(self, SyncApp._renew)
 
     def _renew(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = late_lock()
         """Guards the start."""
 
     def __enter__(self) -> Self:
@@ -67,7 +67,7 @@ class SyncApp:
             self.app._wait_for(submit(loop, self.app.close))
 
     def _loop(self) -> asyncio.AbstractEventLoop:
-        with self._lock:
+        with self._lock():
             if (loop := self.app._running_loop()) is None:
                 thread = loop_thread()
                 if thread.has_exited:

@@ -11,10 +11,11 @@ import pytest
 from cache.file_locks import lock_file, unlock_file
 
 WITHOUT_UNIX = """
-import asyncio, os, sys, tempfile
+import asyncio, os, socket, sys, tempfile
 
 sys.modules["fcntl"] = None
-del os.register_at_fork
+sys.modules["uvloop"] = None
+del os.register_at_fork, os.fork, os.O_NOFOLLOW, os.O_CLOEXEC, socket.SO_PEERCRED
 
 import cache
 from cache.cluster import ClusterConfig, Node
@@ -27,6 +28,11 @@ async def main():
     async with Node(ClusterConfig.local(bind="127.0.0.1:0", dump_dir=sys.argv[1])) as node:
         await node.map("m").set("a", await local.get("a"))
         print("node", await node.map("m").get("a"))
+        async with cache.open(f"client://{node.address}/m") as client:
+            print("client", await client.incr("a"))
+        with_threads = cache.SyncCache.open(f"client://{node.address}/m")
+        print("blocking client", await asyncio.to_thread(with_threads.incr, "a"))
+        await asyncio.to_thread(with_threads.close)
     try:
         await SqliteStorage(sys.argv[1], Identity("shop", "a")).open()
     except cache.CacheError as error:
@@ -74,6 +80,8 @@ def test_caches_and_clusters_work_without_fcntl_and_fork(tmp_path: Path) -> None
     assert ran.stdout.splitlines() == [
         "blocking 2",
         "node 1",
+        "client 2",
+        "blocking client 3",
         f"store: {folder}: a store needs flock, which Windows lacks",
         "siblings: discovery=Siblings(…): needs flock and Unix sockets; give peers instead",
     ], ran.stderr

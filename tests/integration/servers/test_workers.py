@@ -28,6 +28,11 @@ SERVERS: Final = {
         *("-m", "gunicorn", "-w", f"{WORKERS}", "--preload", "--bind", "127.0.0.1:{port}"),
         "flask_app:app",
     ],
+    # With --preload, the application is imported before gevent patches the standard library.
+    "gevent": [
+        *("-m", "gunicorn", "-w", f"{WORKERS}", "--preload", "--bind", "127.0.0.1:{port}"),
+        *("--worker-class", "gevent", "flask_app:app"),
+    ],
 }
 
 

@@ -1,0 +1,119 @@
+"""Blocking caches and tasks in a process that gevent has patched. `test_workers.py` runs gunicorn."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import textwrap
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+pytestmark = pytest.mark.processes
+
+PATCH: Final = "from gevent import monkey; monkey.patch_all()\n"
+OPEN: Final = """
+import asyncio, os, signal, sys, cache
+shop = cache.SyncCache.open("cluster://siblings/shop?partitions=16", directory=sys.argv[1])
+"""
+
+
+@pytest.fixture
+def folder() -> Iterator[Path]:
+    """A folder whose path is short enough for Unix sockets."""
+    with tempfile.TemporaryDirectory(prefix="gv") as made:
+        yield Path(made)
+
+
+def run(folder: Path, script: str, *, head: str = PATCH + OPEN, code: int = 0) -> list[str]:
+    """Run a script in a new process, and return the lines that it prints."""
+    path = folder / "script.py"
+    path.write_text(f"{head}import gevent, gevent.event\n{textwrap.dedent(script)}")
+    ran = subprocess.run(
+        [sys.executable, path, folder],
+        env={**os.environ, "PYTHONUNBUFFERED": "1"},
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert (code, "") == (ran.returncode, ran.stderr)
+    return ran.stdout.splitlines()
+
+
+@pytest.mark.parametrize("head", [PATCH + OPEN, OPEN + PATCH], ids=["patched first", "preloaded"])
+def test_greenlets_share_one_member_and_one_load(head: str, folder: Path) -> None:
+    """The load ends only after another greenlet has used the cache, so a call that blocked would hang."""
+    script = """
+        loads, has_counted = [], gevent.event.Event()
+
+        def load():
+            loads.append(has_counted.wait())
+            return "report"
+
+        def count():
+            with shop.lock("n", wait=50):
+                shop.set("n", shop.get("n", 0) + 1)
+
+        waiting = [gevent.spawn(shop.get_or_set, "report", load) for _ in range(20)]
+        gevent.joinall([gevent.spawn(count) for _ in range(20)], raise_error=True)
+        has_counted.set()
+        print({one.get() for one in waiting}, len(loads), shop.get("n"))
+        print(asyncio._get_running_loop(), asyncio.run(asyncio.sleep(0.01, "own loop")), shop.incr("n"))
+    """
+
+    assert ["{'report'} 1 20", "None own loop 21"] == run(folder, script, head=head)
+
+
+def test_sigterm_lets_the_member_write_its_dump(folder: Path) -> None:
+    """The signal arrives while the hub runs, where a handler must not wait."""
+    script = """
+        shop.set("a", 1)
+        gevent.get_hub().loop.run_callback(os.kill, os.getpid(), signal.SIGTERM)
+        gevent.event.Event().wait(50)
+    """
+
+    run(folder, script, code=-signal.SIGTERM)
+
+    assert ["1"] == run(folder, "print(shop.get('a'))")
+
+
+def test_a_forked_child_does_not_run_the_loop_of_its_parent(folder: Path) -> None:
+    """Greenlets survive a fork, unlike threads."""
+    script = """
+        shop.set("a", 1)
+        shop.cache.loop.call_soon_threadsafe(lambda: print("in the parent:", os.getpid() == parent))
+        parent = os.getpid()
+        if (child := os.fork()) == 0:
+            shop.incr("a")
+            sys.exit()
+        print(os.waitpid(child, 0)[1], shop.get("a"))
+    """
+
+    assert ["in the parent: True", "0 2"] == run(folder, script)
+
+
+def test_tasks_run_in_greenlets(folder: Path) -> None:
+    """All greenlets wait for the start of an app that was created before the patch."""
+    head = """
+import os, sys
+os.environ["XDG_RUNTIME_DIR"] = os.environ["XDG_STATE_HOME"] = sys.argv[1]
+from cache.durable import App, SyncApp
+app = App("cluster://siblings/shop")
+jobs = SyncApp(app)
+"""
+    script = """
+        @app.task
+        def double(number: int) -> int:
+            return 2 * number
+
+        calls = [gevent.spawn(lambda n: jobs.submit(double, n).result(timeout=50), n) for n in range(5)]
+        print([call.get() for call in calls])
+    """
+
+    assert ["[0, 2, 4, 6, 8]"] == run(folder, script, head=head + PATCH)
