@@ -1,67 +1,73 @@
-"""The clustered part: an embedded node and the structures it shares with other members."""
+"""The clustered part: an embedded node and the structures it shares with other members.
 
-from cache.cluster.admission.requests import JoinRequest
-from cache.cluster.client.client import ClientStats, ClusterClient
-from cache.cluster.client.member import RemoteMember
-from cache.cluster.cluster_events import (
-    ClusterEvent,
-    ClusterEvents,
-    EventsMissed,
-    JoinDecided,
-    JoinRequested,
-    MemberJoined,
-    MemberLeft,
-    MemberSuspect,
-    PartitionLost,
-    PartitionMoved,
-    SplitMerged,
-)
-from cache.cluster.config import (
-    ClusterConfig,
-    ConsistentConfig,
-    GossipConfig,
-    LimitsConfig,
-    MapPolicy,
-    MapStore,
-    StoreConfig,
-    TlsConfig,
-)
-from cache.cluster.consistent.consistent import Consistent
-from cache.cluster.consistent.election import ConsistentElection, Leader
-from cache.cluster.consistent.lock import ConsistentLock
-from cache.cluster.consistent.log import ConsistentLog, LogPage, LogRecord
-from cache.cluster.consistent.map import ConsistentMap, ConsistentRegister, Versioned
-from cache.cluster.consistent.numbers import ConsistentCounter, ConsistentIds, ConsistentLatch
-from cache.cluster.consistent.semaphore import ConsistentSemaphore
-from cache.cluster.discovery.base import Discovery, Presence
-from cache.cluster.discovery.callback import PeersFunction
-from cache.cluster.discovery.dns import DnsPeers
-from cache.cluster.discovery.etcd import EtcdPeers
-from cache.cluster.discovery.file import PeersFile
-from cache.cluster.discovery.finder import StaticPeers
-from cache.cluster.discovery.siblings import Siblings, siblings_config
-from cache.cluster.entry_events.caller import EntryEvent, EntryEvents
-from cache.cluster.inspection import NodeStats
-from cache.cluster.leaving import DrainReceipt
-from cache.cluster.locks.caller import DistributedLock, LockToken
-from cache.cluster.maps.map import DistributedMap
-from cache.cluster.membership.members import Member, MemberState
-from cache.cluster.near.settings import MapStats, NearCache
-from cache.cluster.node import Node
-from cache.cluster.owner.processors import MutableEntry
-from cache.cluster.partitions.table import Row, Table
-from cache.cluster.queries.conditions import AtLeast, AtMost, Between, LessThan, MoreThan
-from cache.cluster.raft.status import GroupInfo
-from cache.cluster.replication.merges import MergeReport
-from cache.cluster.topics.caller import (
-    BEGINNING,
-    ReliableMessage,
-    ReliableSubscription,
-    ReliableTopic,
-)
-from cache.cluster.topics.service import TopicCounts
-from cache.cluster.topics.subscription import Subscription, TopicMessage
-from cache.cluster.topics.topic import Topic, TopicPattern
+Names are imported on first use, so that a client or a configuration does not load a whole member.
+"""
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from cache.cluster.admission.requests import JoinRequest
+    from cache.cluster.client.client import ClientStats, ClusterClient
+    from cache.cluster.client.member import RemoteMember
+    from cache.cluster.cluster_events import (
+        ClusterEvent,
+        ClusterEvents,
+        EventsMissed,
+        JoinDecided,
+        JoinRequested,
+        MemberJoined,
+        MemberLeft,
+        MemberSuspect,
+        PartitionLost,
+        PartitionMoved,
+        SplitMerged,
+    )
+    from cache.cluster.config import (
+        ClusterConfig,
+        ConsistentConfig,
+        GossipConfig,
+        LimitsConfig,
+        MapPolicy,
+        MapStore,
+        StoreConfig,
+        TlsConfig,
+    )
+    from cache.cluster.consistent.consistent import Consistent
+    from cache.cluster.consistent.election import ConsistentElection, Leader
+    from cache.cluster.consistent.lock import ConsistentLock
+    from cache.cluster.consistent.log import ConsistentLog, LogPage, LogRecord
+    from cache.cluster.consistent.map import ConsistentMap, ConsistentRegister, Versioned
+    from cache.cluster.consistent.numbers import ConsistentCounter, ConsistentIds, ConsistentLatch
+    from cache.cluster.consistent.semaphore import ConsistentSemaphore
+    from cache.cluster.discovery.base import Discovery, Presence
+    from cache.cluster.discovery.callback import PeersFunction
+    from cache.cluster.discovery.dns import DnsPeers
+    from cache.cluster.discovery.etcd import EtcdPeers
+    from cache.cluster.discovery.file import PeersFile
+    from cache.cluster.discovery.finder import StaticPeers
+    from cache.cluster.discovery.siblings import Siblings, siblings_config
+    from cache.cluster.entry_events.caller import EntryEvent, EntryEvents
+    from cache.cluster.inspection import NodeStats
+    from cache.cluster.leaving import DrainReceipt
+    from cache.cluster.locks.caller import DistributedLock, LockToken
+    from cache.cluster.maps.map import DistributedMap
+    from cache.cluster.membership.members import Member, MemberState
+    from cache.cluster.near.settings import MapStats, NearCache
+    from cache.cluster.node import Node
+    from cache.cluster.owner.processors import MutableEntry
+    from cache.cluster.partitions.table import Row, Table
+    from cache.cluster.queries.conditions import AtLeast, AtMost, Between, LessThan, MoreThan
+    from cache.cluster.raft.status import GroupInfo
+    from cache.cluster.replication.merges import MergeReport
+    from cache.cluster.topics.caller import (
+        BEGINNING,
+        ReliableMessage,
+        ReliableSubscription,
+        ReliableTopic,
+    )
+    from cache.cluster.topics.service import TopicCounts
+    from cache.cluster.topics.subscription import Subscription, TopicMessage
+    from cache.cluster.topics.topic import Topic, TopicPattern
 
 __all__ = [
     "BEGINNING",
@@ -142,3 +148,62 @@ __all__ = [
     "Versioned",
     "siblings_config",
 ]
+
+
+def __getattr__(name: str) -> object:
+    names_by_module = {
+        "admission.requests": "JoinRequest",
+        "client.client": "ClientStats ClusterClient",
+        "client.member": "RemoteMember",
+        "cluster_events": (
+            "ClusterEvent ClusterEvents EventsMissed JoinDecided JoinRequested"
+            " MemberJoined MemberLeft MemberSuspect PartitionLost PartitionMoved SplitMerged"
+        ),
+        "config": (
+            "ClusterConfig ConsistentConfig GossipConfig LimitsConfig"
+            " MapPolicy MapStore StoreConfig TlsConfig"
+        ),
+        "consistent.consistent": "Consistent",
+        "consistent.election": "ConsistentElection Leader",
+        "consistent.lock": "ConsistentLock",
+        "consistent.log": "ConsistentLog LogPage LogRecord",
+        "consistent.map": "ConsistentMap ConsistentRegister Versioned",
+        "consistent.numbers": "ConsistentCounter ConsistentIds ConsistentLatch",
+        "consistent.semaphore": "ConsistentSemaphore",
+        "discovery.base": "Discovery Presence",
+        "discovery.callback": "PeersFunction",
+        "discovery.dns": "DnsPeers",
+        "discovery.etcd": "EtcdPeers",
+        "discovery.file": "PeersFile",
+        "discovery.finder": "StaticPeers",
+        "discovery.siblings": "Siblings siblings_config",
+        "entry_events.caller": "EntryEvent EntryEvents",
+        "inspection": "NodeStats",
+        "leaving": "DrainReceipt",
+        "locks.caller": "DistributedLock LockToken",
+        "maps.map": "DistributedMap",
+        "membership.members": "Member MemberState",
+        "near.settings": "MapStats NearCache",
+        "node": "Node",
+        "owner.processors": "MutableEntry",
+        "partitions.table": "Row Table",
+        "queries.conditions": "AtLeast AtMost Between LessThan MoreThan",
+        "raft.status": "GroupInfo",
+        "replication.merges": "MergeReport",
+        "topics.caller": "BEGINNING ReliableMessage ReliableSubscription ReliableTopic",
+        "topics.service": "TopicCounts",
+        "topics.subscription": "Subscription TopicMessage",
+        "topics.topic": "Topic TopicPattern",
+    }
+    from importlib import import_module  # noqa: PLC0415  # Keeps `import cache.cluster` fast.
+
+    for module, names in names_by_module.items():
+        if name in names.split():
+            found: object = getattr(import_module(f"cache.cluster.{module}"), name)
+            globals()[name] = found
+            return found
+    raise AttributeError(f"module 'cache.cluster' has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

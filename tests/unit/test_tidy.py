@@ -197,7 +197,7 @@ HEAVY_LIBRARIES: Final = (
     "rich",
     "uvloop",
 )
-"""Not loaded by `import cache.cluster`: an application pays for them when it uses them."""
+"""Not loaded by the names of `cache.cluster`: an application pays for them when it uses them."""
 
 
 # -- sources -------------------------------------------------------------------------------------
@@ -560,10 +560,19 @@ def test_every_name_in_all_exists() -> None:
 
 def test_importing_the_package_loads_nothing_heavy() -> None:
     """`import cache` stays cheap: what only some applications use is imported where it is used."""
-    program = f"import sys, cache.cluster; print(*({{*{HEAVY_LIBRARIES}}} & {{*sys.modules}}))"
+    program = f"import sys; from cache.cluster import *; print(*({{*{HEAVY_LIBRARIES}}} & {{*sys.modules}}))"
 
     done = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, check=True, cwd=ROOT
     )
 
     assert done.stdout.strip() == ""
+
+
+def test_the_cluster_package_imports_its_modules_on_first_use() -> None:
+    """`benchmarks/bench_import.py` measures the cost."""
+    program = "import sys, cache.cluster; print(*(m for m in sys.modules if 'cache.cluster.' in m))"
+
+    loaded = subprocess.check_output([sys.executable, "-c", program], text=True, cwd=ROOT)
+
+    assert loaded.strip() == ""
