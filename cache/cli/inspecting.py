@@ -109,13 +109,14 @@ async def _ready(target: Target, wait: float) -> str:
             if time.monotonic() >= deadline:
                 raise
         else:
-            if status["settled"] or time.monotonic() >= deadline:
+            is_ready = status["settled"] and not status.get("missing_members")
+            if is_ready or time.monotonic() >= deadline:
                 break
         await asyncio.sleep(READY_INTERVAL)
-    if status["settled"]:
+    if is_ready:
         return ""
-    names = ("under_replicated", "migrating", "unsettled", "orphans")
-    return ", ".join(f"{name}={status[name]}" for name in names if status[name]) or "joining"
+    names = ("missing_members", "under_replicated", "migrating", "unsettled", "orphans")
+    return ", ".join(f"{name}={status[name]}" for name in names if status.get(name)) or "joining"
 
 
 @click.command()

@@ -114,6 +114,11 @@ class Inspection:
             readings=readings,
         )
 
+    def missing_members(self) -> int:
+        """Count the members with data that this one lacks for `min_members`."""
+        count = sum(member.holds_data for member in self._membership.members())
+        return max(self._config.min_members - count, 0) if self._config.min_members > 1 else 0
+
     def under_replicated(self) -> int:
         """Count the partitions with fewer complete, live replicas than they could have."""
         members = self._membership.members()
@@ -161,6 +166,7 @@ class Inspection:
             **fields,
             "id": self._replication.member,
             "memory_bytes_max": self._config.limits.memory_bytes_max,
+            "missing_members": self.missing_members(),
             "ready": ready,
             "settled": ready and stats.settled,
             "version": PROTOCOL_VERSION,

@@ -129,6 +129,12 @@ class ClusterConfig:
     member_quorum: int = 1
     """Minimum number of live members. While this member sees fewer, operations raise `NoQuorumError`."""
 
+    min_members: int = 1
+    """Members with data, including this one, that must be in view before `/readyz` and `cache ready` succeed.
+    Set 2 so that a member that could join nobody gets no traffic. It rejects no operation, and after its
+    first success `/readyz` ignores it, so that the death of others does not take this member out of service.
+    """
+
     operation_timeout: float = 5.0
     """Seconds that an operation may take, including retries; at most 60. Members keep the result of an
     operation for as long as any caller may retry it, regardless of their own setting.

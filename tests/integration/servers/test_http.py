@@ -81,6 +81,23 @@ async def test_a_member_below_its_quorum_lives_but_is_not_ready() -> None:
             await status_becomes(node.http_address, "/readyz", 200)
 
 
+async def test_a_member_that_expects_others_is_ready_once_it_has_met_them() -> None:
+    """Unlike `member_quorum`, `min_members` keeps the survivor of a crash in service."""
+    async with node_with(min_members=2) as node:
+        answer = await fetch(node.http_address, "/readyz")
+        assert (503, True) == (answer.status, "1 of 2 members have joined" in answer.text)
+
+        async with node_with(peers=(node.address,)) as other:
+            await status_becomes(node.http_address, "/readyz", 200)
+            await other.abort()
+
+        async def is_alone() -> bool:
+            return len(node.members()) == 1
+
+        await eventually(is_alone, within=30, what="the other's death")
+        assert 200 == (await fetch(node.http_address, "/readyz")).status
+
+
 async def test_a_leaving_member_is_not_ready(monkeypatch: pytest.MonkeyPatch) -> None:
     async with node_with() as node:
         leaving, seen = node._services.leaving, []
