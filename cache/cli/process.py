@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import os
 import signal
 import sys
@@ -20,6 +21,8 @@ from cache.cluster import ClusterConfig, DistributedMap, Node
 from cache.cluster.scope import Scope
 from cache.durations import DEFAULT
 from cache.keys import Ttl
+
+logger = logging.getLogger(__name__)
 
 STDIN: Final = 0
 
@@ -74,6 +77,11 @@ class NodeProcess:
         try:
             await node.start()
             self._serving = True
+            if self._config.data and self._config.limits.memory_bytes_max is None:
+                logger.warning(
+                    "node.no_memory_limit: this member grows until the system kills it, unless entries"
+                    " expire; pass --memory, such as half of the container's limit"
+                )
             self._say_ready(node)
             await node.wait_closed()
             receipt = asdict(await node.drain())  # Returns the result of the finished drain.

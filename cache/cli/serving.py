@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import logging
-import sys
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from cache.cli.options import tls_options
+from cache.cli.logs import start_log
+from cache.cli.options import DEFAULT_AT, tls_options
 from cache.cli.outcome import INTERRUPTED, exit_code, fail
 
 if TYPE_CHECKING:
     from cache.cluster.config import ClusterConfig
 
-LOG_FORMAT: Final = "%(asctime)s %(levelname)s %(name)s %(message)s"
+logger = logging.getLogger(__name__)
+
+URL_NAMES: Final = {
+    "memory": "limits.memory_bytes_max",
+    "expected_size": "consistent.expected_size",
+}
+"""The options whose name in a URL differs from that of their parameter."""
 
 
 def _map_ttls(_: object, __: object, texts: tuple[str, ...]) -> dict[str, Any]:
@@ -30,13 +36,31 @@ def _map_ttls(_: object, __: object, texts: tuple[str, ...]) -> dict[str, Any]:
     return ttls
 
 
+def _discovery(_: object, __: object, text: str | None) -> dict[str, str]:
+    """Parse KIND:PLACE into the options of a URL."""
+    if text is None:
+        return {}
+    kind, _, place = text.partition(":")
+    main = {"dns": "name", "etcd": "endpoints", "file": "path"}.get(kind)
+    if main is None or not place:
+        raise click.BadParameter("write dns:NAME:PORT, dns:SRV_NAME, etcd:URL,URL or file:PATH")
+    if kind == "dns" and ":" in place:
+        name, _, port = place.rpartition(":")
+        return {"discovery": kind, "dns.name": name, "dns.port": port}
+    return {"discovery": kind, f"{kind}.{main}": place}
+
+
 @click.command()
 @click.option(
+    "--url",
+    envvar="CACHE_URL",
+    metavar="URL",
+    help="Any settings, as cluster://HOST:PORT/MAP?…; options override it.  [env: CACHE_URL]",
+)
+@click.option(
     "--bind",
-    default="127.0.0.1:7400",
-    show_default=True,
     metavar="HOST:PORT",
-    help="Where to listen, packets and streams alike; port 0 picks a free one.",
+    help=f"Where to listen, packets and streams alike; port 0 picks a free one.  [default: {DEFAULT_AT}]",
 )
 @click.option(
     "--peer",
@@ -44,6 +68,23 @@ def _map_ttls(_: object, __: object, texts: tuple[str, ...]) -> dict[str, Any]:
     multiple=True,
     metavar="HOST:PORT",
     help="A member to join through; may be repeated.",
+)
+@click.option(
+    "--discovery",
+    metavar="KIND:PLACE",
+    callback=_discovery,
+    help="Where to look up members: dns:NAME:PORT, dns:SRV_NAME, etcd:URL,URL or file:PATH.",
+)
+@click.option(
+    "--min-members",
+    type=int,
+    metavar="MEMBERS",
+    help="Members needed before /readyz and `cache ready` succeed.  [default: 1]",
+)
+@click.option(
+    "--memory",
+    metavar="SIZE",
+    help="Memory for entries, such as 512MiB; the oldest are evicted above it.  [default: no limit]",
 )
 @click.option(
     "--advertise", metavar="HOST:PORT", help="Where others reach this node, if not at --bind."
@@ -128,9 +169,7 @@ def _map_ttls(_: object, __: object, texts: tuple[str, ...]) -> dict[str, Any]:
 @click.option(
     "--preset",
     type=click.Choice(["local", "lan", "wan"]),
-    default="lan",
-    show_default=True,
-    help="Timing for members on one machine, in one data centre, or far apart.",
+    help="Timing for members on one machine, in one data centre, or far apart.  [default: lan]",
 )
 @click.option(
     "--map-ttl",
@@ -165,16 +204,24 @@ def _map_ttls(_: object, __: object, texts: tuple[str, ...]) -> dict[str, Any]:
     type=click.Choice(["debug", "info", "warning", "error"]),
     help="Lowest level to log on stderr.",
 )
+@click.option(
+    "--log-format",
+    envvar="CACHE_LOG_FORMAT",
+    default="text",
+    type=click.Choice(["text", "json"]),
+    help="With json, each line of output is a JSON object.  [env: CACHE_LOG_FORMAT; default: text]",
+)
 @click.option("--stop-at-eof", is_flag=True, hidden=True)
 def node(
-    preset: str,
+    *,
+    url: str | None,
     map_ttls: dict[str, Any],  # Any: a time to live
     loop_name: str,
     log_level: str,
-    *,
+    log_format: str,
     as_json: bool,
     stop_at_eof: bool,
-    **settings: object,
+    **settings: Any,  # Any: as click has parsed them
 ) -> None:
     """Run a member until SIGTERM or SIGINT, then migrate its data and leave.
 
@@ -184,32 +231,80 @@ def node(
     from cache.cli.process import NodeProcess
     from cache.errors import CacheError
 
-    logging.basicConfig(stream=sys.stderr, level=log_level.upper(), format=LOG_FORMAT)
+    logs_json = log_format == "json"
+    start_log(log_level, as_json=logs_json)
     try:
-        config = _config(preset, settings)
-        process = NodeProcess(config, map_ttls=map_ttls, as_json=as_json, stop_at_eof=stop_at_eof)
+        config, url_ttls = _config(url or f"cluster://{DEFAULT_AT}/default", settings)
+        process = NodeProcess(
+            config,
+            map_ttls=url_ttls | map_ttls,
+            as_json=as_json or logs_json,
+            stop_at_eof=stop_at_eof,
+        )
         code = process.run(loop_name)
     except (CacheError, OSError) as error:
-        fail(f"node: {error}", exit_code(error))
+        code = exit_code(error)
+        if not logs_json:
+            fail(f"node: {error}", code)
+        logger.error("node.failed: %s", error)
     except KeyboardInterrupt:
         code = INTERRUPTED
     raise SystemExit(code)
 
 
-def _config(preset: str, settings: dict[str, object]) -> ClusterConfig:
-    """Build the configuration from a preset and the command line's options."""
-    from cache.cluster.config import ClusterConfig, ConsistentConfig, TlsConfig
+def _config(url: str, settings: dict[str, Any]) -> tuple[ClusterConfig, dict[str, Any]]:
+    """Return the configuration, and the time to live of the URL's map by its name.
 
+    The command line overrides the URL, and the URL overrides variables such as CACHE_SECRET.
+    """
+    from urllib.parse import parse_qsl, urlencode
+
+    from cache.cluster.config.checks import check_address
+    from cache.cluster.urls import read_url
+    from cache.errors import ConfigError
+    from cache.options import split_url
+
+    parts = split_url(url)
+    if parts.scheme != "cluster":
+        raise ConfigError(
+            f"CACHE_URL or --url is a {parts.scheme}:// URL, but a member needs cluster://HOST:PORT/MAP;"
+            " pass --url= to ignore the variable"
+        )
+    if (bind := settings.pop("bind")) is not None:
+        check_address("bind", bind)
+        parts = parts._replace(netloc=bind)
+    query = parse_qsl(parts.query, keep_blank_values=True)
+    source_of = click.get_current_context().get_parameter_source
+    for name in (_setting_of(name) for name, _ in query):
+        if source_of(name) is click.core.ParameterSource.ENVIRONMENT:
+            settings[name] = None
+    given = _url_options(settings)
+    kept = urlencode([pair for pair in query if _setting_of(pair[0]) not in given])
+    config, name, of_map = read_url(parts._replace(query=kept), given)
+    return config, {name: of_map["ttl"]} if "ttl" in of_map else {}
+
+
+def _setting_of(option: str) -> str:
+    """Return the setting that an option of a URL determines: `secret` for `secret_file`."""
+    from cache.cluster.urls import ALIASES
+
+    return ALIASES.get(option, option.removesuffix("_env").removesuffix("_file"))
+
+
+def _url_options(settings: dict[str, Any]) -> dict[str, Any]:
+    """Return the given options of the command under their names in a URL."""
     further, secret = settings.pop("accept_secret"), settings["secret"]
     if further is not None and secret is None:
-        raise click.UsageError("--accept-secret needs --secret, the one that is used")
+        raise click.UsageError(
+            "--accept-secret needs --secret, the one that is used, and no secret in the URL"
+        )
     if further is not None:
         settings["secret"] = (secret, further)
-    if isinstance(files := settings["tls"], dict):
-        settings["tls"] = TlsConfig(**files)
-    if (expected_size := settings.pop("expected_size")) is not None:
-        consistent = getattr(ConsistentConfig, preset)(expected_size=expected_size)
-        settings["consistent"] = consistent
-    presets = {"local": ClusterConfig.local, "lan": ClusterConfig.lan, "wan": ClusterConfig.wan}
-    given = {name: value for name, value in settings.items() if value is not None}
-    return presets[preset](**given)
+    files = {f"tls.{name}": path for name, path in (settings.pop("tls") or {}).items()}
+    discovery: dict[str, str] = settings.pop("discovery")
+    given = {URL_NAMES.get(name, name): value for name, value in settings.items()}
+    return (
+        {name: value for name, value in given.items() if value not in (None, ())}
+        | files
+        | discovery
+    )

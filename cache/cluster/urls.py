@@ -128,6 +128,12 @@ def from_url(parts: SplitResult, given: Mapping[str, Any]) -> ClusterCache[Any]:
     Raises:
         ConfigError: see `cache.open`.
     """
+    config, map_name, of_map = read_url(parts, given)
+    return ClusterCache(config, map_name, **of_map)
+
+
+def read_url(parts: SplitResult, given: Mapping[str, Any]) -> tuple[ClusterConfig, str, Values]:
+    """Return the configuration, the name of the map and the map's options. See `from_url`."""
     values = read_options("cluster", parts.query, given, _options())
     place, map_name = _place(parts)
     of_map = _resolve_parts(values, place)
@@ -137,7 +143,7 @@ def from_url(parts: SplitResult, given: Mapping[str, Any]) -> ClusterCache[Any]:
             values[name] = values.pop(alias)
     is_local = isinstance(place.get("discovery"), Siblings) and not values.get("peers")
     preset = values.pop("preset", "local" if is_local else "lan")
-    return ClusterCache(_config(preset, {**values, **place}), map_name, **of_map)
+    return _config(preset, {**values, **place}), map_name, of_map
 
 
 def client_from_url(parts: SplitResult, given: Mapping[str, Any]) -> ClientCache[Any]:

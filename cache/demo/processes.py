@@ -104,7 +104,7 @@ class ProcessGroup:
     async def start(self, name: str, peers: Sequence[str]) -> NodeProcess:
         """Start a node and return when it is ready."""
         arguments = ["-m", "cache", "node", "--json", "--stop-at-eof", "--bind", "127.0.0.1:0"]
-        arguments += ["--name", name, *self._options]
+        arguments += ["--name", name, "--url=", *self._options]  # It ignores CACHE_URL.
         for peer in peers:
             arguments += ["--peer", peer]
         log = self._folder / f"{name}.log"

@@ -1,0 +1,90 @@
+"""How `cache node` reads its settings, and how it logs. `tests/deploy` runs it."""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+from click.testing import CliRunner
+
+from cache.cli.logs import JsonFormatter
+from cache.cli.process import NodeProcess
+from cache.cli.serving import node
+from cache.cluster import ClusterConfig, DnsPeers, EtcdPeers, PeersFile
+
+
+def parsed(arguments: Sequence[str], environment: Mapping[str, str]) -> NodeProcess:
+    """Return the process that `cache node` would run."""
+    with patch.object(NodeProcess, "run", autospec=True, return_value=0) as run:
+        result = CliRunner().invoke(node, arguments, env=environment)
+    assert result.exit_code == 0, result.output
+    process: NodeProcess = run.call_args.args[0]
+    return process
+
+
+def test_without_options_a_node_has_the_defaults() -> None:
+    ignored = {"CACHE_URL": "redis://elsewhere"}
+
+    assert ClusterConfig.lan(bind="127.0.0.1:7400") == parsed(["--url="], ignored)._config
+
+
+@pytest.mark.parametrize(
+    ("text", "discovery"),
+    [
+        ("dns:cache.prod:7400", DnsPeers("cache.prod", 7400)),
+        (
+            "etcd:http://a:2379,http://b:2379",
+            EtcdPeers(endpoints=("http://a:2379", "http://b:2379")),
+        ),
+        ("file:/etc/peers", PeersFile("/etc/peers")),
+    ],
+)
+def test_each_kind_of_discovery_can_be_chosen(text: str, discovery: object) -> None:
+    assert discovery == parsed(["--discovery", text], {})._config.discovery
+
+
+def test_options_override_the_url_and_keep_its_other_settings() -> None:
+    url = (
+        "cluster://127.0.0.1:7411/shop?ttl=5m&replicas=3&peers=a:1&secret_env=ABSENT"
+        "&limits.memory_bytes_max=1GiB&limits.recent_bytes_max=1"
+    )
+    options = ["--replicas", "1", "--memory", "64MiB", "--secret", "from an option"]
+
+    process = parsed([*options, "--min-members", "2"], {"CACHE_URL": url})
+
+    config, limits = process._config, process._config.limits
+    assert ("127.0.0.1:7411", ("a:1",), 1) == (config.bind, config.peers, config.replica_count)
+    assert (64 << 20, 1) == (limits.memory_bytes_max, limits.recent_bytes_max)
+    assert ("from an option", 2) == (config.secret, config.min_members)
+    assert {"shop": 300} == process._map_ttls
+
+
+def test_the_url_overrides_other_variables(tmp_path: Path) -> None:
+    """The node gets the same secret as an application that opens this URL."""
+    (tmp_path / "key").write_text("from the file")
+    url = f"cluster://0.0.0.0:7400/shop?secret_file={tmp_path / 'key'}"
+
+    process = parsed([], {"CACHE_URL": url, "CACHE_SECRET": "from a variable"})
+
+    assert "from the file" == process._config.secret
+
+
+def test_a_record_with_a_traceback_is_one_line_of_json() -> None:
+    failure = (ValueError, ValueError("why"), None)
+    record = logging.LogRecord("cache.x", 30, "", 0, "member.dead name=%s", ("a\nb",), failure)
+    record.created = 1.5
+
+    (line,) = JsonFormatter().format(record).splitlines()
+
+    assert json.loads(line) == {
+        "time": "1970-01-01T00:00:01.500+00:00",
+        "level": "warning",
+        "logger": "cache.x",
+        "event": "member.dead",
+        "message": "member.dead name=a\nb",
+        "exception": "ValueError: why",
+    }
