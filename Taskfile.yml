@@ -71,6 +71,7 @@ tasks:
       - task: test-durable
       - task: test-faults
       - task: test-servers
+      - task: test-deploy
       - task: test-others
       - task: mutants
         vars: {SHARE: 3}
@@ -114,6 +115,10 @@ tasks:
   test-servers:
     desc: Tests against servers and clients of other projects (Redis, etcd, Node.js, uvicorn); arguments after -- go to pytest
     cmds: ["{{.PYTHON}} -m pytest tests/integration/servers -m '{{.ONLY}}' -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+
+  test-deploy:
+    desc: A reload, three hosts and examples/deploy as local processes, from a wheel in a fresh environment; arguments after -- go to pytest
+    cmds: ["{{.PYTHON}} -m pytest tests/deploy {{.CLI_ARGS}}"]
 
   test-others:
     desc: The test suites of other projects against our backends and the Redis port (downloads their sources); arguments after -- go to pytest

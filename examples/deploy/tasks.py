@@ -1,0 +1,15 @@
+"""The cache and a Celery task. CACHE_URL decides whether a process is a member or a client."""
+
+import os
+
+from celery import Celery
+
+from cache import SyncCache
+
+shop = SyncCache.open(os.environ.get("CACHE_URL", "cluster://siblings/shop"), ttl="1h")
+celery = Celery("shop", broker=os.environ.get("BROKER_URL"))
+
+
+@celery.task
+def halve_price(item: str) -> None:
+    shop.set(item, shop.get(item, 0) // 2)
