@@ -101,6 +101,7 @@ class Connection(asyncio.Protocol):
         self._waiting: deque[_Batch] = deque()
         self._out: list[bytes] = []
         self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = math.inf  # uvloop's timers lack `when` if they are due.
         self._writable: asyncio.Future[None] | None = None
         self._reason = "the server closed the connection"
         self.transport: asyncio.Transport | None = None
@@ -200,7 +201,7 @@ class Connection(asyncio.Protocol):
         self._out.extend(packed)
         batch = _Batch(len(commands), future, deadline)
         self._waiting.append(batch)  # at most `in_flight_max`
-        if self._timer is None or deadline < self._timer.when():
+        if self._timer is None or deadline < self._timer_at:
             self._watch(deadline)
         return batch
 
@@ -213,6 +214,7 @@ class Connection(asyncio.Protocol):
         if self._timer is not None:
             self._timer.cancel()
         self._timer = self._loop.call_at(deadline, self._check_deadlines)
+        self._timer_at = deadline
 
     def _check_deadlines(self) -> None:
         """Abort the connection if a response is overdue, or else set the timer for the next deadline."""

@@ -19,7 +19,7 @@ class LongPoll:
             `future` is cancelled.
     """
 
-    __slots__ = ("_on_end", "_reply", "_timer", "future")
+    __slots__ = ("_deadline", "_on_end", "_reply", "_timer", "future")
 
     def __init__(
         self, timeout: float, *, reply: Callable[[], Reply], on_end: Callable[[LongPoll], object]
@@ -29,6 +29,7 @@ class LongPoll:
         """The future that the request's handler returns."""
         self._reply = reply
         self._on_end: Callable[[LongPoll], object] | None = on_end
+        self._deadline = loop.time() + timeout  # uvloop's timers lack `when` if they are due.
         self._timer = loop.call_later(timeout, self.respond)
         self.future.add_done_callback(self._end)
 
@@ -43,7 +44,8 @@ class LongPoll:
     def respond_within(self, seconds: float) -> None:
         """Shorten the remaining timeout to at most `seconds`."""
         loop = asyncio.get_running_loop()
-        if self._timer.when() > loop.time() + seconds:
+        if self._deadline > (deadline := loop.time() + seconds):
+            self._deadline = deadline
             self._timer.cancel()
             self._timer = loop.call_later(seconds, self.respond)
 

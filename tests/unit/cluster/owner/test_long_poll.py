@@ -33,6 +33,17 @@ async def test_a_timeout_is_shortened_and_never_extended() -> None:
     assert Done() == await asyncio.wait_for(poll.future, 5)
 
 
+def test_a_due_timeout_is_not_extended_on_uvloop() -> None:
+    """uvloop returns a plain handle for a timer that is due."""
+
+    async def poll_once() -> Reply:
+        poll = LongPoll(0, reply=Done, on_end=lambda _: None)
+        poll.respond_within(60)
+        return await asyncio.wait_for(poll.future, 5)
+
+    assert Done() == pytest.importorskip("uvloop").run(poll_once())
+
+
 async def test_an_error_of_the_reply_fails_the_request() -> None:
     def reply() -> Reply:
         raise NotOwnerError("moved")
