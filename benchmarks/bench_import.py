@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parent.parent
-ROUNDS: Final = 9
+ROUNDS: Final = 5
 RIVAL: Final = "import redis.asyncio"
 STATEMENTS: Final = (
     RIVAL,
