@@ -1,6 +1,9 @@
 # Two cache nodes. The web workers and the Celery worker are their clients.
 #   export CACHE_SECRET=$(openssl rand -hex 16)
-#   docker compose up --build
+#   docker compose up --build --detach --wait
+#   curl -X PUT localhost:8000/prices/tea/80    # A web worker writes.
+#   curl -X POST localhost:8000/sales/tea       # The Celery worker halves the price.
+#   curl localhost:8000/prices/tea
 name: shop
 
 x-image: &image
