@@ -253,9 +253,13 @@ class App:
         )
         queue, limit = options.get("queue"), options.get("concurrency")
         timeout = options.get("timeout")
-        for option, least in (("retries", 0), ("version", 1), ("concurrency", 1)):
-            value = options.get(option)
-            is_valid = value is None or (type(value) is int and value >= least)
+        retries, version = options.get("retries", 3), options.get("version", 1)
+        for option, value, least in (
+            ("retries", retries, 0),
+            ("version", version, 1),
+            ("concurrency", 1 if limit is None else limit, 1),
+        ):
+            is_valid = type(value) is int and value >= least
             require(is_valid, option, value, f"must be a whole number of at least {least}")
         if queue is not None:
             require(
@@ -267,10 +271,10 @@ class App:
         return TaskSpec(
             name=name,
             function=function,
-            retries=options.get("retries", 3),
+            retries=retries,
             backoff=seconds("backoff", options.get("backoff", 1.0)),
             timeout=None if timeout is None else seconds("timeout", timeout),
-            version=options.get("version", 1),
+            version=version,
             queue=queue or (name if limit else None),
             on=on,
             priority=options.get("priority", 0),

@@ -567,6 +567,8 @@ def test_a_run_of_an_unknown_task_waits_for_a_worker_that_knows_it() -> None:
     ("options", "text"),
     [
         ({"retries": -1}, "retries=-1: must be a whole number of at least 0"),
+        ({"retries": None}, "retries=None: must be a whole number"),
+        ({"version": None}, "version=None: must be a whole number"),
         ({"backoff": "soon"}, "backoff='soon': must be seconds"),
         ({"queue": "a:b"}, "must not contain a colon"),
         ({"max_retries": 3}, "max_retries: no such option of a task; there are name, retries"),
