@@ -93,7 +93,7 @@ class App:
             * `local://`: the memory of this process, for tests.
         config: timeouts and limits.
         name: distinguishes the applications in one place. By default it is the name in a `cluster://` URL, or
-            else "app".
+            else "app". On one host, another name has the folder `work-NAME` beside `work`.
         memory: accepts a cluster without `data_dir`, which loses the work when most of its members stop.
         keeper: with PostgreSQL, lists the living workers in etcd instead of a table: `etcd://HOST:PORT`.
         network: with PostgreSQL, gives `bind`, `advertise`, `port_range` and `tls` for the calls between

@@ -252,7 +252,8 @@ def _in_postgres(
 def _host_folder(config: ClusterConfig, name: str | None = None) -> Path:
     assert isinstance(config.discovery, Siblings)
     root = _state_folder() if config.data_dir is None else Path(config.data_dir)
-    return root / (name or config.discovery.app) / "work"
+    app = config.discovery.app
+    return root / app / ("work" if name in (None, app) else f"work-{name}")
 
 
 def _state_folder() -> Path:

@@ -60,11 +60,24 @@ def test_a_cache_and_its_url_name_the_same_application() -> None:
     )
 
 
-@pytest.mark.parametrize("name", [None, "billing"])
+@pytest.mark.parametrize(
+    ("app", "name", "folder"),
+    [
+        ("shop", "mail", "/d/shop/work-mail"),
+        ("blog", "mail", "/d/blog/work-mail"),
+        ("shop", "blog", "/d/shop/work-blog"),
+        ("shop", "shop", "/d/shop/work"),
+    ],
+)
+def test_a_name_stays_inside_the_folder_of_its_url(app: str, name: str, folder: str) -> None:
+    assert OnHost(Path(folder)) == App(f"cluster://siblings/{app}?data_dir=/d", name=name)._place
+
+
+@pytest.mark.parametrize(("name", "folder"), [(None, "work"), ("billing", "work-billing")])
 async def test_peers_do_not_strand_the_work_of_a_single_host(
-    tmp_path: Path, name: str | None
+    tmp_path: Path, name: str | None, folder: str
 ) -> None:
-    (tmp_path / (name or "shop") / "work").mkdir(parents=True)
+    (tmp_path / "shop" / folder).mkdir(parents=True)
 
     with pytest.raises(ConfigError, match="has work from before this host had peers"):
         await App(
