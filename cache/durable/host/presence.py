@@ -13,6 +13,7 @@ from __future__ import annotations
 import os
 import secrets
 import struct
+import threading
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -40,6 +41,9 @@ class MemberFiles:
         self._folder = folder
         self._member = member
         self._file: int | None = None
+        self._is_closed = False
+        self._lock = threading.Lock()
+        """Orders `beat` and `close`, because the thread of a cancelled `beat` runs on."""
 
     def secret(self) -> str:
         """Return the secret of this folder. The first member creates it."""
@@ -53,7 +57,12 @@ class MemberFiles:
         return self._folder / f"{member}.sock"
 
     def beat(self, heartbeat: Heartbeat) -> None:
-        """Publish this member's heartbeat. Create its file if that is missing."""
+        """Publish this member's heartbeat, unless it is closed. Create its file if that is missing."""
+        with self._lock:
+            if not self._is_closed:
+                self._write(heartbeat)
+
+    def _write(self, heartbeat: Heartbeat) -> None:
         offer = heartbeat.offer
         rest = msgspec.msgpack.encode((offer.address, offer.profile))
         data = _HEAD.pack(heartbeat.count, offer.rank, offer.weight) + rest
@@ -93,9 +102,11 @@ class MemberFiles:
 
     def close(self) -> None:
         """Withdraw this member. Idempotent."""
-        with suppress(OSError):
-            self._remove(self._member)
-        self.close_inherited()
+        with self._lock:
+            self._is_closed = True
+            with suppress(OSError):
+                self._remove(self._member)
+            self.close_inherited()
 
     def close_inherited(self) -> None:
         """Close this member's file. A forked child must do so, or its parent would seem to live on."""

@@ -12,8 +12,12 @@ from unittest import mock
 
 import pytest
 
+from cache.cluster.ids import Address
 from cache.durable import App, AppConfig, Entity, call_id, token
+from cache.durable.host.entries import Heartbeat
 from cache.durable.host.files import LogFile
+from cache.durable.host.presence import MemberFiles
+from cache.durable.placement import Offer, Rank
 from cache.durable.store import SHARD_COUNT, ShardWrite, shard_of
 from cache.errors import IndeterminateError, UnavailableError
 from tests.simulations.work import run_seed
@@ -311,3 +315,13 @@ async def test_an_unreadable_shard_does_not_hold_up_the_others(
     one.kill()
 
     assert 1 == await two.run(two.code.counter.add(1))
+
+
+def test_a_late_heartbeat_does_not_revive_a_closed_member(tmp_path: Path) -> None:
+    """The thread of a cancelled poll runs on. Others would wait `session_ttl` for that member's shards."""
+    files = MemberFiles(tmp_path, "ada")
+
+    files.close()
+    files.beat(Heartbeat(Offer(Address("a:1"), Rank.LEAVING), 1))
+
+    assert {} == files.living()
