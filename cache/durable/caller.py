@@ -18,7 +18,7 @@ from cache.durable.messages import Answer, CallEntity, Cancel, Request, Send, Su
 from cache.durable.owner.branch import Branch, Elsewhere, Step
 from cache.durable.owner.execution import Wait
 from cache.durable.records import RunRecord, RunState, StepKind, Why
-from cache.durable.values import Failure
+from cache.durable.values import Failure, digest_of
 from cache.errors import CacheError, ClosedError, IndeterminateError, RejectedError, WrongLoopError
 
 T = TypeVar("T")
@@ -130,7 +130,7 @@ class Caller:
         assert record is not None
         return record
 
-    async def result(self, run_id: str, digest: int) -> bytes:
+    async def result(self, run_id: str) -> bytes:
         """Wait for the end of a run, and return its encoded result."""
         check_may_await_run()
         if (branch := _branch("result")) is None:
@@ -138,13 +138,12 @@ class Caller:
             if isinstance(outcome, Exception):
                 raise outcome
             return outcome
-        return await branch.step(
-            StepKind.CALL, "result", digest, partial(self._await, branch, run_id)
-        )
 
-    async def _await(self, branch: Branch, run_id: str, _: Step) -> bytes | Failure:
-        outcome = await branch.execution.wait(Wait(Why.RUN, 0.0), self._outcome(run_id))
-        return Failure.of(outcome) if isinstance(outcome, Exception) else outcome
+        async def work(_: Step) -> bytes | Failure:
+            outcome = await branch.execution.wait(Wait(Why.RUN, 0.0), self._outcome(run_id))
+            return Failure.of(outcome) if isinstance(outcome, Exception) else outcome
+
+        return await branch.step(StepKind.CALL, "result", digest_of(run_id), work)
 
     async def _outcome(self, run_id: str) -> bytes | Exception:
         while True:

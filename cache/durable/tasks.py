@@ -62,7 +62,7 @@ class Run(Generic[R]):
             TaskFailedError: its last attempt failed. `__cause__` is that attempt's exception.
             RunCancelledError: it was cancelled.
         """
-        encoded = await self._caller.result(self.id, digest_of(self.id))
+        encoded = await self._caller.result(self.id)
         result: R = decode_result(self._codec.decode, encoded, f"run {self.id}")
         return result
 

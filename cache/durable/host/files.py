@@ -24,7 +24,6 @@ import msgspec
 from cache.cluster.consistent.frames import MARK_BYTES, Frames, frame
 from cache.durable.grants import Grant
 from cache.durable.host.entries import JournalEntry
-from cache.durable.store import Contents
 from cache.errors import CorruptStorageError, StorageMismatchError
 from cache.folders import sync_data, sync_folder
 
@@ -180,15 +179,16 @@ class BaseFile:
         return {}
 
 
-def base_parts(grants: dict[int, Grant], shards: Iterable[Contents]) -> Iterator[bytes]:
+def base_parts(
+    grants: dict[int, Grant], shards: Iterable[tuple[int, dict[bytes, bytes]]]
+) -> Iterator[bytes]:
     """Yield the bytes of a base. Only one item of `shards` is in memory at a time."""
     index, at = {}, 0
-    for contents in shards:
-        for shard, records in contents.items():
-            if records:
-                yield (section := msgspec.msgpack.encode(records))
-                index[shard] = at, len(section), crc32(section)
-                at += len(section)
+    for shard, records in shards:
+        if records:
+            yield (section := msgspec.msgpack.encode(records))
+            index[shard] = at, len(section), crc32(section)
+            at += len(section)
     yield (encoded := msgspec.msgpack.encode((grants, index)))
     yield _TRAILER.pack(len(encoded), crc32(encoded))
 

@@ -185,7 +185,7 @@ class Journal:
                     self._grants, self._log_number = base.grants, base_number
                 log = self._open_log(self._log_number + 1)
                 # A slow process may have created this log again after its compaction.
-                if max(_numbers(self.folder, ".base"), default=0) <= self._log_number:
+                if _latest_base(self.folder) <= self._log_number:
                     break
                 log.close()
         if self._log is not None:
@@ -228,13 +228,17 @@ class _Replay:
             if not log.has_ended and number < newest:
                 on_damage(path, "its end is missing")
 
-    def contents(self, shards: Collection[int]) -> Iterator[Contents]:
-        """Yield the records of one shard after the other."""
+    def contents(self, shards: Collection[int]) -> Iterator[tuple[int, dict[bytes, bytes]]]:
+        """Yield each shard with its records. A shard can be read only once."""
         for shard in shards:
             records = self._base.records(shard)
             for changes in self._changes.pop(shard, ()):
                 apply_changes(records, _CHANGES.decode(changes))
-            yield {shard: records}
+            yield shard, records
+
+    def write_base(self, path: Path) -> None:
+        """Store this state as a base."""
+        publish(path, base_parts(self.grants, self.contents(range(SHARD_COUNT))))
 
 
 def load(folder: Path, shards: Collection[int]) -> tuple[dict[int, Grant], Contents]:
@@ -243,20 +247,18 @@ def load(folder: Path, shards: Collection[int]) -> tuple[dict[int, Grant], Conte
         base_number = _latest_base(folder)
         with _unless_compacted(folder, base_number):
             replay = _Replay(folder, base_number, None)
-            contents = {shard: part[shard] for part in replay.contents(shards) for shard in part}
+            contents = dict(replay.contents(shards))
             if _latest_base(folder) == base_number:  # Otherwise the listing may have missed logs.
                 return replay.grants, contents
 
 
-def compact(folder: Path, number: int, on_damage: OnDamage = refuse) -> None:
+def compact(folder: Path, number: int) -> None:
     """Replace the ended log `number` and the files before it by a base."""
     before = _latest_base(folder)
     if before >= number:
         return
     with _unless_compacted(folder, before):
-        replay = _Replay(folder, before, number, on_damage)
-        parts = base_parts(replay.grants, replay.contents(range(SHARD_COUNT)))
-        publish(folder / f"{number}.base", parts)
+        _Replay(folder, before, number).write_base(folder / f"{number}.base")
         # The previous base stays, because a concurrent listing may miss the new one.
         stale = [f"{one}.base" for one in _numbers(folder, ".base") if one < before]
         stale += [f"{one}.log" for one in _numbers(folder, ".log") if one <= number]
@@ -282,9 +284,7 @@ def salvage(folder: Path) -> list[str]:
         None,
         lambda path, damage: skipped.setdefault(f"{path}: {damage}"),
     )
-    publish(
-        folder / f"{number}.base", base_parts(replay.grants, replay.contents(range(SHARD_COUNT)))
-    )
+    replay.write_base(folder / f"{number}.base")
     return list(skipped)
 
 

@@ -100,11 +100,7 @@ class Schedules:
             # The call has its own task, so that its code cannot cancel this loop.
             async with asyncio.TaskGroup() as group:
                 call = group.create_task(self._call(spec))
-            error = (
-                f"RuntimeError: other code cancelled the asyncio task of {spec.name}"
-                if call.cancelled()
-                else call.result()
-            )
+            error = str(Failure.of(spec.cancelled_error())) if call.cancelled() else call.result()
             has_lasted = workplace.clock.monotonic() - started_at > BACKOFF_MAX
             failures = 1 if error is None or has_lasted else failures + 1
             if task in self._tasks:
