@@ -162,7 +162,7 @@ class App:
         A tick waits until the run of the previous one has ended. Ticks that were missed meanwhile, or while
         no worker ran, become one.
 
-        Consistency: each tick has one run, or is counted in the next one's `missed`. That run is a `Task`'s.
+        Consistency: each tick has one run, or is counted in the next one's `missed`. See also `Task`.
         Clocks: ticks follow the wall clock, and never go back.
         Tested by: `tests/unit/durable/test_schedules.py`.
 

@@ -235,7 +235,7 @@ class Member:
                 self._owners.pop(number).close()
 
     async def _reconcile(self) -> None:
-        """Stop serving lost shards, give idle ones that others should have, and read the new ones."""
+        """Stop serving lost shards, hand idle ones over to their planned owners, and read the new ones."""
         self._drop_lost()
         unwanted = set(self.store.unwanted())
         for number, owner in self._owners.items():
@@ -319,9 +319,9 @@ class Member:
         raise problem
 
     async def watch(self, run_id: str) -> Answer:
-        """Ask for the record of a run when it has ended, or earlier if another member owns it.
+        """Wait for the end of a run, and return its record. The wait may end early, so the caller repeats it.
 
-        A request waits at that member only while few others do, because they would fill the connection.
+        A request waits at another member only while few others do, because they would fill the connection.
         Otherwise this call waits here, and then polls. It raises the errors of `ask`.
         """
         number, wait = shard_of(run_id), self.config.operation_timeout / 2

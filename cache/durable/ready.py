@@ -26,7 +26,7 @@ BODY_BYTES_MAX: Final = 1024 * 1024
 """Size of the largest HTTP response."""
 
 RETRIED_STATUSES: Final = frozenset({408, 409, 425, 429})
-"""The client errors that may pass. An API answers 409 while it still works on the same idempotency key."""
+"""The 4xx statuses that are retried. An API answers 409 while it still works on the same idempotency key."""
 
 _WATCHED: Final = (
     'exec 3<&0 </dev/null; (trap "" TERM; (read _ <&3; kill -KILL 0) >/dev/null 2>&1 & );'

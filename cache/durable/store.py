@@ -95,7 +95,7 @@ class Keeper(Protocol):
         ...
 
     def leave(self) -> None:
-        """Ask the other members to take this member's shards as it gives them."""
+        """Announce that this member leaves, so that its shards become `unwanted` if another one lives."""
         ...
 
     async def close(self) -> None:

@@ -216,7 +216,7 @@ class Branch(Frame):
         self.execution.check()
         if isinstance(outcome, bytes):
             try:
-                run.check_room(len(outcome))
+                run.check_step_room(len(outcome))
                 step.record.result = outcome
             except TooLargeError as error:
                 outcome = Failure.of(error)
@@ -243,7 +243,7 @@ class Branch(Frame):
         self._count += 1
         execution.has_reached_step = True
         if (record := run.steps.get(place)) is None:
-            self._check_room()
+            self._check_count_and_depth()
             if self._enclosing is not None and self._enclosing.place not in run.steps:
                 self._enclosing.save()  # Otherwise other code could take over its inner steps.
             return place, StepRecord(kind, name, digest)
@@ -273,7 +273,7 @@ class Branch(Frame):
         if any(limit.expired() for limit in self._limits):
             raise asyncio.CancelledError
 
-    def _check_room(self) -> None:
+    def _check_count_and_depth(self) -> None:
         run, limit = self.execution.run, self.execution.workplace.config.steps_max
         if len(run.steps) >= limit:
             raise TooLargeError(
@@ -444,7 +444,7 @@ async def call_function(
 
 
 def _location() -> str:
-    """Return the file and line at which the application's code has called this package, if it has."""
+    """Return the file and line at which the application's code has called this package; "" if it has not."""
     frame: FrameType | None = sys._getframe()
     while frame is not None and frame.f_code.co_filename.startswith(PACKAGE):
         if frame.f_code.co_qualname.startswith(("Execution.conclude", "Branch.gather.<locals>")):

@@ -67,7 +67,7 @@ class Committer:
         """Whether `run` was cancelled. That is also the first sign of an event loop that shuts down."""
         return self._task is not None and self._task.cancelling() > 0
 
-    def check_room(self) -> None:
+    def check_writable(self) -> None:
         """Raise a `RejectedError` if the store fails or is far behind."""
         if self._problem:
             raise UnavailableError(self._problem)

@@ -83,7 +83,8 @@ class Execution:
     """Runs the body of a run once.
 
     Args:
-        on_replayed: if given, no new step is made. It is called when all branches have reached such a step.
+        on_replayed: if given, the execution only replays recorded steps. It calls this function when every
+            branch has reached a step without an outcome. `App.check` and cancelled runs use it.
     """
 
     def __init__(

@@ -47,7 +47,7 @@ class Gate:
             gate._admit()
 
     def leave(self, slot: Slot) -> None:
-        """Pass the units of `slot` on."""
+        """Free the units of `slot`, and admit waiting slots."""
         self._taken -= slot.amount_at(self)
         self._admit()
 
@@ -150,7 +150,7 @@ class Slot:
             self._gates[self._held].withdraw(self)
 
     def release(self) -> None:
-        """Stop waiting, and pass the units on. Idempotent."""
+        """Stop waiting, and free the units. Idempotent."""
         self.withdraw()
         held, self._gates, self._held = self.passed(), (), 0
         # In order, so that a slot from an earlier gate competes for the later ones.

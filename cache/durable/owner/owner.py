@@ -53,7 +53,7 @@ class Owner:
             IndeterminateError: it may have been applied.
         """
         self.shard.check()
-        self.shard.workplace.committer.check_room()
+        self.shard.workplace.committer.check_writable()
         try:
             answer = await self._apply(request)
         except (KeyConflictError, TooLargeError, UnknownRunError) as error:

@@ -199,10 +199,10 @@ class Runs:
                     " arguments, or use another key"
                 )
             return False
-        lane, limit = request.queue or request.task, self._workplace.config.waiting_max
-        if self._workplace.unfinished[lane] >= limit:
+        backlog, limit = request.queue or request.task, self._workplace.config.waiting_max
+        if self._workplace.unfinished[backlog] >= limit:
             raise OverloadedError(
-                f"{lane} has waiting_max={limit:,} unfinished runs; submit later, or raise the limit"
+                f"{backlog} has waiting_max={limit:,} unfinished runs; submit later, or raise the limit"
             )
         self._workplace.committer.check_space(is_step=request.is_step)
         return True

@@ -42,8 +42,8 @@ class Workplace:
     """Number of runs, by queue or else by task."""
     attention: asyncio.Event = field(default_factory=asyncio.Event)
     """Wakes the member: the owners have changed, or a shard is lost, or one that should move is idle."""
-    empty: Context = field(default_factory=Context)
-    """The context of timers, which must not keep a request's variables alive."""
+    timer_context: Context = field(default_factory=Context)
+    """An empty context, because a timer must not keep a request's variables alive."""
 
 
 class Shard:
@@ -114,7 +114,7 @@ class Shard:
         self.cancel_timer(name)
         if not self._is_lost:
             delay, loop = instant - self.workplace.clock.wall(), asyncio.get_running_loop()
-            context = self.workplace.empty
+            context = self.workplace.timer_context
             self._timers[name] = loop.call_later(delay, self._fire, name, callback, context=context)
 
     def _fire(self, name: object, callback: Callable[[], object]) -> None:

@@ -64,7 +64,7 @@ class StoredRun:
         self.arguments = arguments
         self.shard.put(key_of(ARGUMENTS, self.record.id), arguments or None)
 
-    def check_room(self, size_bytes: int) -> None:
+    def check_step_room(self, size_bytes: int) -> None:
         """Raise `TooLargeError` if a further result of this size does not fit."""
         limit = self.shard.workplace.config.run_bytes_max
         if self._step_bytes + size_bytes > limit:
@@ -133,7 +133,7 @@ class StoredRun:
             TooLargeError: no step could record the value. The signal stays unread.
         """
         number = min(one for one, signal in self.signals.items() if signal.name == name)
-        self.check_room(len(self.signals[number].value))
+        self.check_step_room(len(self.signals[number].value))
         self._put(SIGNAL, number, None)
         return self.signals.pop(number).value
 
