@@ -82,6 +82,9 @@ class Monitoring:
             ],
             "admit": config.admit,
             "member_quorum": config.member_quorum,
+            "replica_quorum": max(
+                (config.read_quorum, "read_quorum"), (config.write_quorum or 1, "write_quorum")
+            ),
             "table": f"{table.id}/{origin_hash(' '.join(live)):x}",
             "partitions": len(table.rows),
             "wanted": config.replica_count,

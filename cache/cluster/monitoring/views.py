@@ -152,7 +152,7 @@ def _problem(level: str, title: str, detail: str, todo: str, **more: object) -> 
 
 
 def _problems(picture: Picture, rows: list[Json]) -> Iterator[Json]:
-    view = picture.view
+    view, (needed, setting) = picture.view, picture.view["replica_quorum"]
     if lost := _lost(picture):
         title = f"{many(len(lost), 'partition')} lost all copies."
         detail = (
@@ -161,6 +161,9 @@ def _problems(picture: Picture, rows: list[Json]) -> Iterator[Json]:
         yield _problem("act", title, detail, "Load them again. A higher replica_count prevents it.")
     if len(view["members"]) < view["member_quorum"]:
         detail = f"{len(view['members'])} are here, and member_quorum is {view['member_quorum']}."
+        yield _problem("act", "Too few members to serve.", detail, "Start the missing ones.")
+    elif (count := sum(bool(row["holds_data"]) for row in rows)) < needed and needed > 1:
+        detail = f"{many(count, 'member holds', 'members hold')} data, and {setting} is {needed}."
         yield _problem("act", "Too few members to serve.", detail, "Start the missing ones.")
     for group in groups(picture):
         if group["voters"] and group["spare"] < 0:
@@ -197,7 +200,8 @@ def _problems_of_members(view: Json, rows: list[Json], *, has_lost: bool) -> Ite
     for row in [row for row in rows if row["slow"]][:3]:
         todo = "Look for a blocking call there, or a busy host."
         yield _problem("look", f"{row['name']} is slow.", row["why"], todo)
-    if sum(bool(row["holds_data"]) for row in rows) == 1 and not named("dead"):
+    is_alone = sum(bool(row["holds_data"]) for row in rows) == 1 and not named("dead")
+    if is_alone and view["replica_quorum"][0] == 1:
         detail = "One member holds all data. If it dies, the data is gone."
         yield _problem("note", "Yes, but it is alone.", detail, "Start a second one.")
 
@@ -207,7 +211,7 @@ def _restart(picture: Picture, rows: list[Json]) -> Json:
     live = [row for row in rows if row["state"] != "dead"]
     holders = [row for row in live if row["holds_data"]]
     tight = [one["name"] for one in groups(picture) if one["voters"] and one["spare"] < 1]
-    why = None
+    why, (needed, setting) = None, picture.view["replica_quorum"]
     if len(holders) < 2:
         why = "Nobody could take over its data."
     elif _lost(picture) and len(live) < len(rows):
@@ -221,6 +225,8 @@ def _restart(picture: Picture, rows: list[Json]) -> Json:
         why = f"Wait until no partition moves. {moving[0]['name']} reports {counts}."
     elif len(live) <= picture.view["member_quorum"]:
         why = "With one member fewer, the cluster would be below its member_quorum."
+    elif len(holders) <= needed:
+        why = f"With one member fewer, the cluster would be below its {setting}."
     elif tight:
         why = f"The group {tight[0]} has no voter to spare."
     if why is not None:

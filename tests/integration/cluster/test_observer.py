@@ -169,6 +169,27 @@ async def test_no_restart_while_a_member_is_silent_or_a_voter_is_missing(
     assert "no voter to spare" in (await look(cluster, "overview"))["restart"]["why"]
 
 
+@pytest.mark.parametrize("quorum", ["write_quorum", "read_quorum"])
+def test_a_quorum_of_replicas_forbids_a_restart_and_is_a_problem_when_lost(quorum: str) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.add_member(data=False)
+        await cluster.sleep(2)
+        assert (await look(cluster, "overview"))["restart"]["safe"]
+
+        await cluster.remove_member(2)
+        await cluster.sleep(2)
+        overview = await look(cluster, "overview")
+        assert ([], False) == (overview["problems"], overview["restart"]["safe"])
+
+        await cluster.remove_member(1)
+        await cluster.sleep(2)
+        (problem,) = (await look(cluster, "overview"))["problems"]
+        assert ("act", True) == (problem["level"], f"{quorum} is 2" in problem["detail"])
+
+    config: dict[str, Any] = {quorum: 2}
+    run_cluster(scenario, partition_count=16, **config)
+
+
 @cluster_test("simulated", size=4)
 async def test_losses_of_a_split_forbid_a_restart_and_end_when_it_heals(
     cluster: TestCluster,
