@@ -6,6 +6,7 @@ unknown. docs/dashboard.md lists the fields.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -233,6 +234,10 @@ def _restart(picture: Picture, rows: list[Json]) -> Json:
         return {"safe": False, "next": None, "command": None, "why": why}
     chosen = max(holders, key=lambda row: (not row["coordinator"], row["uptime"]))
     command, why = f"cache drain --at {chosen['address']}", "The others can take all that it holds."
+    # A full cache evicts all the time, so this forbids no restart.
+    growth = len(holders) / (len(holders) - 1) if len(holders) > picture.view["wanted"] else 0
+    if any(row["memory"] * growth > (row["memory_limit"] or math.inf) for row in holders):
+        why = "The others take over, but may reach their memory limit and evict entries."
     if picture.view["cluster"] != "cache":
         command += f" --cluster-name {picture.view['cluster']}"
     if picture.view["has_siblings"]:

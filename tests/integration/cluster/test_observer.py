@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from cache.cluster import LimitsConfig
 from cache.cluster.monitoring import meter
 from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, run_on
@@ -188,6 +189,19 @@ def test_a_quorum_of_replicas_forbids_a_restart_and_is_a_problem_when_lost(quoru
 
     config: dict[str, Any] = {quorum: 2}
     run_cluster(scenario, partition_count=16, **config)
+
+
+@cluster_test("simulated", partition_count=16, limits=LimitsConfig(memory_bytes_max=150_000))
+async def test_the_answer_on_a_restart_says_if_entries_would_be_evicted(
+    cluster: TestCluster,
+) -> None:
+    for count, is_evicting in ((50, False), (150, True)):
+        await cluster.member(0).map("users").set_many(dict.fromkeys(range(count), b"x" * 1000))
+        await cluster.sleep(2)
+
+        restart = (await look(cluster, "overview"))["restart"]
+
+        assert (True, is_evicting) == (restart["safe"], "evict" in restart["why"])
 
 
 @cluster_test("simulated", size=4)
