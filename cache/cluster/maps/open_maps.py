@@ -40,10 +40,12 @@ class OpenMaps:
         """Return a handle of the map `name`; see `Node.map`.
 
         Raises:
-            ConfigError: the name is empty, too long or reserved, or `near_cache` cannot be used.
+            ConfigError: the name is empty, too long, reserved or invalid, or `near_cache` cannot be used.
         """
         if not isinstance(name, str) or not 1 <= len(name) <= MAP_NAME_MAX:
             raise ConfigError(f"map name {name!r}: must be 1 to {MAP_NAME_MAX} characters")
+        if name.encode(errors="replace").decode() != name:  # It would spoil every report on maps.
+            raise ConfigError(f"map name {name!r}: is not valid text, so UTF-8 cannot encode it")
         if name.startswith(HIDDEN):
             raise ConfigError(f"map name {name!r}: names that begin with NUL are reserved")
         state = self._state_of(name)

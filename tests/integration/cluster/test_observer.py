@@ -9,6 +9,7 @@ import pytest
 
 from cache.cluster import LimitsConfig
 from cache.cluster.monitoring import meter
+from cache.errors import ConfigError
 from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, run_on
 
@@ -202,6 +203,16 @@ async def test_the_answer_on_a_restart_says_if_entries_would_be_evicted(
         restart = (await look(cluster, "overview"))["restart"]
 
         assert (True, is_evicting) == (restart["safe"], "evict" in restart["why"])
+
+
+@cluster_test("simulated", size=2, partition_count=16)
+async def test_a_map_name_that_cannot_be_sent_is_refused_and_spoils_no_report(
+    cluster: TestCluster,
+) -> None:
+    with pytest.raises(ConfigError, match="not valid text"):
+        node_of(cluster, 1).map("caf\udce9")
+
+    assert [] == (await look(cluster, "overview"))["problems"]
 
 
 @cluster_test("simulated", size=4)
