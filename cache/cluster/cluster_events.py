@@ -149,6 +149,7 @@ class ClusterEventSource:
         self, membership: MembershipService, partitions: PartitionService, repair: Repair
     ) -> None:
         self._membership = membership
+        self._partitions = partitions
         self._readers: list[weakref.ref[ClusterEvents]] = []
         self._known: dict[MemberId, Member] = {}
         membership.subscribe(self._on_members)
@@ -197,13 +198,10 @@ class ClusterEventSource:
         if not self._readers or not old.id.version:
             return  # The first table of a member moves nothing.
         moved: dict[tuple[MemberId | None, MemberId | None], list[int]] = {}
-        lost = []
         for partition, (before, now) in enumerate(zip(old.rows, new.rows, strict=True)):
             if before.owner != now.owner:
                 moved.setdefault((before.owner, now.owner), []).append(partition)
-            if now.lost > before.lost:
-                lost.append(partition)
         for (giver, taker), partitions in moved.items():
             self.publish(PartitionMoved(tuple(partitions), giver, taker))
-        if lost:
+        if lost := self._partitions.just_lost:
             self.publish(PartitionLost(tuple(lost)))

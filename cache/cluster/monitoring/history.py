@@ -187,16 +187,8 @@ class History:
         for member in old.addresses:
             if member not in new.addresses and member in self._known:
                 _remember(self._last_listed, member, _share(old, member), MEMBERS_MAX)
-        # After a split, a table also lists the losses of the other side, whose holders were on this one.
-        lost = [
-            one
-            for one in self._partitions.lost
-            if new.rows[one].lost > old.rows[one].lost
-            and not any(holder in new.addresses for holder in old.rows[one].replicas)
-        ]
-        is_foreign = self._membership.local().id not in new.addresses
-        if lost and not is_foreign and not self._partitions.expects_dumps:
-            self._on_lost(old, lost)
+        if self._partitions.just_lost and not self._partitions.expects_dumps:
+            self._on_lost(old, self._partitions.just_lost)
         self._close_settled()
 
     def _on_lost(self, old: Table, lost: list[int]) -> None:

@@ -91,7 +91,9 @@ class PartitionService:
             replica_count=config.replica_count,
         )
         self.lost: dict[int, int] = {}
-        """Partitions that this member saw lose all replicas, with the table version of the loss."""
+        """Partitions that lost all replicas, also on the other side of a split, with the table version."""
+        self.just_lost: list[int] = []
+        """Partitions whose last replicas the latest table has given up."""
         self.expects_dumps = False
         """Whether this member starts or leaves with dumps. Only the start can tell then what was lost."""
         self._listeners: list[TableListener] = []
@@ -288,9 +290,14 @@ class PartitionService:
 
     def _note_losses(self, old: Table, new: Table) -> None:
         """Log and count the partitions that lost all replicas. Every member does this."""
-        lost = [p for p in new.changed_since(old) if new.rows[p].lost > old.rows[p].lost]
+        marked = [p for p in new.changed_since(old) if new.rows[p].lost > old.rows[p].lost]
+        self.lost.update((partition, new.rows[partition].lost) for partition in marked)
+        # After a split, a table also marks the losses of the other side, whose holders are on this one.
+        is_foreign = self._me in old.addresses and self._me not in new.addresses
+        here = old.addresses if is_foreign else new.addresses
+        lost = [p for p in marked if not any(holder in here for holder in old.rows[p].replicas)]
+        self.just_lost = lost
         if lost:
-            self.lost.update((partition, new.rows[partition].lost) for partition in lost)
             self._partitions_lost.add(len(lost))
             # A member that left gracefully has logged the fate of its entries, which may be in a dump.
             holders = dict.fromkeys(holder for p in lost for holder in old.rows[p].replicas)

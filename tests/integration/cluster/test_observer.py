@@ -230,15 +230,27 @@ async def test_losses_of_a_split_forbid_a_restart_and_end_when_it_heals(
         assert [] == (await look(cluster, "overview"))["problems"]
 
 
-@cluster_test("simulated", size=5)
-async def test_the_other_side_s_losses_are_no_problem_after_a_merge(cluster: TestCluster) -> None:
-    cluster.partition([0, 1], [2, 3, 4])
-    await cluster.sleep(30)
+@pytest.mark.parametrize("cut", [1, 2, 3])
+def test_the_other_side_s_losses_are_no_problem_after_a_merge(
+    caplog: pytest.LogCaptureFixture, cut: int
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        def counts() -> list[float]:
+            return [node_of(cluster, n).stats().readings["partitions.lost"] for n in range(5)]
 
-    cluster.heal()
-    await cluster.wait_for_convergence()
+        cluster.partition(list(range(cut)), list(range(cut, 5)))
+        await cluster.sleep(30)
+        during = counts()
+        assert "partitions.lost" in caplog.text
+        caplog.clear()
 
-    assert 0 == (await look(cluster, "overview"))["copies"]["lost"]
+        cluster.heal()
+        await cluster.wait_for_convergence()
+
+        assert 0 == (await look(cluster, "overview"))["copies"]["lost"]
+        assert (during, False) == (counts(), "partitions.lost" in caplog.text)
+
+    run_cluster(scenario, world="simulated", size=5)
 
 
 @pytest.mark.parametrize("later", [0, 3])
