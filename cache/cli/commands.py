@@ -9,8 +9,10 @@ import click
 
 from cache.cli.dashboard import dashboard
 from cache.cli.data import delete, get, incr, set_
-from cache.cli.inspecting import drain, members, ready, stats
+from cache.cli.inspecting import drain, ready, stats
 from cache.cli.joins import approve, pending, reject
+from cache.cli.observing import events, explain, keys, maps, members, top
+from cache.cli.options import app_options
 from cache.cli.raft import raft
 from cache.cli.runs import check, runs
 from cache.cli.serving import node
@@ -22,8 +24,13 @@ from cache.cli.serving import node
     "4 rejected (not applied), 5 unknown whether applied.",
 )
 @click.version_option(package_name="cachegrid", prog_name="cache")
-def cli() -> None:
+@app_options
+@click.pass_context
+def cli(context: click.Context, /, app: str | None, directory: str | None) -> None:
     """Run a member of a cache cluster, or talk to one."""
+    command = context.invoked_subcommand
+    if (app or directory) and command in ("node", "demo", "runs", "check"):
+        raise click.UsageError(f"{command} has its own options; see `cache {command} --help`")
 
 
 @cli.command()
@@ -48,5 +55,5 @@ def demo(key_count: int, *, as_json: bool) -> None:
 
 for command in (node, members, stats, raft, ready, drain, get, set_, delete, incr, runs, check):
     cli.add_command(command)
-for command in (pending, approve, reject, dashboard):
+for command in (pending, approve, reject, dashboard, maps, keys, top, events, explain):
     cli.add_command(command)

@@ -13,15 +13,6 @@ from cache.cli.runs import load_app
 
 @click.command()
 @click.option(
-    "--app", "name", metavar="NAME", help="The name in cluster://siblings/NAME, instead of --at."
-)
-@click.option(
-    "--directory",
-    type=click.Path(resolve_path=True),
-    metavar="FOLDER",
-    help="The directory= of that URL, if it has one.",
-)
-@click.option(
     "--work",
     metavar="URL|MODULE:NAME",
     help="The durable work, as `cache runs --app` takes it.  [default: cluster://siblings/NAME]",
@@ -43,8 +34,6 @@ from cache.cli.runs import load_app
 @target_options
 def dashboard(
     *,
-    name: str | None,
-    directory: str | None,
     work: str | None,
     bind: str,
     token: str | None,
@@ -53,18 +42,8 @@ def dashboard(
     """Serve the dashboard until Ctrl-C, and print its address. It outlasts restarts of the workers."""
     from cache.cli.dashboard_server import serve
 
-    work = work or (name and f"cluster://siblings/{name}")
+    work = work or (target.app and f"cluster://siblings/{target.app}")
     app = load_app(None, None, work) if work else None
     # A given token is not printed, because the output may go to a log.
     fragment = "" if token else f"#token={(token := secrets.token_urlsafe(18))}"
-    run(
-        serve(
-            target,
-            name=name,
-            directory=directory,
-            app=app,
-            bind=bind,
-            token=token,
-            fragment=fragment,
-        )
-    )
+    run(serve(target, app=app, bind=bind, token=token, fragment=fragment))

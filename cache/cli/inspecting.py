@@ -1,4 +1,4 @@
-"""`cache members`, `stats`, `ready` and `drain`: inspect one member, or shut it down gracefully."""
+"""`cache stats`, `ready` and `drain`: inspect one member, or shut it down gracefully."""
 
 from __future__ import annotations
 
@@ -15,44 +15,6 @@ from cache.errors import ClosedError, UnavailableError
 
 READY_INTERVAL: Final = 0.2
 """Seconds between two checks of `cache ready --wait`."""
-
-
-@click.command()
-@json_option
-@target_options
-def members(*, as_json: bool, target: Target) -> None:
-    """Show the members and their partition counts, as one member sees them."""
-    rows: list[dict[str, Any]] = run(_inspect(target, "members"))  # Any: MessagePack values
-    if as_json:
-        click.echo(json.dumps(rows, indent=2))
-        return
-    from rich.console import Console
-    from rich.table import Table
-
-    table = Table(
-        title=f"{len(rows)} members as seen by {target.at}",
-        title_justify="left",
-        box=None,
-        pad_edge=False,
-    )
-    for heading in ("name", "address", "state", "role"):
-        table.add_column(heading, no_wrap=True)
-    for heading in ("owned", "copies"):
-        table.add_column(heading, justify="right")
-    table.add_column("lag", justify="right")
-    table.add_column("zone/host")
-    for row in rows:
-        table.add_row(
-            row["name"],
-            row["address"],
-            "leaving" if row["leaving"] else row["state"],
-            "coordinator" if row["is_coordinator"] else "",
-            str(row["owned"]),
-            str(row["copies"]),
-            f"{row['lag']:.1f} s" if row["lag"] else "",
-            "/".join(part for part in (row["zone"], row["host"]) if part),
-        )
-    Console(width=10_000).print(table)  # A narrower console would cut cells.
 
 
 @click.command()
@@ -131,6 +93,8 @@ def drain(wait: float, *, as_json: bool, target: Target) -> None:
     Exits with 1 if some data could not be migrated, for example because the last member of a cluster
     has no folder for a dump.
     """
+    if target.app is not None:
+        raise click.UsageError("drain stops one member: name it with --at instead of --app")
     receipt = run(_drain(target, wait))
     click.echo(json.dumps(receipt) if as_json else describe_receipt(receipt))
     if not receipt["complete"]:
@@ -145,11 +109,6 @@ def describe_receipt(receipt: dict[str, Any]) -> str:  # Any: MessagePack values
         f"drained {outcome}: {receipt['partitions']} partitions, {receipt['keys']} keys "
         f"in {receipt['seconds']:.2f} s" + (f", {dumped} of them to a dump" if dumped else "")
     )
-
-
-async def _inspect(target: Target, what: str) -> Any:  # Any: MessagePack values
-    async with target.connect() as client:
-        return await client.inspect(what)
 
 
 async def _drain(target: Target, wait: float) -> dict[str, Any]:  # Any: MessagePack values

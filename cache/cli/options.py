@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -30,6 +30,37 @@ class Target:
     timeout: float
     tls: dict[str, str] | None = None
     """Paths by field of `TlsConfig`."""
+    app: str | None = None
+    directory: str | None = None
+    """The name and the folder of an application's siblings. With a name, `at` is not used."""
+
+    @property
+    def name(self) -> str:
+        """The application's name, or else the address."""
+        return self.app or self.at
+
+    def find(self) -> tuple[list[str], str | None]:
+        """Return the addresses to try now, and the secret."""
+        if self.app is None:
+            return [self.at], self.secret
+        from cache.cluster.discovery.register import Register
+        from cache.cluster.discovery.siblings import Siblings
+
+        register, secret = Register(Siblings(self.app, self.directory).folder()), self.secret
+        found: list[str] = [entry.address for entry in register.entries() if entry.has_joined]
+        if found and secret is None:
+            with suppress(OSError):  # The last worker removes the secret.
+                secret = register.secret()
+        return found, secret
+
+    def describe_failure(self, reason: str) -> str:
+        """Return the message for a cluster that does not answer."""
+        if self.app is not None and not self.find()[0]:
+            return (
+                f"no worker of cluster://siblings/{self.app} is running; start the application first, run"
+                " this as the same user, and pass --directory if its URL has one"
+            )
+        return f"cannot connect to {self.name}: {reason.replace(f'{self.at}: ', '')}"
 
     @asynccontextmanager
     async def connect(self, *, may_retry: bool = False) -> AsyncIterator[RemoteMember]:
@@ -47,22 +78,41 @@ class Target:
             options["tls"] = TlsConfig(
                 certificate=self.tls["certificate"], key=self.tls["key"], ca=self.tls["ca"]
             )
+        found, secret = self.find()
+        if not found:
+            if may_retry:
+                raise UnavailableError(self.describe_failure("no worker has joined"))
+            fail(self.describe_failure("no worker has joined"), NO_CONNECTION)
         async with member_at(
-            self.at, cluster_name=self.cluster_name, secret=self.secret, **options
+            found[0], cluster_name=self.cluster_name, secret=secret, **options
         ) as client:
             try:
                 await client.inspect("status")
             except (UnavailableError, IndeterminateError, JoinRefusedError) as error:
                 if may_retry and isinstance(error, UnavailableError):
                     raise
-                reason = str(error).removeprefix(f"{self.at}: ")
-                fail(f"cannot connect to {self.at}: {reason}", NO_CONNECTION)
+                fail(self.describe_failure(str(error)), NO_CONNECTION)
             yield client
 
 
-def target_options(command: F) -> Callable[..., Any]:  # Any: as click's own decorators
-    """Add --at, --cluster-name, --secret, --timeout and --tls-…; the command gets `target`."""
+def app_options(command: F) -> F:
+    """Add --app and --directory, which may stand before or after the name of a command."""
+    directory = click.option(
+        "--directory",
+        type=click.Path(resolve_path=True),
+        metavar="FOLDER",
+        help="The directory= of that URL, if it has one.",
+    )
+    app = click.option(
+        "--app", metavar="NAME", help="The name in cluster://siblings/NAME, instead of --at."
+    )
+    return app(directory(command))
 
+
+def target_options(command: F) -> Callable[..., Any]:  # Any: as click's own decorators
+    """Add --app, --at, --cluster-name, --secret, --timeout and --tls-…; the command gets `target`."""
+
+    @app_options
     @click.option(
         "--at",
         envvar="CACHE_AT",
@@ -87,6 +137,8 @@ def target_options(command: F) -> Callable[..., Any]:  # Any: as click's own dec
     @wraps(command)
     def with_target(
         *,
+        app: str | None,
+        directory: str | None,
         at: str,
         cluster_name: str,
         secret: str | None,
@@ -94,7 +146,20 @@ def target_options(command: F) -> Callable[..., Any]:  # Any: as click's own dec
         tls: dict[str, str] | None,
         **options: object,
     ) -> object:
-        target = Target(at=at, cluster_name=cluster_name, secret=secret, timeout=timeout, tls=tls)
+        context = click.get_current_context()
+        before = context.find_root().params
+        app, directory = app or before.get("app"), directory or before.get("directory")
+        if app and context.get_parameter_source("at") is click.core.ParameterSource.COMMANDLINE:
+            raise click.UsageError("--app and --at both name the cluster: give only one")
+        target = Target(
+            at=at,
+            cluster_name=cluster_name,
+            secret=secret,
+            timeout=timeout,
+            tls=tls,
+            app=app,
+            directory=directory,
+        )
         return command(target=target, **options)
 
     return with_target

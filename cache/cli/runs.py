@@ -6,13 +6,13 @@ import importlib
 import json
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from cache.cli.options import json_option
 from cache.cli.outcome import NOT_FOUND, USAGE, fail, run
+from cache.cli.tables import local_time, table
 from cache.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -79,7 +79,8 @@ def list_(*, state: str | None, task: str | None, limit: int, as_json: bool, app
         _echo_json({"counts": report.counts(), "runs": found[-limit:]})
         return
     rows = [
-        (one.id, one.task, one.state, _time(one.submitted), _detail(one)) for one in found[-limit:]
+        (one.id, one.task, one.state, local_time(one.submitted), _detail(one))
+        for one in found[-limit:]
     ]
     _echo_table(("id", "task", "state", "submitted", ""), rows)
     counts = (f"{sum(one.state == name for one in found):,} {name}" for name in STATES)
@@ -100,15 +101,15 @@ def show(run_id: str, *, as_json: bool, app: App) -> None:
         _echo_json({"run": status, "steps": steps, "traceback": trace})
         return
     click.echo(f"{status.id}  {status.task}  {status.state}  {_detail(status, None)}".rstrip())
-    click.echo(f"submitted {_time(status.submitted)}, last worker {status.member or 'none'}")
+    click.echo(f"submitted {local_time(status.submitted)}, last worker {status.member or 'none'}")
     rows = []
     for step in steps:
         name = "  " * step.place.count("/") + step.name
         for attempt in step.attempts:
             took, outcome = f"{attempt.ended - attempt.started:.3f} s", attempt.error or "done"
-            rows.append((step.place, name, _time(attempt.started), took, outcome))
+            rows.append((step.place, name, local_time(attempt.started), took, outcome))
         if step.state == "waiting" or not step.attempts:
-            until = "" if step.until is None else f" until {_time(step.until)}"
+            until = "" if step.until is None else f" until {local_time(step.until)}"
             rows.append(
                 (step.place, name, "", "", "" if step.kind == "gather" else f"waits{until}")
             )
@@ -133,14 +134,14 @@ def schedules(*, as_json: bool, app: App) -> None:
             (
                 one.name,
                 f"{one.when} {one.zone}",
-                _time(one.next),
-                "" if one.last is None else f"{one.last.state} {_time(one.last.submitted)}",
+                local_time(one.next),
+                "" if one.last is None else f"{one.last.state} {local_time(one.last.submitted)}",
                 str(one.missed),
             )
             for one in crons
         ],
     )
-    rows = [(one.name, one.member, _time(one.since), one.error or "") for one in singletons]
+    rows = [(one.name, one.member, local_time(one.since), one.error or "") for one in singletons]
     _echo_table(("singleton", "worker", "since", "last error"), rows)
     if not crons and not singletons:
         click.echo("no schedules or singletons")
@@ -253,14 +254,8 @@ def _detail(status: RunStatus, length_max: int | None = ERROR_LENGTH_MAX) -> str
         "worker": "a free slot in a worker that on= selects",
     }
     reason = reasons.get(status.why, " ".join((status.why, *status.signals)))
-    until = "" if status.until is None else f" until {_time(status.until)}"
+    until = "" if status.until is None else f" until {local_time(status.until)}"
     return f"for {reason}{until}  {error}".rstrip()
-
-
-def _time(instant: float | None) -> str:
-    if instant is None:
-        return ""
-    return datetime.fromtimestamp(min(instant, 2.5e11)).astimezone().strftime("%Y-%m-%d %H:%M:%S")
 
 
 def _echo_json(value: object) -> None:
@@ -270,11 +265,5 @@ def _echo_json(value: object) -> None:
 
 
 def _echo_table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-    """Print aligned columns; nothing if there are no rows. Control characters are escaped."""
-    lines = [
-        [repr(str(cell))[1:-1] if not cell.isprintable() else cell for cell in row]
-        for row in (headings, *rows)
-    ]
-    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    for line in lines if len(lines) > 1 else ():
-        click.echo("  ".join(map(str.ljust, line, widths)).rstrip())
+    for line in table(headings, rows):
+        click.echo(line)

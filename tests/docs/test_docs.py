@@ -170,6 +170,8 @@ def check_command(words: list[str]) -> None:
             from cache.cli.runs import runs
 
             runs.commands[command].make_context(command, arguments)
+        case ["cache", "--app", name, command, *arguments]:
+            parse_command(command, ["--app", name, *arguments])
         case ["cache", command, *arguments]:
             parse_command(command, arguments)
         case ["./task", *names]:

@@ -29,20 +29,6 @@ from cache.errors import (
 )
 from tests.ports import free_port
 
-MEMBERS = [
-    {
-        "id": "ada#1", "name": "ada", "address": "10.0.0.1:7400", "state": "alive",
-        "leaving": False, "seniority": 1, "owned": 600, "copies": 1024, "zone": "z1",
-        "host": "h1", "tags": {}, "is_coordinator": True, "lag": 0.0,
-    },
-    {
-        "id": "bob#1", "name": "bob", "address": "10.0.0.2:7400", "state": "suspect",
-        "leaving": True, "seniority": 2, "owned": 424, "copies": 1024, "zone": None,
-        "host": None, "tags": {}, "is_coordinator": False, "lag": 2.04,
-    },
-]  # fmt: skip
-
-
 GROUP: dict[str, Any] = {
     "group": "main", "uuid": "c0ffee", "replica": "ada/01", "halted": None, "role": "leader",
     "leader": "ada/01", "term": 1003, "voters": ["ada/01", "bob/02", "eve/03"],
@@ -122,6 +108,10 @@ def run(*arguments: str) -> Result:
         (["node", "--preset", "moon"], "--preset"),
         (["node", "--discovery", "cache.prod"], "dns:NAME:PORT"),
         (["demo", "--keys", "0"], "--keys"),
+        (["--app", "shop", "maps", "--at", "127.0.0.1:1"], "only one"),
+        (["--app", "shop", "drain"], "--at"),
+        (["--app", "shop", "node"], "cache node --help"),
+        (["--app", "../shop", "maps"], "../shop"),
     ],
 )
 def test_wrong_usage_exits_with_2_and_names_what_is_wrong(arguments: list[str], said: str) -> None:
@@ -340,24 +330,6 @@ def test_incr_prints_the_sum(fake: type[FakeClient]) -> None:
 # -- inspection ----------------------------------------------------------------------------------
 
 
-def test_members_shows_a_row_for_each(fake: type[FakeClient]) -> None:
-    """Name, state and what each holds."""
-    fake.results["members"] = MEMBERS
-
-    result = run("members")
-
-    assert result.exit_code == 0
-    for text in ("ada", "10.0.0.1:7400", "coordinator", "600", "bob", "leaving", "z1/h1", "2.0 s"):
-        assert text in result.stdout
-
-
-def test_members_as_json_is_complete(fake: type[FakeClient]) -> None:
-    """For programs: everything the member said."""
-    fake.results["members"] = MEMBERS
-
-    assert json.loads(run("members", "--json").stdout) == MEMBERS
-
-
 def test_raft_info_shows_each_group(fake: type[FakeClient]) -> None:
     """The output has the leader, the log positions, the voters and their lag."""
     fake.results["consensus"] = {"main": GROUP}
@@ -507,19 +479,3 @@ def test_ready_waits_for_a_member_that_is_starting(
     result = CliRunner().invoke(cli, ["ready", "--wait", "60"])
 
     assert (0, "ready\n") == (result.exit_code, result.output)
-
-
-def test_members_cuts_nothing_at_80_columns(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Long names leave headings and hosts whole."""
-
-    async def inspect(*_: object) -> list[dict[str, object]]:
-        texts = dict.fromkeys(("name", "address", "state", "zone", "host"), "x" * 30)
-        numbers = dict.fromkeys(("leaving", "is_coordinator", "owned", "copies", "lag"), 0)
-        return [{**texts, **numbers}]
-
-    monkeypatch.setattr("cache.cli.inspecting._inspect", inspect)
-
-    result = CliRunner().invoke(cli, ["members", "--at", "127.0.0.1:1"], env={"COLUMNS": "80"})
-
-    assert "zone/host" in result.output
-    assert 5 == result.output.count("x" * 30)

@@ -1,0 +1,275 @@
+"""`cache members`, `maps`, `keys`, `top`, `events` and `explain`: the dashboard's data in a shell."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import sys
+import textwrap
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from cache.cli.options import Target, json_option, target_options
+from cache.cli.outcome import NO_CONNECTION, NOT_FOUND, fail, run
+from cache.cli.tables import count, duration, local_time, printable, share, size, table
+from cache.errors import UnavailableError
+
+if TYPE_CHECKING:
+    from cache.cluster.monitoring.observer import Observer
+
+Json = dict[str, Any]  # Any: JSON values, in this whole module
+
+MEASURE_TIME: Final = 2.0
+"""Seconds that a command waits for rates if a member has only begun to measure."""
+
+PATIENCE: Final = 3.0
+"""Longest wait for one member in seconds, so that a frozen one does not hold up the answer."""
+
+WIDTH: Final = 100
+KEY_LENGTH_MAX: Final = 48
+
+
+@click.command()
+@json_option
+@target_options
+def members(*, as_json: bool, target: Target) -> None:
+    """Show the members, the cluster's problems, and whether a member may restart."""
+
+    async def read(observer: Observer) -> Json:
+        listed = (await observer.picture()).view["members"]
+        overview = await observer.overview()
+        rows = {(one["name"], one["address"]): one for one in overview["members"]}
+        return overview | {"live": [rows[one["name"], one["address"]] | one for one in listed]}
+
+    overview = run(_observe(target, read))
+    _print(overview["live"] if as_json else _members(overview), as_json=as_json)
+
+
+@click.command()
+@json_option
+@target_options
+def maps(*, as_json: bool, target: Target) -> None:
+    """Show the size, hit rate, traffic and latency of each map, over all members."""
+
+    async def read(observer: Observer) -> list[Json]:
+        return await (await _measured(observer)).maps()
+
+    found = run(_observe(target, read))
+    _print(found if as_json else _maps(found), as_json=as_json)
+
+
+@click.command()
+@json_option
+@target_options
+def keys(*, as_json: bool, target: Target) -> None:
+    """Show the hot and the slow keys of the last seconds."""
+
+    async def read(observer: Observer) -> Json:
+        return await (await _measured(observer)).keys()
+
+    found = run(_observe(target, read))
+    _print(found if as_json else _keys(found), as_json=as_json)
+
+
+@click.command()
+@click.option("--once", is_flag=True, help="Print once and exit, as it does into a pipe.")
+@target_options
+def top(*, once: bool, target: Target) -> None:
+    """Show the busiest members, maps and keys, and refresh them until Ctrl-C."""
+
+    async def read(observer: Observer) -> list[str]:
+        await _measured(observer)
+        return list(_top(await observer.overview(), await observer.maps(), await observer.keys()))
+
+    async def follow(observer: Observer) -> None:
+        while True:
+            try:
+                lines = await read(observer)
+            except UnavailableError as error:  # The application may be restarting.
+                lines = _wrapped(f"{target.name}: {error}. Trying again.")
+            click.clear()
+            _print(lines[: shutil.get_terminal_size().lines - 1])
+            await asyncio.sleep(MEASURE_TIME)
+
+    if once or not sys.stdout.isatty():
+        _print(run(_observe(target, read)))
+    else:
+        run(_observe(target, follow))
+
+
+@click.command()
+@json_option
+@target_options
+def events(*, as_json: bool, target: Target) -> None:
+    """Show joins, deaths, losses and splits, oldest first, each with its cause and consequences."""
+    found = run(_observe(target, lambda observer: observer.events()))[::-1]
+    _print(found if as_json else _events(found), as_json=as_json)
+
+
+@click.command()
+@click.argument("key")
+@click.option("--map", "map_name", help="Name of the map.  [default: each map that has KEY]")
+@json_option
+@target_options
+def explain(key: str, map_name: str | None, *, as_json: bool, target: Target) -> None:
+    """Show the owner, copies, version and expiry of KEY, never its value; exit with 1 if it is absent."""
+
+    async def read(observer: Observer) -> list[Json]:
+        names = [map_name] if map_name else [one["name"] for one in await observer.maps()]
+        found = [await observer.explain(name, key) for name in names]
+        return [one for one in found if one["present"] or map_name]
+
+    found = run(_observe(target, read))
+    _print(found if as_json else _explained(found), as_json=as_json)
+    if not any(one["present"] for one in found):
+        fail(f"no key {key!r} in {f'map {map_name!r}' if map_name else 'any map'}", NOT_FOUND)
+
+
+async def _observe(target: Target, read: Callable[[Observer], Awaitable[Any]]) -> Any:
+    from cache.cli.members import Members
+
+    reached = Members(target, timeout=min(target.timeout, PATIENCE))
+    try:
+        return await read(reached.observer)
+    except UnavailableError as error:
+        fail(target.describe_failure(str(error)), NO_CONNECTION)
+    finally:
+        await reached.close()
+
+
+async def _measured(observer: Observer) -> Observer:
+    """Return the observer once its members have measured long enough to have rates."""
+    if any(one["seconds"] < MEASURE_TIME for one in (await observer.picture()).samples.values()):
+        await asyncio.sleep(MEASURE_TIME)
+    return observer
+
+
+def _print(found: Iterable[Any], *, as_json: bool = False) -> None:
+    click.echo(json.dumps(found, indent=2) if as_json else "\n".join(found))
+
+
+def _wrapped(text: str, indent: str = "") -> list[str]:
+    return textwrap.wrap(printable(text), WIDTH, initial_indent=indent, subsequent_indent=indent)
+
+
+def _short(key: str) -> str:
+    """Cut the middle out of a long key, because keys tend to differ at their ends."""
+    key, half = printable(key), KEY_LENGTH_MAX // 2
+    return key if len(key) <= KEY_LENGTH_MAX else f"{key[: half - 1]}…{key[-half:]}"
+
+
+def _state(overview: Json) -> Iterator[str]:
+    live = sum(one["state"] != "dead" for one in overview["members"])
+    yield printable(
+        f"{overview['cluster']}: {live} member{'s' * (live != 1)}, as seen by {overview['seen_by']}"
+        f" at {local_time(overview['now'])}"
+    )
+    for one in overview["problems"]:
+        title = "" if one["level"] == "note" else f"{one['level'].upper()}: {one['title']} "
+        todo = "`cache events` lists them." if "event" in one else one["todo"]
+        yield from _wrapped(f"{title}{one['detail']} {todo}")
+    yield ""
+
+
+def _members(overview: Json) -> Iterator[str]:
+    yield from _state(overview)
+    rows = [
+        (
+            one["name"] + "*" * bool(one["coordinator"]),
+            *(one["address"], one["state"], count(one["owned"]), count(one["copies"])),
+            *(size(one["memory"]), duration(one["uptime"]), duration(one["stall"] or None)),
+            "/".join(filter(None, (one["zone"], one["host"]))),
+        )
+        for one in overview["members"]
+    ]
+    headings = ("name", "address", "state", "owned", "copies", "memory", "up", "lag", "zone/host")
+    yield from table(headings, rows, right=range(3, 8))
+    yield from ("* coordinator", "")
+    restart = overview["restart"]
+    answer = f"Yes, {restart['next']} is next" if restart["safe"] else "No"
+    yield from _wrapped(f"May a member restart? {answer}. {restart['why']}")
+    if restart["command"]:
+        yield printable(f"  {restart['command']}")
+
+
+def _maps(found: list[Json]) -> list[str]:
+    rows = [
+        (
+            *(_short(one["name"]), count(one["entries"]), size(one["memory"])),
+            *(size(one["memory_limit"]), share(one["hits"])),
+            *(count(one[rate]) for rate in ("reads", "writes", "evicted")),
+            *(duration(one["p50"]), duration(one["p99"])),
+        )
+        for one in found
+    ]
+    rates = ("reads/s", "writes/s", "evicted/s")
+    headings = ("map", "entries", "memory", "limit", "hits", *rates, "p50", "p99")
+    return table(headings, rows, right=range(1, 10)) or ["No map is in use."]
+
+
+def _keys(found: Json) -> Iterator[str]:
+    hot = [
+        (_short(one["key"]), one["map"], count(one["reads"]), share(one["share"]))
+        for one in found["hot"]
+    ]
+    yield from table(("hot key", "map", "reads/s", "of its map"), hot, right=(2, 3)) or [
+        "No hot key. Reads that a process serves from its own memory do not count."
+    ]
+    yield ""
+    slow = [
+        (_short(one["key"]), one["map"], duration(one["longest"]), one["why"].split()[1])
+        for one in found["slow"]
+    ]
+    yield from table(("slow key", "map", "longest", "call"), slow, right=(2,)) or ["No slow key."]
+
+
+def _top(overview: Json, all_maps: list[Json], all_keys: Json) -> Iterator[str]:
+    yield from _state(overview)
+    rows = [
+        (
+            *(one["name"], one["state"], count(one["calls"])),
+            *(duration(one["p50"]), duration(one["p99"]), duration(one["stall"] or None)),
+            *(size(one["memory"]), size(one["memory_limit"])),
+        )
+        for one in sorted(overview["members"], key=lambda one: -(one["calls"] or 0))
+    ]
+    headings = ("member", "state", "calls/s", "p50", "p99", "lag", "memory", "limit")
+    yield from (*table(headings, rows, right=range(2, 8)), "")
+    busiest = sorted(all_maps, key=lambda one: -(one["reads"] or 0) - (one["writes"] or 0))
+    yield from (*_maps(busiest[:5]), "", *_keys(all_keys))
+
+
+def _events(found: list[Json]) -> Iterator[str]:
+    indent = " " * 21
+    for event in found:
+        is_calm = event["level"] == "note" or (event["level"] == "wait" and event["ended_at"])
+        level = "" if is_calm else f"{event['level'].upper()}: "
+        yield printable(f"{local_time(event['at'])}  {level}{event['title']}")
+        yield from _wrapped(" ".join([event["because"], *(f"{t}." for t in event["then"])]), indent)
+        for one in event.get("dropped", ()):
+            fate = f"the write of {one['lost_by']} lost to that of {one['kept_by']}"
+            yield from _wrapped(f"{one['map']} {one['key']}: {fate}", indent)
+
+
+def _explained(found: list[Json]) -> Iterator[str]:
+    for number, one in enumerate(found):
+        facts = {
+            "key": one["key"],
+            "map": one["map"],
+            "partition": f"{one['partition']}, epoch {one['epoch']}",
+            "owner": f"{one['owner']} at {one['address']}" if one["owner"] else "nobody",
+            "copies": ", ".join(one["copies"]) or "no other member has one",
+        }
+        if one["present"]:
+            writer = one["written_by"] or "a member that is gone"
+            facts |= {
+                "size": size(one["bytes"]),
+                "version": one["version"],
+                "last change": f"{duration(one['age'])} ago, on {writer}",
+                "time left": "no expiry" if one["ttl"] is None else duration(one["ttl"]),
+            }
+        yield from [""] * bool(number)
+        yield from (f"{name:<11}  {printable(fact)}" for name, fact in facts.items())

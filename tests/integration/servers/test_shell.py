@@ -1,0 +1,109 @@
+"""`cache --app NAME members` and its kin, against real members."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from cache.cli.commands import cli
+from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
+from tests.integration.waiting import eventually
+
+HOT = "hot\x1b[2J" + "x" * 200
+
+
+async def cache(*arguments: str) -> Result:
+    environment = dict.fromkeys(("CACHE_AT", "CACHE_SECRET"))
+    return await asyncio.to_thread(CliRunner().invoke, cli, arguments, env=environment)
+
+
+async def settled(*nodes: Node) -> None:
+    async def is_settled() -> bool:
+        return all(one.stats().settled and one.stats().backups for one in nodes)
+
+    await eventually(is_settled, within=30, what="settled")
+
+
+@pytest.fixture
+async def shop(tmp_path: Path) -> AsyncIterator[tuple[Node, Node, tuple[str, ...]]]:
+    config = siblings_config("shop", discovery=Siblings("shop", str(tmp_path)), partition_count=16)
+    async with Node(config) as one, Node(config) as other:
+        await settled(one, other)
+        await one.map("users").set("ada", "private", ttl="90m")
+        yield one, other, ("--app", "shop", "--directory", str(tmp_path))
+
+
+async def test_an_application_is_found_by_its_name(
+    shop: tuple[Node, Node, tuple[str, ...]],
+) -> None:
+    one, other, app = shop
+
+    listed, explained = await cache(*app, "members", "--json"), await cache("explain", "ada", *app)
+
+    assert [one.id, other.id] == [row["id"] for row in json.loads(listed.stdout)]
+    assert "private\n" == (await cache(*app, "get", "ada", "--map", "users")).stdout
+    facts = {line[:11].strip(): line[13:] for line in explained.stdout.splitlines()}
+    owner, backup = (one, other) if one.map("users").owner_of("ada") == one.id else (other, one)
+    assert f"{owner.name} at {owner.address}" == facts["owner"]
+    assert ("users", backup.name, "1.5 h") == (facts["map"], facts["copies"], facts["time left"])
+    assert "private" not in explained.stdout
+    absent = await cache(*app, "explain", "bob")
+    assert (1, "cache: no key 'bob' in any map\n") == (absent.exit_code, absent.stderr)
+
+
+async def test_traffic_is_measured_and_a_hostile_key_is_tamed(
+    shop: tuple[Node, Node, tuple[str, ...]],
+) -> None:
+    one, other, app = shop
+    users = (other if one.map("users").owner_of(HOT) == one.id else one).map("users")
+    await users.set(HOT, 1)
+
+    async def under_load(command: str) -> str:
+        running = asyncio.ensure_future(cache(*app, command))
+        while not running.done():
+            await asyncio.gather(*(users.get(HOT) for _ in range(31)))
+            await asyncio.wait([running], timeout=0.02)
+        return running.result().stdout
+
+    maps, keys, top = [await under_load(command) for command in ("maps", "keys", "top")]
+
+    row = maps.splitlines()[1].split()
+    assert (["users", "2"], True) == (row[:2], "100%" in row)
+    assert all(r"hot\x1b[2Jx" in text and "\x1b" not in text for text in (keys, top))
+    assert one.name in top
+    assert max(map(len, (maps + keys).splitlines())) <= 100
+
+
+async def test_a_death_is_shown_at_an_address() -> None:
+    settings = ClusterConfig.local(name="ada", zone="z1", host="h1", partition_count=16)
+    async with Node(settings) as ada:
+        async with Node(settings.with_changes(name="b" * 30, peers=(ada.address,))) as bob:
+            await settled(ada, bob)
+            healthy = (await cache("members", "--at", ada.address)).stdout
+            await bob.abort()
+
+        async def is_alone() -> bool:
+            return len(ada.members()) == 1
+
+        await eventually(is_alone, within=30, what="alone")
+        members, events = [
+            (await cache(command, "--at", ada.address)).stdout for command in ("members", "events")
+        ]
+
+    for text in ("ada*", ada.address, "z1/h1", "b" * 30, f"cache drain --at {bob.address}"):
+        assert text in healthy
+    assert f"{bob.name} died" in members
+    assert "May a member restart? No." in members
+    assert events.index(f"{bob.name} joined") < events.index(f"{bob.name} died")
+
+
+@pytest.mark.parametrize("command", ["members", "top", "stats"])
+async def test_an_application_that_does_not_run_is_named(tmp_path: Path, command: str) -> None:
+    result = await cache("--app", "shop", "--directory", str(tmp_path), command)
+
+    assert (3, True) == (result.exit_code, "cluster://siblings/shop is running" in result.stderr)
