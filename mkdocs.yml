@@ -83,6 +83,7 @@ nav:
   - Run in production:
       - Deploys: deploys.md
       - Dashboard: dashboard.md
+      - Metrics and traces: metrics.md
       - security.md
       - Discovery: discovery.md
       - client.md

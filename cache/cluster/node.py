@@ -11,6 +11,7 @@ import errno
 import importlib
 import logging
 import math
+from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import asdict
 from enum import StrEnum, auto
@@ -48,6 +49,7 @@ from cache.cluster.resp.atomic import RESP_PROCESSORS
 from cache.cluster.resp.client import Shared
 from cache.cluster.resp.port import GAUGE, SharedPort
 from cache.cluster.resp.server import RespServer
+from cache.cluster.routing.router import Router
 from cache.cluster.scope import Scope
 from cache.cluster.services import NodeContext, Services, build_services
 from cache.cluster.system import system_environment
@@ -107,6 +109,7 @@ class Node:
     """Whether a probe has found `min_members`."""
     _http: HttpPort | None = None
     _http_port: Takeover[Address] | None = None
+    _on_built: tuple[Callable[[Router], None], ...] = ()
 
     def __init__(
         self,
@@ -410,6 +413,8 @@ class Node:
             services.gate.on_waiting = self._on_members
         services.partitions.subscribe(lambda old, new: self._fail_calls_to_dead())
         self._on_members()
+        for listener in self._on_built:
+            listener(services.router)
         return services
 
     async def _open_resp_port(self) -> None:

@@ -79,6 +79,7 @@ PURE: Final = (
     "cache.cluster.membership.swim",
     "cache.cluster.monitoring.histogram",
     "cache.cluster.monitoring.prometheus",
+    "cache.cluster.monitoring.readings",
     "cache.cluster.monitoring.views",
     "cache.cluster.monitoring.words",
     "cache.cluster.replication.merges",

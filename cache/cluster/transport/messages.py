@@ -1,4 +1,4 @@
-"""The messages of the handshake that opens a connection. Pure."""
+"""The messages of the handshake that opens a connection, and the envelope of a traced request. Pure."""
 
 from __future__ import annotations
 
@@ -44,3 +44,11 @@ class NoPlace(WireMessage, frozen=True, tag=4):
     """Sent instead of a proof by a member at its connection limit. The caller may retry."""
 
     reason: str
+
+
+class Traced(WireMessage, frozen=True, tag=240):
+    """Request: carries another request, with the span that sent it. The reply is that of the request."""
+
+    parent: str
+    """The caller's span, as the `traceparent` of W3C Trace Context."""
+    request: bytes

@@ -27,10 +27,11 @@ from cache.cluster.transport.detours import Detours
 from cache.cluster.transport.handshake import NONCE_BYTES, Handshake, Side, derive_key, new_hello
 from cache.cluster.transport.inbound import Handler, InboundConnection, NoticeHandler, Peer
 from cache.cluster.transport.link import Link
-from cache.cluster.transport.messages import Hello
+from cache.cluster.transport.messages import Hello, Traced
 from cache.cluster.transport.tunnel import relay
+from cache.cluster.wire.encoding import decode_request
 from cache.cluster.wire.registry import Notice, Reply, Request
-from cache.errors import CacheError, ClosedError, UnavailableError
+from cache.errors import CacheError, ClosedError, RemoteProtocolError, UnavailableError
 from cache.metrics import Metrics
 
 __all__ = ["Handler", "Peer", "RpcEndpoint"]
@@ -83,6 +84,10 @@ class RpcEndpoint:
         """Called with the address when an open link to it broke: a hint, not a proof."""
         self.on_silent: Callable[[Address], None] = lambda address: None
         """Called repeatedly with an address whose response to a ping or a handshake is overdue."""
+        self.serve_traced: (
+            Callable[[str, Handler, Request, Peer], Reply | Awaitable[Reply]] | None
+        ) = None
+        """Runs a handler inside a child of the caller's span. `telemetry.instrument` sets it."""
         self._transport = transport
         self._config = config
         self._member = member
@@ -91,7 +96,7 @@ class RpcEndpoint:
         self._rng = rng
         self._context = ConnectionContext(config.limits, clock, scope, metrics)
         self.backlog = Backlog(config.limits)
-        self._handlers: dict[type, Handler] = {}
+        self._handlers: dict[type, Handler] = {Traced: self._on_traced}
         self._notice_handlers: dict[type, NoticeHandler] = {}
         self._links: dict[Address, Link] = {}
         self.detours = Detours(self._context, self._links, self._dial, rng)
@@ -136,6 +141,15 @@ class RpcEndpoint:
         name = message_type.__name__
         assert message_type not in self._notice_handlers, f"{name} has a handler already"
         self._notice_handlers[message_type] = handler
+
+    def _on_traced(self, message: Traced, peer: Peer) -> Reply | Awaitable[Reply]:
+        request = decode_request(message.request)
+        handler = self._handlers.get(type(request))
+        if handler is None or isinstance(request, Traced):
+            raise RemoteProtocolError(f"a traced {type(request).__name__} is not served here")
+        if self.serve_traced is None:
+            return handler(request, peer)
+        return self.serve_traced(message.parent, handler, request, peer)
 
     def accept(self) -> asyncio.Protocol:
         """Return the protocol for one accepted stream: the factory for `Transport.listen`."""

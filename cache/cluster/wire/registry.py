@@ -109,7 +109,7 @@ from cache.cluster.topics.messages import (
     TellInterest,
     TopicSlice,
 )
-from cache.cluster.transport.messages import Hello, NoPlace, Proof, Refusal
+from cache.cluster.transport.messages import Hello, NoPlace, Proof, Refusal, Traced
 from cache.cluster.wire.messages import Done, Failure
 
 Notice = RaftNotice | ReplicaGone
@@ -181,6 +181,7 @@ Request = (
     | Drain
     | AskToJoin
     | ReviewJoins
+    | Traced
 )
 """Messages that the calling side sends and that get a reply."""
 

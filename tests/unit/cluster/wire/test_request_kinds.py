@@ -42,7 +42,7 @@ TRAITS: Final = {
     "GetNear": Trait.LOADS,
     "CountEntries ScanEntries FindEntries": Trait.NONE,
     # These carry other operations, which have their own traits.
-    "Pipelined Call": Trait.NONE,
+    "Pipelined Call Traced": Trait.NONE,
     # Leases, journals, locks and topics are not entries of a user's map.
     "RenewLoad NearPoll WatchEntries": Trait.NONE,
     "AcquireLock RenewLock ReleaseLock CheckLock": Trait.NONE,

@@ -1,0 +1,249 @@
+"""OpenTelemetry for a member or a client: spans that follow a call across members, and all readings.
+
+Nothing imports this module. `instrument` wraps the methods of one router and one endpoint, so that others pay
+nothing. Spans name maps and members, never keys, values or the text of an error.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from functools import partial
+from typing import Any, Final
+
+from cache.cluster.client.client import ClusterClient
+from cache.cluster.ids import Address
+from cache.cluster.monitoring.histogram import BOUNDS
+from cache.cluster.monitoring.readings import BY_MAP, COUNTERS, GAUGES
+from cache.cluster.node import Node
+from cache.cluster.routing.router import Router
+from cache.cluster.transport.messages import Traced
+from cache.cluster.transport.rpc import Handler, Peer, RpcEndpoint
+from cache.cluster.wire.detached import DETACHED_BYTES
+from cache.cluster.wire.encoding import encode_apart
+from cache.cluster.wire.registry import Reply, Request
+from cache.errors import CodecError, ConfigError
+
+try:
+    from opentelemetry import metrics, trace
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+except ModuleNotFoundError as error:
+    raise ModuleNotFoundError(
+        "cache.cluster.telemetry needs one more library: pip install 'cachegrid[opentelemetry]'"
+    ) from error
+
+# Any: requests of several types, and the arguments of wrapped methods, in this whole module.
+
+__all__ = ["instrument"]
+
+INTERVAL: Final = 5.0
+"""Seconds between two copies of the readings. Exporters run in threads, which must not read a live member."""
+
+TRACED: Final = frozenset(
+    {
+        *("Get", "GetMany", "GetEntry", "GetNear", "TimeToLive", "ScanEntries", "FindEntries"),
+        *("Set", "SetMany", "Modify", "Execute", "DeleteMany", "Pipelined", "InvalidateTags"),
+        *("BeginLoad", "EndLoad", "AcquireLock", "ReleaseLock", "Replicate", "ReplicateEach"),
+    }
+)
+"""The requests that get spans. Background tasks send the others, and inherit a context only by accident."""
+
+OPERATIONS: Final = {"read": "get", "set": "set", "call_owner": "call", "to_members": "batch"}
+"""The name of the operation for each method of `Router` that gets a span and a duration."""
+
+_W3C: Final = TraceContextTextMapPropagator()
+
+
+def instrument(
+    node: Node | ClusterClient,
+    *,
+    tracer_provider: trace.TracerProvider | None = None,
+    meter_provider: metrics.MeterProvider | None = None,
+) -> None:
+    """Report the spans and the metrics of a member or a client, until it closes.
+
+    Call it before the node starts, for example by `setup="cache.cluster.telemetry:instrument"`, or later
+    on its event loop. A client must have started. The providers default to the global ones.
+
+    Raises:
+        ConfigError: the node is instrumented already.
+        ClosedError: the client is not open.
+    """
+
+    def attach(router: Router) -> None:
+        if router.site.rpc.serve_traced is not None:
+            raise ConfigError(f"{node!r} is instrumented already; call instrument only once")
+        name = node.name if isinstance(node, Node) else "client"
+        # A provider keeps only the first callback of an instrument, so each member needs its own scope.
+        meter = metrics.get_meter("cachegrid", "", meter_provider, None, {"cache.member": name})
+        tracer = trace.get_tracer("cachegrid", tracer_provider=tracer_provider)
+        _Spans(tracer, meter, router, name).wrap()
+        if isinstance(node, Node):
+            node._scope.spawn(_Readings(meter, name).follow(node), name="telemetry")
+
+    if isinstance(node, ClusterClient):
+        node._require("open")
+        attach(node._maps.router)
+    elif node._built is None:
+        node._on_built += (attach,)
+    else:
+        attach(node._built.router)
+
+
+class _Spans:
+    """Makes the spans of one member or client, inside traces that the application has begun."""
+
+    def __init__(
+        self, tracer: trace.Tracer, meter: metrics.Meter, router: Router, member: str
+    ) -> None:
+        self._tracer = tracer
+        self._router = router
+        self._rpc: RpcEndpoint = router.site.rpc
+        self._call_plainly = self._rpc.call
+        self._member = {"cache.member": member}
+        self._durations = meter.create_histogram(
+            "cache.operation.duration",
+            "s",
+            "Time that a caller waited for an operation, including retries.",
+            explicit_bucket_boundaries_advisory=BOUNDS,
+        )
+
+    def wrap(self) -> None:
+        """Replace the methods on these instances."""
+        for method, name in OPERATIONS.items():
+            setattr(self._router, method, partial(self._run, name, getattr(self._router, method)))
+        self._rpc.call = self._call  # type: ignore[method-assign]  # Only this endpoint pays.
+        self._rpc.serve_traced = self._serve
+
+    async def _run(
+        self, name: str, method: Callable[..., Awaitable[Any]], *arguments: Any, **options: Any
+    ) -> Any:
+        attributes, now = {**self._member, "cache.operation": name}, self._router.clock.monotonic
+        began, answer = now(), method(*arguments, **options)
+        try:
+            if not trace.get_current_span().is_recording():
+                return await answer
+            span = self._tracer.start_span(f"cache.{name}", attributes=self._member)
+            if name in ("get", "set"):
+                span.set_attribute("cache.map", arguments[0])
+            return await _within(span, answer)
+        except Exception as error:
+            attributes["error.type"] = type(error).__name__
+            raise
+        finally:
+            self._durations.record(now() - began, attributes)
+
+    def _call(
+        self, to: Address, request: Request, *, timeout: float, anybody: bool = False
+    ) -> asyncio.Future[Reply]:
+        if type(request).__name__ not in TRACED or not trace.get_current_span().is_recording():
+            return self._call_plainly(to, request, timeout=timeout, anybody=anybody)
+        span = self._start(request, trace.SpanKind.CLIENT)
+        span.set_attribute("server.address", to)
+        answer = self._call_plainly(to, _traced(request, span), timeout=timeout, anybody=anybody)
+        answer.add_done_callback(partial(_end_with, span))
+        return answer
+
+    def _serve(
+        self, parent: str, handler: Handler, request: Request, peer: Peer
+    ) -> Reply | Awaitable[Reply]:
+        span = self._start(request, trace.SpanKind.SERVER, _W3C.extract({"traceparent": parent}))
+        try:
+            with trace.use_span(span, record_exception=False, set_status_on_exception=False):
+                answer = handler(request, peer)
+        except Exception as error:
+            _end(span, error)
+            raise
+        if isinstance(answer, asyncio.Future):
+            answer.add_done_callback(partial(_end_with, span))
+        elif isinstance(answer, Coroutine):
+            traced = _within(span, answer)
+            weakref.finalize(traced, answer.close)  # `traced` may be closed before it starts.
+            return traced
+        else:
+            span.end()
+        return answer
+
+    def _start(self, request: Request, kind: trace.SpanKind, parent: Any = None) -> trace.Span:
+        span = self._tracer.start_span(
+            f"cache/{type(request).__name__}", parent, kind, self._member
+        )
+        if isinstance(map_name := getattr(request, "map", None), str):
+            span.set_attribute("cache.map", map_name)
+        return span
+
+
+def _traced(request: Request, span: trace.Span) -> Request:
+    """Return the request with the span's id. A large one stays plain, so that it cannot outgrow a limit."""
+    carrier: dict[str, str] = {}
+    _W3C.inject(carrier, trace.set_span_in_context(span))
+    try:
+        body, large_values = encode_apart(request)
+    except CodecError:
+        return request  # The endpoint reports this in its future.
+    if large_values or len(body) >= DETACHED_BYTES or not carrier:
+        return request
+    return Traced(carrier["traceparent"], body)
+
+
+async def _within(span: trace.Span, answer: Awaitable[Any]) -> Any:
+    try:
+        with trace.use_span(span, record_exception=False, set_status_on_exception=False):
+            result = await answer
+    except BaseException as error:
+        _end(span, error)
+        raise
+    span.end()
+    return result
+
+
+def _end_with(span: trace.Span, answer: asyncio.Future[Any]) -> None:
+    _end(span, asyncio.CancelledError() if answer.cancelled() else answer.exception())
+
+
+def _end(span: trace.Span, error: BaseException | None) -> None:
+    if error is not None:
+        span.set_attribute("error.type", type(error).__name__)
+        span.set_status(trace.StatusCode.ERROR)
+    span.end()
+
+
+class _Readings:
+    """Offers the latest copy of a member's readings to the threads of exporters."""
+
+    def __init__(self, meter: metrics.Meter, member: str) -> None:
+        self._member = {"cache.member": member}
+        self._latest: dict[str, list[metrics.Observation]] = {}
+        by_map = [(one.name, one.kind, one.meaning) for one in BY_MAP.values()]
+        counters = [(name, "counter", meaning) for name, (meaning, _) in COUNTERS.items()]
+        gauges = [(name, "gauge", meaning) for name, (meaning, _) in GAUGES.items()]
+        for name, kind, meaning in (*by_map, *counters, *gauges):
+            callbacks = [partial(self._observe, name)]
+            if kind == "gauge":
+                meter.create_observable_gauge(f"cache.{name}", callbacks, description=meaning)
+            else:
+                meter.create_observable_counter(f"cache.{name}", callbacks, description=meaning)
+
+    def _observe(self, name: str, _: metrics.CallbackOptions) -> Iterable[metrics.Observation]:
+        return self._latest.get(name, ())
+
+    async def follow(self, node: Node) -> None:
+        """Copy the readings until the node closes."""
+        try:
+            while True:
+                readings = dict.fromkeys(COUNTERS, 0.0) | node._metrics.snapshot()
+                latest = {
+                    name: [metrics.Observation(value, self._member)]
+                    for name, value in readings.items()
+                }
+                maps = node._services.monitoring.meter.totals()["maps"]
+                for field, one in BY_MAP.items():
+                    latest[one.name] = [
+                        metrics.Observation(counts[field], {**self._member, "cache.map": name})
+                        for name, counts in maps.items()
+                    ]
+                self._latest = latest
+                await asyncio.sleep(INTERVAL)
+        finally:
+            self._latest = {}
