@@ -111,6 +111,10 @@ async def signal(
     """
     branch, value_type = _branch("signal", "an argument"), ValueType(kind)
     length = math.inf if timeout is None else seconds("timeout", timeout)
+    label = f"signal {check_name('name', name)}"
+
+    def late() -> TimeoutError:
+        return TimeoutError(f"no signal {name} arrived within {length:g} s")
 
     async def work(step: Step) -> bytes | Failure:
         try:
@@ -118,16 +122,23 @@ async def signal(
         except TooLargeError as error:
             return Failure.of(error)
         if value is None:
-            late = TimeoutError(f"no signal {name} arrived within {length:g} s")
-            return Failure.of(late) if default is _MISSING else _NOTHING
+            return Failure.of(late()) if default is _MISSING else _NOTHING
         try:
             value_type.decode(value)
         except CodecError as error:
-            return Failure.of(CodecError(f"signal {name}: {error}"))
+            return Failure.of(CodecError(f"{label}: {error}"))
         return value
 
-    value = await branch.step(StepKind.SIGNAL, f"signal {check_name('name', name)}", 0, work)
-    return decode_result(value_type.decode, value, f"signal {name}") if value else default
+    # The code that recorded a timeout may have had a default while this code has none, or the reverse.
+    try:
+        if value := await branch.step(StepKind.SIGNAL, label, 0, work):
+            return decode_result(value_type.decode, value, label)
+    except TimeoutError:
+        if default is _MISSING:
+            raise
+    if default is _MISSING:
+        raise late()
+    return default
 
 
 async def gather(*coroutines: Coroutine[Any, Any, T]) -> list[T]:

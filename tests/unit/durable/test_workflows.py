@@ -1353,3 +1353,35 @@ def test_a_run_waits_as_changed_if_its_new_annotation_cannot_be_stored() -> None
         assert ["argument value of approve" in one.text for one in found] == [True]
 
     simulate(old, scenario)
+
+
+@pytest.mark.parametrize("had_default", [True, False])
+def test_a_recorded_timeout_of_a_signal_follows_the_current_default(had_default: bool) -> None:
+    def load(app: App, *, has_default: bool) -> None:
+        @app.task(retries=0)
+        async def order() -> str:
+            try:
+                if has_default:
+                    answer = await signal("approved", str, timeout=1, default="default")
+                else:
+                    answer = await signal("approved", str, timeout=1)
+            except TimeoutError:
+                answer = "error"
+            await sleep(10)
+            return str(answer)
+
+        tasks.append(order)
+
+    old, new, tasks = App("local://"), App("local://"), list[Any]()
+    load(old, has_default=had_default)
+    load(new, has_default=not had_default)
+
+    async def scenario() -> object:
+        run = await tasks[0].submit()
+        await wait(2)
+        await deploy(old, new)
+        result = await new.run(run.id).result()
+        await deploy(new, old)
+        return result
+
+    assert ("error" if had_default else "default") == simulate(old, scenario)
