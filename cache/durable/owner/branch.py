@@ -364,7 +364,7 @@ class Branch(Frame):
         if is_new := not record.has_ended:
             record.result = b""
             execution.run.save_step(place, record)
-        errors: dict[int, Exception] = {}
+        errors: dict[int, Exception | SystemExit] = {}
         left = len(coroutines)
 
         async def run(number: int) -> Any:
@@ -372,7 +372,7 @@ class Branch(Frame):
             CURRENT.set(Branch(execution, own, self._depth + 1, origin, limits=self._limits))
             try:
                 return await coroutines[number]
-            except Exception as error:  # noqa: BLE001  # The parent raises it.
+            except (Exception, SystemExit) as error:  # noqa: BLE001  # The parent raises it.
                 errors[number] = error
 
         def count_end(_: object) -> None:

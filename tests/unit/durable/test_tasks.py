@@ -27,6 +27,7 @@ from cache.durable import (
     UnknownRunError,
     UsageError,
     call_id,
+    gather,
     sleep,
     task,
     token,
@@ -291,6 +292,23 @@ def test_a_body_that_hangs_exits_or_is_cancelled_by_accident_fails(how: str) -> 
         "exit": "RuntimeError: broken called sys.exit(2)",
         "cancelled": "RuntimeError: broken awaited something that was cancelled",
     }[how] == simulate(app, scenario)
+
+
+def test_an_exit_in_a_branch_fails_the_run_and_spares_the_worker() -> None:
+    app = App("local://")
+
+    async def leave() -> None:
+        sys.exit(2)
+
+    @app.task(retries=0)
+    async def broken() -> None:
+        await gather(leave())
+
+    async def scenario() -> None:
+        with pytest.raises(TaskFailedError, match=r"broken called sys.exit\(2\)"):
+            await (await broken.submit()).result()
+
+    simulate(app, scenario)
 
 
 def test_a_failed_run_can_be_retried() -> None:
