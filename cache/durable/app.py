@@ -23,7 +23,7 @@ from cache.cluster.discovery.etcd import EtcdPeers
 from cache.cluster.node import Node
 from cache.durable.board import Board
 from cache.durable.caller import Caller
-from cache.durable.catalog import Catalog, EntitySpec, Schedule, TaskSpec, Tick
+from cache.durable.catalog import Catalog, EntitySpec, Schedule, TaskSpec, Tick, source_digest
 from cache.durable.check import Difference, differences
 from cache.durable.config import AppConfig, Duration, seconds
 from cache.durable.entities import TASK_MARK, E, Entities, Entity
@@ -271,6 +271,7 @@ class App:
         return TaskSpec(
             name=name,
             function=function,
+            code=source_digest(function),
             retries=retries,
             backoff=seconds("backoff", options.get("backoff", 1.0)),
             timeout=None if timeout is None else seconds("timeout", timeout),

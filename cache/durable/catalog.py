@@ -44,12 +44,21 @@ def backoff(first: float, failures: int, rng: Random) -> float:
     return min(pause, max(first, BACKOFF_MAX))
 
 
+def source_digest(function: Callable[..., Any]) -> int:
+    """Return a hash of a function's source; 0 if that is unavailable."""
+    with suppress(Exception):  # The file may have changed since its import, and may not parse.
+        return digest_of(inspect.getsource(function))
+    return 0
+
+
 @dataclass(frozen=True, kw_only=True)
 class TaskSpec:
     """A function, with the options of `App.task`."""
 
     name: str
     function: Callable[..., Any]
+    code: int
+    """The `source_digest` at the declaration, because a deploy may replace the file later."""
     retries: int
     backoff: float
     timeout: float | None
@@ -67,13 +76,6 @@ class TaskSpec:
     def is_async(self) -> bool:
         """Whether the function runs on the event loop. Otherwise it runs in a thread."""
         return inspect.iscoroutinefunction(self.function)
-
-    @cached_property
-    def code(self) -> int:
-        """A hash of the function's source; 0 if that is unavailable."""
-        with suppress(OSError, TypeError):
-            return digest_of(inspect.getsource(self.function))
-        return 0
 
     def timeout_error(self) -> TimeoutError:
         """Return the error of an attempt that took too long."""

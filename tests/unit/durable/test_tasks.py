@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import enum
+import runpy
 import sys
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -33,6 +35,7 @@ from cache.durable import (
     token,
 )
 from cache.durable.store import MemoryStore, shard_of
+from cache.durable.values import digest_of
 from cache.errors import CacheError, ClosedError, CodecError, ConfigError, OverloadedError
 from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, simulate_crashes, wait
 
@@ -327,6 +330,24 @@ def test_a_failed_run_can_be_retried() -> None:
         return await run.retry(), await run.result(), await run.retry()
 
     assert (True, "k", False) == simulate(app, scenario)
+
+
+@pytest.mark.parametrize("deployed", ["def job():\n    pass\n", '"""\ndef is a word.\n"""\n'])
+def test_a_failure_records_the_code_that_ran_although_its_file_was_replaced(
+    tmp_path: Path, deployed: str
+) -> None:
+    app, path, source = App("local://"), tmp_path / "jobs.py", "\ndef job():\n    1 / 0\n"
+    path.write_text(source)
+    job = app.task(runpy.run_path(str(path))["job"], retries=0)
+    path.write_text(deployed)
+
+    async def scenario() -> object:
+        run = await job.submit()
+        await wait(1)
+        status = await run.status()
+        return status.state, status.code
+
+    assert ("failed", digest_of(source.lstrip())) == simulate(app, scenario)
 
 
 def test_delayed_runs_start_at_their_times_also_after_a_crash() -> None:
