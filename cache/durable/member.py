@@ -109,7 +109,7 @@ class Member:
         )
         self._owners: dict[int, Owner] = {}
         self._fenced: dict[int, int] = {}
-        """The lost token of each shard. It is never served again, even if the keeper lists it."""
+        """The lost token of each shard. This member never serves that token again, even if it is listed."""
         self._calls: dict[asyncio.Future[Reply], tuple[int, Address]] = {}
         """The calls to other members that are under way, each with its shard and that shard's owner."""
         self._watches: WeakValueDictionary[Address | None, Gate] = WeakValueDictionary()

@@ -88,7 +88,7 @@ class RunRecord(msgspec.Struct, array_like=True):
     """Describes how the code has changed."""
     failures: int = 0
     crashes: int = 0
-    """Deaths of its workers since it last made progress."""
+    """Deaths of its workers since it last made progress. A cancelled run counts its replays here."""
     generation: int = 0
     """Number of times that it has called `restart`."""
     member: str = ""

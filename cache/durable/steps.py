@@ -1,4 +1,7 @@
-"""The functions that the body of a run can use. Each raises `UsageError` anywhere else."""
+"""The functions that the body of a run can use.
+
+`call_id`, `token` and `version` also work in turns and singletons. Elsewhere each raises `UsageError`.
+"""
 
 from __future__ import annotations
 

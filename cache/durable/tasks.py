@@ -43,7 +43,7 @@ class Run(Generic[R]):
     """A handle of a recorded call. Any process of the application can get one with `app.run(id)`.
 
     Each method raises `UnknownRunError` if the run has been forgotten, see `AppConfig.keep_finished`. Inside
-    another run, each method but `status` is a step.
+    another run, `status` raises `UsageError`, and each other method is a step.
     """
 
     def __init__(self, caller: Caller, run_id: str, codec: Codec = PLAIN) -> None:
@@ -102,7 +102,7 @@ class Run(Generic[R]):
 
 
 class BaseTask(Generic[P, R]):
-    """The part that `Task` and `BlockingTask` share."""
+    """The base class of `Task` and `BlockingTask`, which submits their calls."""
 
     def __init__(self, spec: TaskSpec, caller: Caller) -> None:
         functools.update_wrapper(self, spec.function, updated=())  # type: ignore[arg-type]  # Subclasses are callable.

@@ -37,7 +37,7 @@ _ARGUMENTS: Final = msgspec.msgpack.Decoder(dict[str, bytes])
 
 
 class Codec:
-    """Encodes values of one annotation. It is needed only for classes, such as dataclasses and models."""
+    """Encodes the values of one annotation: as plain data, or by `ValueType` if it names a class."""
 
     def __init__(self, annotation: Any = Any) -> None:
         self._type = ValueType(annotation) if names_class(annotation) else None

@@ -1,7 +1,7 @@
 """`HostStore`: ownership and records for the processes of one host, in one folder.
 
-Every member polls the folder. It lives while it locks its file and writes a heartbeat into it. The journal
-holds the grants and the records.
+Every member polls the folder. A member counts as alive while it locks its own file and writes a heartbeat
+into that file. The journal holds the grants and the records.
 """
 
 from __future__ import annotations

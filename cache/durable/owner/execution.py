@@ -68,7 +68,7 @@ class Wait:
 
 
 class Seat(Protocol):
-    """The slot of an execution."""
+    """Frees the slot of an execution that parks, and gets it a new one."""
 
     def park(self, waits: Collection[Wait], latest: float) -> None:
         """Record that the run waits, at most until the wall time `latest`, and free its slot."""
@@ -120,7 +120,7 @@ class Execution:
 
     @property
     def has_started(self) -> bool:
-        """Whether the body has begun, and has not ended."""
+        """Whether the body is under way. This is False again after its end."""
         return self._task is not None
 
     async def conclude(self, body: Callable[[], Awaitable[Outcome]]) -> Outcome:

@@ -37,7 +37,7 @@ class CrashLoopError(Fatal):
 
 
 class _Seat:
-    """The slot of one execution. It keeps the run's state in step with that slot."""
+    """Requests and frees the slots of one execution, and records whether its run executes or waits."""
 
     def __init__(self, run: StoredRun, gates: Callable[[], list[Gate]], priority: int) -> None:
         self.slot: Slot | None = None

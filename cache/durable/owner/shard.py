@@ -35,7 +35,7 @@ class Workplace:
     committer: Committer
     threads: Threads
     bodies: Gate
-    """Limits the runs that execute. Its limit is 0 in a member that is no worker, or that leaves."""
+    """Limits the runs that execute. A limit of 0 marks a member that is no worker, or that leaves."""
     suspects: Gate = field(default_factory=lambda: Gate(1))
     """Admits one of the runs that another crash would fail, so that such a crash fails only one."""
     unfinished: Counter[str] = field(default_factory=Counter)
