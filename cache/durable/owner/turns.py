@@ -96,7 +96,9 @@ class Turns:
                 result = await getattr(entity, request.method)(*args, **kwargs)
             reply = signature.result.encode(result, f"the result of {request.method}", size)
             return spec.state(entity, size), reply
-        except (Exception, SystemExit) as error:  # noqa: BLE001  # The root of the application's code.
+        except (asyncio.CancelledError, KeyboardInterrupt):
+            raise
+        except BaseException as error:  # noqa: BLE001  # The root of the application's code.
             if limit.expired():
                 text = f"{request.method} took over half of operation_timeout; mark it with @task"
                 return Failure.of(TimeoutError(text))

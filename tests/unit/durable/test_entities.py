@@ -227,3 +227,25 @@ def test_a_key_repeats_the_result_of_a_call_that_changed_nothing() -> None:
         return await keyed.history()
 
     assert [Change(1)] == simulate(app, scenario)
+
+
+class Abort(BaseException):
+    """Like `gevent.Timeout`, it is no `Exception`."""
+
+
+@pytest.mark.parametrize("kind", [SystemExit, Abort, GeneratorExit])
+def test_a_turn_that_raises_no_ordinary_exception_fails_its_call(kind: type[BaseException]) -> None:
+    class Fragile(Counter):
+        async def abort(self) -> None:
+            self.value = 7
+            raise kind
+
+    app = App("local://")
+    fragile = app.entity(Fragile)["a"]
+
+    async def scenario() -> int:
+        with pytest.raises(RuntimeError, match=kind.__name__):
+            await fragile.abort()
+        return await fragile.increment()
+
+    assert 1 == simulate(app, scenario)
