@@ -900,3 +900,24 @@ def test_a_failed_run_is_logged_with_the_root_cause_of_its_exception(
 
     assert "in connect\n" in caplog.text
     assert "ConnectionRefusedError: [Errno 111] refused" in caplog.text
+
+
+def test_a_retry_forgets_the_crashes_that_failed_a_run() -> None:
+    app = App("local://")
+
+    @app.task
+    async def slow() -> str:
+        await wait(10)
+        return "done"
+
+    async def scenario() -> str:
+        run = await slow.submit()
+        for _ in range(3):
+            await wait(1)
+            await crash(app)
+        assert await run.retry()
+        await wait(1)
+        await crash(app)
+        return await run.result()
+
+    assert "done" == simulate(app, scenario)
