@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 import cache
-from cache.cli.serving import _config
 from cache.cluster.config import ClusterConfig, ConsistentConfig, GossipConfig, RaftConfig
 from cache.cluster.opened import ClusterCache
 from cache.errors import ConfigError
 from cache.testing.worlds.process_main import parse_config
+from tests.unit.test_cli_node import parsed
 
 
 @pytest.mark.parametrize(
@@ -115,15 +115,14 @@ def test_settings_of_groups_are_options_of_a_url() -> None:
 
 
 def test_the_command_line_changes_the_preset() -> None:
-    """`cache node --preset wan --expected-size 5 --data-dir FOLDER`."""
-    none: dict[str, object] = {"accept_secret": None, "secret": None, "tls": None}
+    wan = ["--url=", "--preset", "wan"]
 
-    config = _config("wan", {**none, "expected_size": 5, "data_dir": "/var/lib/app"})
-    preset = _config("wan", {**none, "expected_size": None, "data_dir": None})
+    config = parsed([*wan, "--expected-size", "5", "--data-dir", "/var/lib/app"], {})._config
+    preset = parsed(wan, {})._config
 
     assert ConsistentConfig.wan(expected_size=5) == config.consistent
     assert "/var/lib/app" == config.data_dir
-    assert ClusterConfig.wan() == preset
+    assert ClusterConfig.wan(bind="127.0.0.1:7400") == preset
 
 
 def test_settings_reach_a_process_of_the_test_cluster() -> None:
