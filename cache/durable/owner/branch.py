@@ -119,6 +119,7 @@ class Branch(Frame):
         """Whether a cancellation has left a step without an outcome."""
         self._limits = limits
         """The timeouts of the enclosing bodies, and of this one."""
+        execution.next_places.add(self.next_place)
 
     @property
     def is_root(self) -> bool:
@@ -241,6 +242,8 @@ class Branch(Frame):
             self._check_not_interrupted(name)
         place = self.next_place
         self._count += 1
+        execution.next_places.discard(place)
+        execution.next_places.add(self.next_place)
         execution.has_reached_step = True
         if (record := run.steps.get(place)) is None:
             self._check_count_and_depth()
@@ -366,6 +369,8 @@ class Branch(Frame):
             execution.run.save_step(place, record)
         errors: dict[int, Exception | SystemExit] = {}
         left = len(coroutines)
+        # The branches begin only in the next turn of the event loop.
+        execution.next_places.update(f"{place}/{number}/1" for number in range(left))
 
         async def run(number: int) -> Any:
             own = f"{place}/{number}"

@@ -102,6 +102,8 @@ class Execution:
         self.is_cancelled = False
         self.has_reached_step = False
         """Whether the body has begun a step, which may have no record yet."""
+        self.next_places: set[str] = set()
+        """The place of the step that each branch would make next."""
         self.deadlines: list[float] = []
         """The wall times at which the open attempts time out. A new owner replays the run by then."""
         self._seat = seat
@@ -122,6 +124,11 @@ class Execution:
     def has_started(self) -> bool:
         """Whether the body is under way. This is False again after its end."""
         return self._task is not None
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether a branch has yet to reach a recorded step."""
+        return not self.run.steps.keys().isdisjoint(self.next_places)
 
     async def conclude(self, body: Callable[[], Awaitable[Outcome]]) -> Outcome:
         """Run the body in the current task, and return how it ended."""

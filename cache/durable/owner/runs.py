@@ -272,7 +272,8 @@ class Runs:
             execution is not None and execution.has_reached_step
         )
         self._end(run, RunState.CANCELLED)
-        if execution is not None and execution.has_started:
+        # In the middle of a replay, the body would not yet know the steps that it has to undo.
+        if execution is not None and execution.has_started and not execution.is_replaying:
             self._interrupt(run)
         else:
             self._detach(run)

@@ -495,6 +495,49 @@ def test_a_cancelled_workflow_cleans_up_even_if_it_has_left_memory(has_crashed: 
     assert ["a", "b", "undo a", "undo b"] == calls
 
 
+@pytest.mark.parametrize("where", ["body", "gather", "branch", "step"])
+def test_a_cancellation_during_a_replay_arrives_after_the_recorded_steps(where: str) -> None:
+    app, calls, replaying = App("local://"), list[str](), asyncio.Event()
+
+    @app.task
+    async def do(name: str) -> None:
+        calls.append(name)
+
+    async def pay() -> None:
+        if calls:
+            replaying.set()
+        await wait(1)
+        await do("charge")
+        try:
+            await do("ship")
+            if not replaying.is_set():
+                raise OSError("try again")
+            await sleep("1d")
+        except asyncio.CancelledError:
+            await do("refund")
+            raise
+
+    pay_step = app.task(pay)
+
+    @app.task
+    async def flow() -> None:
+        if calls:
+            replaying.set()
+        await (pay() if where == "body" else pay_step() if where == "step" else gather(pay()))
+
+    async def scenario() -> None:
+        run = await flow.submit()
+        await replaying.wait()
+        if where != "gather":  # There, the branch must not have begun.
+            await wait(0.5)
+        assert await run.cancel()
+        await wait(60)
+
+    simulate(app, scenario)
+
+    assert ["charge", "ship", "refund"] == calls
+
+
 @pytest.mark.parametrize("in_branch", [False, True])
 @pytest.mark.parametrize("answer", ["returns", "raises"])
 def test_a_step_cannot_hide_a_cancellation_from_its_workflow(answer: str, in_branch: bool) -> None:
