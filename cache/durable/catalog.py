@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import inspect
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -129,12 +129,15 @@ class EntitySpec:
 
     @cached_property
     def _defaults(self) -> dict[str, Any]:
-        """The class attributes that each instance gets a copy of, so that none changes a shared one."""
+        """The class attributes that each instance gets a copy of, so that none changes a shared one.
+
+        As in a dataclass, a value without a hash counts as mutable.
+        """
         return {
             name: value
             for name, value in inspect.getmembers(self.kind)
             if name in self._codecs
-            or (isinstance(value, (list, dict, set)) and name[:2] != "__" and not name.isupper())
+            or not (isinstance(value, Hashable) or name.startswith("__") or name.isupper())
         }
 
     def build(self, entity_id: str, state: bytes | None) -> Any:

@@ -195,6 +195,21 @@ def test_a_default_is_no_field_of_a_dataclass() -> None:
         App("local://").entity(Cart)
 
 
+def test_a_mutable_default_without_an_annotation_is_not_shared() -> None:
+    class User(Entity):
+        last = Change(0)
+
+        async def change(self, by: int) -> None:
+            self.last.by = by
+
+    app = App("local://")
+    users = app.entity(User)
+
+    with pytest.raises(CodecError, match=r"User\.last cannot be stored.*annotate it"):
+        simulate(app, lambda: users["ada"].change(5))
+    assert Change(0) == User.last
+
+
 def test_a_member_that_is_no_worker_closes_as_soon_as_its_turn_has_ended() -> None:
     class Slow(Entity):
         async def work(self) -> None:
