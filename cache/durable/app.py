@@ -252,7 +252,9 @@ class App:
             name, is_taken=name in self._catalog.tasks | self._catalog.singletons
         )
         queue, limit = options.get("queue"), options.get("concurrency")
-        timeout = options.get("timeout")
+        given = options.get("timeout")
+        timeout = None if given is None else seconds("timeout", given)
+        require(timeout != 0, "timeout", given, "must be above 0, or None for no limit")
         retries, version = options.get("retries", 3), options.get("version", 1)
         for option, value, least in (
             ("retries", retries, 0),
@@ -274,7 +276,7 @@ class App:
             code=source_digest(function),
             retries=retries,
             backoff=seconds("backoff", options.get("backoff", 1.0)),
-            timeout=None if timeout is None else seconds("timeout", timeout),
+            timeout=timeout,
             version=version,
             queue=queue or (name if limit else None),
             on=on,

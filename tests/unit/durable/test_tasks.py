@@ -609,6 +609,7 @@ def test_a_run_of_an_unknown_task_waits_for_a_worker_that_knows_it() -> None:
         ({"retries": None}, "retries=None: must be a whole number"),
         ({"version": None}, "version=None: must be a whole number"),
         ({"backoff": "soon"}, "backoff='soon': must be seconds"),
+        ({"timeout": 0}, "timeout=0: must be above 0"),
         ({"queue": "a:b"}, "must not contain a colon"),
         ({"max_retries": 3}, "max_retries: no such option of a task; there are name, retries"),
         ({"name": "taken"}, "taken is declared twice"),
