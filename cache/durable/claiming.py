@@ -1,4 +1,4 @@
-"""`ClaimingStore`: the way in which members share the shards, wherever the grants are stored.
+"""`ClaimingStore`: divides the shards among the members, wherever the grants are stored.
 
 Every member looks at the grants and the living members, and computes the same plan. It claims its shards
 whose owners are gone. A living owner passes a shard on when nothing runs in it. The store decides between
@@ -208,6 +208,7 @@ class ClaimingStore(ABC):
             self._lease_timer = loop.call_at(began_at + self._lease, self._lapse)
 
     def _lapse(self) -> None:
+        """Give up the current tokens, because other members may have claimed their shards."""
         if owned := self.owned():
             logger.warning("durable.lease_lapsed shards=%d: the store does not respond", len(owned))
             self._lapsed.update(owned)

@@ -184,7 +184,7 @@ class Member:
     async def abort(self) -> None:
         """Stop at once, as a crash would. Idempotent."""
         self._workplace.bodies.limit = 0
-        # The steps run from the last to the first. Each runs even if another fails or is cancelled.
+        # The callbacks run in reverse order. Each runs even if another fails or is cancelled.
         async with AsyncExitStack() as steps:
             if self._network is not None:
                 steps.push_async_callback(self._network.close)

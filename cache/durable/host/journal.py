@@ -5,7 +5,7 @@ There is no lock, so a paused or killed process blocks no other. The rules:
 1. The order of the entries in a log is the order for all processes.
 2. A write counts unless an earlier claim has outdated one of its tokens. A claim thus fences the old owner.
 3. A writer appends, flushes, and reads up to its own entry to see if it counts. No later entry changes that.
-4. A long log ends at its first end entry. Writers repeat the entries behind that in the next log.
+4. A long log ends at its first end entry. Writers repeat any later entries in the next log.
 5. An ended log never changes, so any process can compact it into a base while the others write on.
 
 All methods block.

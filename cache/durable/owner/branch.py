@@ -452,6 +452,7 @@ def _location() -> str:
     """Return the file and line at which the application's code has called this package; "" if it has not."""
     frame: FrameType | None = sys._getframe()
     while frame is not None and frame.f_code.co_filename.startswith(PACKAGE):
+        # These two functions start a body or a branch. None of its code lies beyond them.
         if frame.f_code.co_qualname.startswith(("Execution.conclude", "Branch.gather.<locals>")):
             return ""
         frame = frame.f_back

@@ -84,7 +84,8 @@ class Execution:
 
     Args:
         on_replayed: if given, the execution only replays recorded steps. It calls this function when every
-            branch has reached a step without an outcome. `App.check` and cancelled runs use it.
+            branch has reached a step without an outcome. `App.check` and cancelled runs use it. `cancel`
+            sets it to None, which lets the body make new steps.
     """
 
     def __init__(

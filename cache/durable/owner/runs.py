@@ -66,7 +66,7 @@ class _Seat:
         self.slot.request()
 
     def take(self) -> None:
-        """Record that the run executes here. A crash after that counts against it."""
+        """Record that the run executes here. A later crash counts toward `crashes_max`."""
         self._is_taken = True
         self._run.shard.add_busy(1)
         self.limit_cleanup(self._on_late)
@@ -306,6 +306,7 @@ class Runs:
     # -- scheduling ------------------------------------------------------------------------------
 
     def _wait(self, run: _Run, why: Why, due: float) -> None:
+        """Record that a run waits until the wall time `due`, and schedule it. This returns at once."""
         record = run.record
         record.state, record.why, record.due, record.signals = RunState.WAITING, why, due, ()
         run.save()

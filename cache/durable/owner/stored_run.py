@@ -117,7 +117,7 @@ class StoredRun:
             )
 
     def add_signal(self, signal: SignalRecord) -> None:
-        """Store a signal behind the unread ones."""
+        """Store a signal after the unread ones."""
         number = max(self.signals, default=0) + 1
         self.signals[number] = signal
         self._put(SIGNAL, number, signal)
