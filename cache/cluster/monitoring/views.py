@@ -97,17 +97,18 @@ def members(picture: Picture) -> list[Json]:
 
 
 def _is_replaced(picture: Picture, death: Json) -> bool:
-    """Return whether a dead member is back, or a later one has started on its host."""
+    """Return whether a dead member came back, or a later one has started on its host."""
     (dead,), since = death["members"], picture.view["now"] - death["at"]
+    stopped = [one["members"][0] for one in _recent(picture, "left") if one["id"] > death["id"]]
     return any(
         dead["name"] == one["name"]
         or dead["address"] == one["address"]
         or (
             dead["host"]
             and dead["host"] == one["host"]
-            and picture.samples.get(one["id"], {}).get("uptime", since) < since
+            and picture.samples.get(one.get("id"), {}).get("uptime", since) < since
         )
-        for one in picture.view["members"]
+        for one in (*picture.view["members"], *stopped)
     )
 
 

@@ -129,6 +129,19 @@ def test_a_death_is_a_warning_with_its_cause_and_consequences(
     run_cluster(scenario)
 
 
+@cluster_test("simulated", partition_count=16)
+async def test_an_earlier_death_does_not_return_after_a_planned_stop(cluster: TestCluster) -> None:
+    await cluster.kill(2)
+    await cluster.wait_for_convergence()
+    await cluster.restart(2)
+    await cluster.wait_for_convergence()
+
+    await cluster.remove_member(2)
+    await cluster.wait_for_convergence()
+
+    assert [] == (await look(cluster, "overview"))["problems"]
+
+
 def test_a_planned_stop_is_no_warning(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: TestCluster) -> None:
         await cluster.remove_member(2)
