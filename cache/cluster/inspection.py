@@ -85,6 +85,12 @@ class Inspection:
         self._consensus = consensus
         self._metrics = metrics
         self._started_at = replication.clock.monotonic()
+        self.has_met_others = False
+        """Whether `min_members` were in view at some change of the members."""
+        membership.subscribe(self._on_members)
+
+    def _on_members(self) -> None:
+        self.has_met_others = self.has_met_others or not self.missing_members()
 
     def stats(self) -> NodeStats:
         """Take a snapshot."""

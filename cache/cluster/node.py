@@ -105,8 +105,6 @@ class Node:
         StorageError: `config` has a `data_dir` and no `name`, and the name cannot be read from there.
     """
 
-    _has_met_others = False
-    """Whether a probe has found `min_members`."""
     _http: HttpPort | None = None
     _http_port: Takeover[Address] | None = None
     _on_built: tuple[Callable[[Router], None], ...] = ()
@@ -485,10 +483,10 @@ class Node:
         count, quorum = len(self.members()), self.config.member_quorum
         if count < quorum:
             return f"not ready: {count} of {quorum} members are in view (member_quorum)"
-        if not self._has_met_others and (missing := self._services.inspection.missing_members()):
+        inspection = self._services.inspection
+        if not inspection.has_met_others and (missing := inspection.missing_members()):
             wanted = self.config.min_members
             return f"not ready: {wanted - missing} of {wanted} members have joined (min_members)"
-        self._has_met_others = True
         # The workers of a host share the port, so one that leaves answers for those that stay.
         siblings = self._members_of_host() if self._has_siblings else []
         is_leaving = self._draining.locked() or self._receipt is not None

@@ -98,6 +98,18 @@ async def test_a_member_that_expects_others_is_ready_once_it_has_met_them() -> N
         assert 200 == (await fetch(node.http_address, "/readyz")).status
 
 
+async def test_a_survivor_is_ready_although_nobody_probed_it_before_the_crash() -> None:
+    async with node_with(min_members=2) as node:
+        async with node_with(peers=(node.address,)) as other:
+            await other.abort()
+
+        async def is_alone() -> bool:
+            return len(node.members()) == 1
+
+        await eventually(is_alone, within=30, what="the other's death")
+        assert 200 == (await fetch(node.http_address, "/readyz")).status
+
+
 async def test_a_leaving_member_is_not_ready(monkeypatch: pytest.MonkeyPatch) -> None:
     async with node_with() as node:
         leaving, seen = node._services.leaving, []
