@@ -62,6 +62,13 @@ class _Totals(NamedTuple):
     evicted: int = 0
     asked: int = 0
     """Reads that reached this member as the owner."""
+    client_reads: int = 0
+    client_writes: int = 0
+    """Calls of clients, which only their owner can count."""
+
+    @property
+    def reads(self) -> int:
+        return self.hits + self.misses + self.client_reads
 
 
 @dataclass(slots=True)
@@ -81,6 +88,7 @@ class _Snapshot:
 class _Durations:
     counts: list[int] = field(default_factory=empty)
     seconds: float = 0.0
+    of_clients: int = 0
 
 
 class Meter:
@@ -157,7 +165,7 @@ class Meter:
                 first.step,
                 _since(add_up(first.durations.values()), add_up(last.durations.values())),
                 {
-                    name: sum(_since(first.totals.get(name), totals)[:2])
+                    name: _Totals(*_since(first.totals.get(name), totals)).reads
                     for name, totals in last.totals.items()
                 },
             ]
@@ -192,6 +200,8 @@ class Meter:
             name: one._replace(
                 evicted=self._replication.usage_of(name).evicted,
                 asked=sum(self._durations.get((name, True), _Durations()).counts),
+                client_reads=self._durations.get((name, True), _Durations()).of_clients,
+                client_writes=self._durations.get((name, False), _Durations()).of_clients,
             )
             for name, one in islice(totals.items(), MAPS_MAX)
         }
@@ -223,24 +233,26 @@ class Meter:
             began = now()
             answer = handler(request, peer)
             if isinstance(answer, asyncio.Future):
-                answer.add_done_callback(lambda _: record(request, began))
+                answer.add_done_callback(lambda _: record(request, peer, began))
             elif isinstance(answer, Coroutine):
-                timed = finish(answer, request, began)
+                timed = finish(answer, request, peer, began)
                 weakref.finalize(timed, answer.close)  # `timed` may be closed before it starts.
                 return timed
             else:
-                record(request, began)
+                record(request, peer, began)
             return answer
 
-        async def finish(answer: Coroutine[Any, Any, Reply], request: Any, began: float) -> Reply:
+        async def finish(
+            answer: Coroutine[Any, Any, Reply], request: Any, peer: Peer | None, began: float
+        ) -> Reply:
             try:
                 return await answer
             finally:
-                record(request, began)
+                record(request, peer, began)
 
         return handle
 
-    def _record(self, request: Any, began: float) -> None:
+    def _record(self, request: Any, peer: Peer | None, began: float) -> None:
         seconds, name, kind = self._now() - began, request.map, type(request)
         is_read = kind in READS
         durations = self._durations.get((name, is_read))
@@ -251,6 +263,8 @@ class Meter:
         keys = request.keys if kind is GetMany or kind is SetMany else (request.key,)
         durations.counts[bisect_left(BOUNDS, seconds)] += len(keys)
         durations.seconds += seconds * len(keys)
+        if peer is not None and peer.member is None:
+            durations.of_clients += len(keys)
         if is_read:
             self._skipped += len(keys)
             if self._skipped >= SAMPLE_EVERY:

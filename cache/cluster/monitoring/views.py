@@ -309,8 +309,8 @@ def maps(picture: Picture, trends: Sequence[list[Any]] = (), step: float = 5) ->
                 "memory_limit": sum(part["limit"] or 0 for part, _ in parts if part["memory"])
                 or None,
                 "hits": hits / reads if reads and hits is not None else None,
-                "reads": reads,
-                "writes": rate("sets", "deletes"),
+                "reads": rate("hits", "misses", "client_reads"),
+                "writes": rate("sets", "deletes", "client_writes"),
                 "evicted": rate("evicted"),
                 **percentiles(add_up(part["durations"] for part, _ in parts)),
                 "trend": [

@@ -66,6 +66,24 @@ async def test_figures_of_a_map_add_up_over_the_members(cluster: TestCluster) ->
     assert any((await look(cluster, "maps"))[0]["trend"])
 
 
+@cluster_test("simulated", partition_count=16)
+async def test_the_calls_of_clients_count_as_reads_and_writes(cluster: TestCluster) -> None:
+    client = await cluster.client()
+    await look(cluster, "maps")
+    await client.map("users").set_many(dict.fromkeys(range(30), 1))
+    await client.map("users").get_many(range(60))
+    await cluster.member(0).map("users").get_many(range(30))
+    await cluster.sleep(1)
+
+    (users,) = await look(cluster, "maps")
+
+    assert users["reads"] == pytest.approx(3 * users["writes"], rel=0.1)
+    assert 1 == users["hits"]
+    await cluster.sleep(2 * meter.STEP)
+    (point,) = (await look(cluster, "maps"))[0]["trend"]
+    assert point * 2 * meter.STEP == pytest.approx(90)
+
+
 @cluster_test("simulated", size=2)
 async def test_a_write_that_waits_for_its_backup_is_a_slow_key(cluster: TestCluster) -> None:
     await look(cluster, "keys")
