@@ -78,7 +78,7 @@ class _Snapshot:
     at: float
     step: int
     totals: dict[str, _Totals]
-    durations: dict[str, list[int]]
+    durations: dict[tuple[str, bool], list[int]]
     hot: Counter[tuple[str, bytes]] = field(default_factory=Counter)
     slow: dict[tuple[str, bytes], tuple[float, bool]] = field(default_factory=dict)
     """The longest call of each key, and whether it was a read."""
@@ -131,7 +131,10 @@ class Meter:
         }
 
     def recent(self) -> dict[str, Any]:
-        """Return the counts of the last `seconds`, which are 5 to 10 once the meter has run for as long."""
+        """Return the counts of the last `seconds`, which are 5 to 10 once the meter has run for as long.
+
+        The `durations` of a map are two histograms: of reads, and of writes.
+        """
         self.start()
         steps = list(self._snapshots)[-2:]
         first, last, sizes = steps[0], self._snapshot(), self._sizes()
@@ -141,7 +144,10 @@ class Meter:
                     *_since(first.totals.get(name), last.totals.get(name, _Totals()))
                 )._asdict(),
                 **sizes.get(name, _size(0, 0, 0)),
-                "durations": _since(first.durations.get(name), last.durations.get(name, empty())),
+                "durations": [
+                    _since(first.durations.get(kind), last.durations.get(kind, empty()))
+                    for kind in ((name, True), (name, False))
+                ],
                 "limit": _finite(self._replication.policies.of(name).max_bytes),
             }
             for name in sorted(last.totals | sizes)
@@ -185,9 +191,7 @@ class Meter:
         self._is_on = False
 
     def _snapshot(self) -> _Snapshot:
-        durations: dict[str, list[int]] = {}
-        for (name, _), one in self._durations.items():
-            durations[name] = add_up((one.counts, durations.get(name, empty())))
+        durations = {kind: list(one.counts) for kind, one in self._durations.items()}
         step = int(self._replication.clock.wall() // STEP)
         return _Snapshot(self._now(), step, self._totals(), durations)
 

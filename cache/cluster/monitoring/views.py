@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from statistics import median_low
 from typing import Any, Final
 
-from cache.cluster.monitoring.histogram import add_up, percentiles
+from cache.cluster.monitoring.histogram import add_up, percentiles, quantile
 from cache.cluster.monitoring.words import listed, many, span
 from cache.cluster.raft.directory import replica_member
 from cache.codec import decode_key
@@ -80,13 +80,11 @@ def overview(picture: Picture) -> Json:
 def members(picture: Picture) -> list[Json]:
     """Return the live members, oldest first, and then those that died recently."""
     rows = [_member(one, picture.samples.get(one["id"])) for one in picture.view["members"]]
-    usual = median_low([row["p99"] for row in rows if row["p99"] is not None] or [0.0])
-    for row in rows:
-        why = None
+    slow = _slower_than_others(picture)
+    for row, member in zip(rows, picture.view["members"], strict=True):
+        why = slow.get(member["id"])
         if row["stall"] > SLOW_STALL:
             why = f"Its event loop stood still for {span(row['stall'])}."
-        elif (row["p99"] or 0) > max(SLOW_P99, SLOW_FACTOR * usual):
-            why = f"It needs {span(row['p99'])} where others need {span(usual)}."
         row["slow"], row["why"] = why is not None, row["why"] or why
     nothing = dict.fromkeys(rows[0])
     for event in _recent(picture, "died"):
@@ -94,6 +92,22 @@ def members(picture: Picture) -> list[Json]:
         if event["copies"] and not _is_replaced(picture, event):
             rows.append(nothing | member | {"state": "dead", "why": event["because"]})
     return list({(row["name"], row["address"]): row for row in rows}.values())
+
+
+def _slower_than_others(picture: Picture) -> dict[str, str]:
+    """Return why members are slow, by id. Only writes wait for backups, so each kind is compared apart."""
+    found = {}
+    for place, kind in enumerate(("reads", "writes, with their backups,")):
+        p99s = {}
+        for member, sample in picture.samples.items():
+            durations = add_up(one["durations"][place] for one in sample["maps"].values())
+            if (p99 := quantile(durations, 0.99)) is not None:
+                p99s[member] = p99
+        usual = median_low(p99s.values() or [0.0])
+        for member, p99 in p99s.items():
+            if p99 > max(SLOW_P99, SLOW_FACTOR * usual):
+                found[member] = f"Its {kind} need {span(p99)} where others need {span(usual)}."
+    return found
 
 
 def _is_replaced(picture: Picture, death: Json) -> bool:
@@ -120,7 +134,8 @@ def _member(member: Json, sample: Json | None) -> Json:
         state, why = "leaving", f"It still hands over {many(member['copies'], 'copy', 'copies')}."
     elif member["holds_data"] and not member["copies"]:
         state, why = "joining", "It is receiving its first copies."
-    durations = add_up(one["durations"] for one in (sample or {}).get("maps", {}).values())
+    parts = (sample or {}).get("maps", {}).values()
+    durations = add_up(one for part in parts for one in part["durations"])
     is_measured = sample is not None and sample["seconds"] >= SECONDS_MIN
     return {
         **{name: member[name] for name in ("name", "address", "zone", "host", "owned", "copies")},
@@ -312,7 +327,7 @@ def maps(picture: Picture, trends: Sequence[list[Any]] = (), step: float = 5) ->
                 "reads": rate("hits", "misses", "client_reads"),
                 "writes": rate("sets", "deletes", "client_writes"),
                 "evicted": rate("evicted"),
-                **percentiles(add_up(part["durations"] for part, _ in parts)),
+                **percentiles(add_up(one for part, _ in parts for one in part["durations"])),
                 "trend": [
                     sum(by_step[one] for one in point) / len(point) / step for point in points
                 ],

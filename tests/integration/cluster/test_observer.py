@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from itertools import permutations
 from typing import Any
 
 import pytest
@@ -95,6 +96,31 @@ async def test_a_write_that_waits_for_its_backup_is_a_slow_key(cluster: TestClus
 
     (slow,) = (await look(cluster, "keys"))["slow"]
     assert ("ada", True) == (slow["key"], slow["longest"] >= 0.03)
+
+
+@cluster_test("simulated", partition_count=16)
+async def test_a_member_is_slow_only_in_comparison_with_calls_of_the_same_kind(
+    cluster: TestCluster,
+) -> None:
+    """A write waits for the network and a read does not, so the owner of a counter is not slow."""
+    await look(cluster, "overview")
+    for one, other in permutations(range(3), 2):
+        cluster.link(one, other, latency=0.015)
+    users = (await cluster.client()).map("users")
+    await users.get_many(range(30))
+    await users.incr("visits")
+    await cluster.sleep(1)
+    assert [] == (await look(cluster, "overview"))["problems"]
+
+    for one, other in permutations(range(3), 2):
+        cluster.link(one, other, latency=0.015 if 2 in (one, other) else 0)
+    await cluster.sleep(3 * meter.STEP)
+    last = node_of(cluster, 2).name
+    for key in range(30):
+        if last not in (await look(cluster, "explain", "users", str(key)))["copies"]:
+            await cluster.member(0).map("users").set(str(key), 1)
+    problems = (await look(cluster, "overview"))["problems"]
+    assert [f"{last} is slow."] == [one["title"] for one in problems]
 
 
 @cluster_test("simulated", size=1)
