@@ -23,12 +23,13 @@ from cache.cli.outcome import NOT_FOUND, fail, run
 @map_option
 @json_option
 @target_options
-def get(key: str, map_name: str, *, as_json: bool, target: Target) -> None:
+def get(key: str, map_name: str | None, *, as_json: bool, target: Target) -> None:
     """Print the value of KEY; exit with 1 if it is absent.
 
     Text and bytes are printed unchanged, other values as JSON. With --json everything is JSON, with bytes
     as {"base64": …}, sets as arrays, and dates, decimals and the like as text.
     """
+    map_name = _map_of(target, map_name)
     found, value = run(_get(target, map_name, key))
     if not found:
         fail(f"no key {key!r} in map {map_name!r}", NOT_FOUND)
@@ -75,7 +76,7 @@ def _for_json(value: object) -> object:
 @click.option("--json", "as_json", is_flag=True, help="VALUE is JSON, not text.")
 @target_options
 def set_(
-    key: str, value: str, map_name: str, ttl: str | None, *, as_json: bool, target: Target
+    key: str, value: str, map_name: str | None, ttl: str | None, *, as_json: bool, target: Target
 ) -> None:
     """Store VALUE, text unless --json is given, under KEY."""
     stored: object = value
@@ -92,7 +93,7 @@ def set_(
 @click.argument("keys", nargs=-1, required=True)
 @map_option
 @target_options
-def delete(keys: tuple[str, ...], map_name: str, target: Target) -> None:
+def delete(keys: tuple[str, ...], map_name: str | None, target: Target) -> None:
     """Remove KEYS and print how many existed; exit with 1 if none did."""
     count = run(_call(target, map_name, "delete_many", keys=list(keys)))
     click.echo(count)
@@ -108,14 +109,18 @@ def delete(keys: tuple[str, ...], map_name: str, target: Target) -> None:
 @click.option("--initial", default=0, show_default=True, help="Where an absent key starts.")
 @target_options
 def incr(
-    key: str, delta: int, map_name: str, ttl: str | None, initial: int, target: Target
+    key: str, delta: int, map_name: str | None, ttl: str | None, initial: int, target: Target
 ) -> None:
     """Add DELTA (default 1; after "--" if it is negative) to KEY and print the sum."""
     arguments = {"key": key, "delta": delta, "initial": initial, **ttl_argument(ttl)}
     click.echo(run(_call(target, map_name, "incr", **arguments)))
 
 
-async def _call(target: Target, map_name: str, method: str, **arguments: object) -> object:
+def _map_of(target: Target, map_name: str | None) -> str:
+    return map_name or target.app or "default"
+
+
+async def _call(target: Target, map_name: str | None, method: str, **arguments: object) -> object:
     async with target.connect() as client:
-        result: object = await client.call(map_name, method, **arguments)
+        result: object = await client.call(_map_of(target, map_name), method, **arguments)
         return result

@@ -205,7 +205,7 @@ def _tls_files(certificate: str | None, key: str | None, ca: str | None) -> dict
 
 
 map_option: Final = click.option(
-    "--map", "map_name", default="default", show_default=True, help="Name of the map."
+    "--map", "map_name", help="Name of the map.  [default: the NAME of --app, or default]"
 )
 ttl_option: Final = click.option(
     "--ttl",

@@ -38,6 +38,16 @@ async def shop(tmp_path: Path) -> AsyncIterator[tuple[Node, Node, tuple[str, ...
         yield one, other, ("--app", "shop", "--directory", str(tmp_path))
 
 
+async def test_the_default_map_of_an_application_has_its_name(
+    shop: tuple[Node, Node, tuple[str, ...]],
+) -> None:
+    one, _, app = shop
+    await one.map("shop").set("tea", "80")
+
+    assert "80\n" == (await cache(*app, "get", "tea")).stdout
+    assert "1\n" == (await cache(*app, "delete", "tea")).stdout
+
+
 async def test_an_application_is_found_by_its_name(
     shop: tuple[Node, Node, tuple[str, ...]],
 ) -> None:
