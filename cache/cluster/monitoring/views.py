@@ -203,7 +203,7 @@ def _problems_of_members(view: Json, rows: list[Json], *, has_lost: bool) -> Ite
         title = f"{named('dead')} died{'' if has_lost else ', nothing is lost'}."
         yield _problem("wait", title, "Others take over, and make new copies.", "Nothing to do.")
     elif named("dead"):
-        detail = "The others carry everything."
+        detail = "The others have taken over." if has_lost else "The others carry everything."
         yield _problem("look", f"{named('dead')} died.", detail, "Start a replacement.")
     if named("suspect"):
         detail = "Calls for its keys wait until it answers or is declared dead."

@@ -206,7 +206,8 @@ async def test_lost_partitions_are_the_worst_problem(cluster: TestCluster) -> No
     await cluster.kill(2)
     await cluster.wait_for_convergence()
 
-    assert "act" == (await look(cluster, "overview"))["problems"][0]["level"]
+    worst, next_one = (await look(cluster, "overview"))["problems"]
+    assert ("act", "The others have taken over.") == (worst["level"], next_one["detail"])
     assert owned == (await look(cluster, "partitions"))["lost"]
     (death,) = (one for one in await look(cluster, "events") if one["kind"] == "died")
     assert f"{len(owned)} partitions had no other copy" in death["then"]
