@@ -189,6 +189,7 @@ class Branch(Frame):
                 step = Step(execution, place, record)
                 self._end(step, await work(step))
                 await execution.commit()
+                await execution.resume()  # A timeout may have ended the step while it was parked.
             except asyncio.CancelledError:
                 self._is_interrupted = True
                 raise
@@ -320,6 +321,7 @@ class Branch(Frame):
         while True:
             if record.until is not None and execution.on_replayed is None:
                 await execution.pause(Why.RETRY, record.until)
+                await execution.resume()  # The last attempt may have timed out while it was parked.
                 step.started = execution.workplace.clock.wall()
             outcome = await self._attempt(spec, arguments, step)
             if isinstance(outcome, bytes):

@@ -1428,3 +1428,32 @@ def test_a_recorded_timeout_of_a_signal_follows_the_current_default(had_default:
         return result
 
     assert ("error" if had_default else "default") == simulate(old, scenario)
+
+
+@pytest.mark.parametrize("retries", [0, 1])
+def test_a_run_needs_a_slot_again_after_a_step_has_timed_out_in_a_sleep(retries: int) -> None:
+    app, log = App("local://"), list[str]()
+
+    @app.task(timeout=10, retries=retries, backoff=0)
+    async def nap() -> None:
+        log.append("nap")
+        await sleep(100)
+
+    @app.task(concurrency=1)
+    async def flow(is_busy: bool) -> None:
+        if is_busy:
+            await wait(60)
+            log.append("slot freed")
+        else:
+            with pytest.raises(TimeoutError):
+                await nap()
+            log.append("timed out")
+
+    async def scenario() -> None:
+        run = await flow.submit(is_busy=False)
+        await flow.submit(is_busy=True)
+        await run.result()
+
+    simulate(app, scenario)
+
+    assert ["nap", "slot freed", *["nap"] * retries, "timed out"] == log
