@@ -168,7 +168,7 @@ class ClaimingStore(ABC):
             try:
                 await self._look()
                 self.problem = None
-            except Exception as error:  # Without this task, the view would stay old.
+            except Exception as error:  # This loop must go on, or the view would stay old.
                 is_expected = isinstance(error, CacheError)
                 if str(error) != str(self.problem):
                     logger.error("durable.store_failed %s", error, exc_info=not is_expected)

@@ -220,7 +220,7 @@ class Member:
                 async with self._moving:
                     await self._reconcile()
                 self._problem = ""
-            except Exception as error:  # Without this task, the member would keep unserved shards.
+            except Exception as error:  # This loop must go on, or shards would stay unserved.
                 if self._problem != (problem := str(error) or repr(error)):
                     logger.exception("durable.takeover_failed")
                 self._problem = problem

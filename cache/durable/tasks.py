@@ -48,7 +48,7 @@ class Run(Generic[R]):
 
     def __init__(self, caller: Caller, run_id: str, codec: Codec = PLAIN) -> None:
         self.id = run_id
-        """The key that was given, after "queue::" if the task has a queue; otherwise a random id."""
+        """The run's key, or else a random id. It begins with "queue::" if the task has a queue."""
         self._caller = caller
         self._codec = codec
 

@@ -120,7 +120,7 @@ class Journal:
             self.close_inherited()
 
     def close_inherited(self) -> None:
-        """Close the open log without the lock, which a forked child may inherit in the locked state."""
+        """Close the open log. This takes no lock, because a forked child may inherit a held one."""
         self._failure = StorageFailedError(f"the journal in {self.folder} is closed")
         log, self._log = self._log, None
         if log is not None:

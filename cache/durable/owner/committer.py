@@ -126,7 +126,7 @@ class Committer:
                     batches.pop(min(key for key in batches if key[0] == shard)).finish(
                         refusal(f"shard {shard} has a new owner")
                     )
-            except Exception as error:  # Without this task, every call and body would hang.
+            except Exception as error:  # This loop must go on, or every call would hang.
                 if not self._problem:
                     logger.exception("durable.write_failed")
                 self._problem, refusal = str(error) or repr(error), IndeterminateError

@@ -116,7 +116,7 @@ class Execution:
         self._waits: dict[Wait, None] = {}
         self._is_parked = False
         self._resuming = asyncio.Lock()
-        """Lets one branch ask for the slot or await the replay, and keeps the others in order."""
+        """Held by the one branch that waits in `resume` or `settle`. The others follow in order."""
         self._signalled: asyncio.Event | None = None
         self._replayed_count = self._settled_count = 0
         """Number of steps that matched their records: so far, and when the replay last came to rest."""
@@ -186,7 +186,7 @@ class Execution:
                         await asyncio.sleep(0)
 
     def add_active(self, count: int) -> None:
-        """Count branches that begin or stop to execute. Park if none is left."""
+        """Add `count`, which may be negative, to the executing branches. Park if none is left."""
         self._active_count += count
         if self._active_count or self._is_halted:
             return
@@ -197,7 +197,10 @@ class Execution:
             self._seat.park(self._waits, min(self.deadlines, default=math.inf))
 
     async def wait(self, wait: Wait, event: Awaitable[T]) -> T:
-        """Await something that may take long, without holding a slot."""
+        """Await something that may take long, without holding a slot.
+
+        After a `CancelledError`, the execution may still be parked. Call `resume` before further work.
+        """
         self._waits[wait] = None
         self.add_active(-1)
         try:

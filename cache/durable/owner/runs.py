@@ -1,9 +1,17 @@
 """The runs of one shard, from their submission until they are forgotten.
 
-    waiting → running → done, failed or changed
-       ↑ ________|   (a retry, a restart, a crash, or a body that parks)
+    from               to                  cause                                    method
+    waiting            running             the run gets its slot                    `_Seat.take`
+    running            waiting             every branch waits                       `_Seat.park`
+    running            waiting             a failed attempt, a restart or a crash   `_wait`
+    running            waiting             the member leaves                        `suspend`
+    running, waiting   changed             the code does not match the records      `_conclude`
+    running, waiting   done, failed        the body ends, or crashes too often      `_end`
+    failed, changed    waiting             `Run.retry`                              `retry`
+    any unfinished     cancelled           `Run.cancel`                             `cancel`
 
-Any unfinished run can be cancelled. `retry` turns a failed or changed run into a waiting one.
+A new owner also starts a changed run again, because it may have other code. A cancelled run keeps its state
+while its body cleans up (`needs_cleanup`).
 """
 
 from __future__ import annotations
@@ -59,7 +67,7 @@ class _Seat:
             )
 
     def request(self, on_granted: Callable[[], None]) -> None:
-        """Wait for a slot."""
+        """Ask for a slot. `on_granted` is called when the run has one, possibly during this call."""
         self.free()
         self._run.shard.cancel_timer(self)
         self.slot = Slot(self._gates(), on_granted, self._priority)

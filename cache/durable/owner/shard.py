@@ -69,7 +69,7 @@ class Shard:
         return not self._busy_count
 
     def add_busy(self, count: int) -> None:
-        """Count code of the application that begins (1) or ends (-1) to execute."""
+        """Add 1 when a body, turn or singleton starts to execute, and -1 when it stops."""
         self._busy_count += count
         if self.should_move and self.is_idle:
             self.workplace.attention.set()
@@ -110,7 +110,10 @@ class Shard:
         self.workplace.attention.set()
 
     def at(self, name: object, instant: float, callback: Callable[[], object]) -> None:
-        """Replace the timer `name`. It is set by the wall clock, and then runs by the monotonic one."""
+        """Call `callback` at the wall time `instant`, in place of an earlier timer with this `name`.
+
+        Later jumps of the wall clock do not move the call.
+        """
         self.cancel_timer(name)
         if not self._is_lost:
             delay, loop = instant - self.workplace.clock.wall(), asyncio.get_running_loop()

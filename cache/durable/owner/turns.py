@@ -59,7 +59,7 @@ class Turns:
             if isinstance(outcome, Failure):
                 return Answer(failure=outcome)
             has_changed = self._apply(request, turn, *outcome)
-            # Without an effect, a second turn is as good as the first, whose reply was never seen.
+            # A turn that changed nothing needs no stored reply, because a retry can run it again.
             if has_changed or request.is_reply_pinned:
                 self._replies.add(request, outcome[1], digest)
             return Answer(outcome[1])
