@@ -134,6 +134,9 @@ class MapOwner:
         }
         loading.wrap(self._handlers)
         self._uncommitted = self._handlers
+        self._in_pipelines: dict[type, Handler] = {
+            kind: _without_peer(self._uncommitted[kind]) for kind in PIPELINED
+        }
         self._unwrapped: dict[type, Handler] = {}
         self._handlers = read_committed(replication, self._uncommitted)
         for message_type, handler in self._handlers.items():
@@ -156,6 +159,9 @@ class MapOwner:
             plain = self._unwrapped.setdefault(kind, self._handlers[kind])
             self._handlers[kind] = plain if wrap is None else wrap(plain)
             self._replication.rpc.replace_handler(kind, self._handlers[kind])
+            if kind in self._in_pipelines:
+                part = _without_peer(self._uncommitted[kind])
+                self._in_pipelines[kind] = part if wrap is None else wrap(part)
 
     def dispatch(self, request: Any) -> Answer:  # Any: one of the requests registered above
         """Run a request that was made on this member."""
@@ -428,13 +434,13 @@ class MapOwner:
         for operation, (partition, key) in enumerate(columns, message.operation):
             what = (Modification.DELETE, b"", NEVER, 0, message.finished_below)
             request = Modify(message.map, partition, key, operation, *what)
-            answers.append(self._try(self._handlers[Modify], request))
+            answers.append(self._try(self._handlers[Modify], request, peer))
         return await settle_each(answers)
 
-    def _try(self, handler: Callable[[Any, None], Answer], request: Any) -> Answer | CacheError:
+    def _try(self, handler: Handler, request: Any, peer: Peer | None = None) -> Answer | CacheError:
         # Any: the request type that belongs to the handler.
         try:
-            return handler(request, None)
+            return handler(request, peer)
         except CacheError as error:
             return error
 
@@ -459,7 +465,7 @@ class MapOwner:
             if place in broken:  # It would overtake the retry of the failed operation.
                 answers.append(UnavailableError("an earlier operation on the key failed"))
                 continue
-            answer = self._try(self._uncommitted[type(request)], request)
+            answer = self._try(self._in_pipelines[type(request)], request, peer)
             if asyncio.iscoroutine(answer):
                 answer = await outcome(answer, None)
                 is_overdue = self._now() > deadline
@@ -485,6 +491,11 @@ class MapOwner:
             reply = exception_to_failure(answer) if isinstance(answer, CacheError) else answer
             for record in _records(request, pack_reply(reply)):
                 ownership.replica.operations.remember_unchanged(record)
+
+
+def _without_peer(handler: Handler) -> Handler:
+    """Return a handler that treats each request as local. Only a wrapper around it sees the peer."""
+    return lambda request, _: handler(request, None)
 
 
 def _part_of_pipeline(body: bytes) -> Get | Set | Modify | Execute | TimeToLive | GetEntry:

@@ -22,6 +22,7 @@ from cache.cluster.maps.messages import Execute, Get, GetEntry, GetMany, Modify,
 from cache.cluster.maps.open_maps import OpenMaps
 from cache.cluster.maps.owner import MapOwner
 from cache.cluster.monitoring.histogram import BOUNDS, add_up, empty
+from cache.cluster.near.messages import GetNear
 from cache.cluster.owner.answers import Answer, Handler
 from cache.cluster.replication.entries import ENTRY_BYTES
 from cache.cluster.replication.service import ReplicationService
@@ -30,8 +31,9 @@ from cache.cluster.wire.registry import Reply
 
 # Any: requests of several types, and MessagePack values, in this whole module.
 
-READS: Final = (Get, GetMany, GetEntry)
+READS: Final = (Get, GetMany, GetEntry, GetNear)
 WRITES: Final = (Set, SetMany, Modify, Execute)
+"""The measured requests. The owner splits `DeleteMany` and `Pipelined` into these."""
 
 STEP: Final = 5
 """Seconds between two snapshots. Members take them at the same multiples of their wall time."""
