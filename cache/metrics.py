@@ -39,10 +39,6 @@ class Metrics:
         """Register a gauge. Each snapshot calls `read`."""
         self._gauges[name] = read
 
-    def counter_names(self) -> list[str]:
-        """Return the names of the readings that are counters, sorted."""
-        return sorted(self._counters)
-
     def snapshot(self) -> dict[str, float]:
         """Return every reading by name, sorted."""
         readings: dict[str, float] = {name: c.value for name, c in self._counters.items()}

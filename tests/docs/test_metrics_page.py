@@ -23,6 +23,11 @@ PLAIN: Final = sorted(
     [*(describe(one, "counter") for one in COUNTERS), *(describe(one, "gauge") for one in GAUGES)]
 )
 ALL: Final = [*BY_MAP.values(), DURATIONS, *PLAIN]
+TOTALS: Final = (
+    *("member.events_dropped", "replication.recent_forgotten", "near.gaps", "near.hits"),
+    *("near.invalidations", "near.misses", "near.overtaken", "near.unverified"),
+)
+"""The counters that their services keep themselves."""
 
 
 def page() -> str:
@@ -59,6 +64,10 @@ def test_the_page_is_up_to_date() -> None:
     assert page() == PAGE.read_text(), "run python -m tests.docs.test_metrics_page"
 
 
+def test_no_gauge_is_a_running_total() -> None:
+    assert [] == [name for name, (meaning, _) in GAUGES.items() if " so far" in meaning]
+
+
 def test_the_catalogue_has_exactly_the_counters_of_the_code() -> None:
     """The source is searched, because many counters exist only after a rare event."""
     files = [one for one in (ROOT / "cache/cluster").rglob("*.py") if one.parent.name != "client"]
@@ -68,7 +77,7 @@ def test_the_catalogue_has_exactly_the_counters_of_the_code() -> None:
     computed = re.findall(r'metrics\.counter\(\s*([^"\s][^)]*)\)', source)
 
     assert {'f"packets.dropped.{packet.value}"', "event"} == set(computed)
-    assert {*named, *(f"packets.dropped.{one.value}" for one in Drop)} == set(COUNTERS)
+    assert {*named, *TOTALS, *(f"packets.dropped.{one.value}" for one in Drop)} == set(COUNTERS)
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ from cache.cluster.inspection import Inspection
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.monitoring.history import History
 from cache.cluster.monitoring.meter import Meter
+from cache.cluster.monitoring.readings import COUNTERS
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.routing.updates import format_version
 from cache.metrics import Metrics
@@ -106,8 +107,8 @@ class Monitoring:
 
     def _readings(self) -> dict[str, Any]:
         self.meter.start()
-        gauges, names = self._metrics.snapshot(), self._metrics.counter_names()
-        counters = {name: gauges.pop(name) for name in names}
+        gauges = self._metrics.snapshot()
+        counters = {name: gauges.pop(name) for name in COUNTERS if name in gauges}
         name = self._membership.local().name
         return {"name": name, "counters": counters, "gauges": gauges, **self.meter.totals()}
 
