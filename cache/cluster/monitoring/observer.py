@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -91,7 +92,7 @@ class Observer:
     async def explain(self, map_name: str, key: str | bytes | int) -> Json:
         """Return the owner, copies, version and expiry of a key, never its value.
 
-        Text of digits also finds an integer key.
+        The text of an integer, such as "42", also finds that integer key.
 
         Raises:
             ValueError: the map's name is empty.
@@ -103,7 +104,11 @@ class Observer:
         found = await self._ask(self._seed, what)
         if found["address"] not in (None, self._seed):
             found = await self._ask(found["address"], what)
-        if not found["present"] and isinstance(key, str) and key.isdecimal() and len(key) < 19:
+        if (
+            not found["present"]
+            and isinstance(key, str)
+            and re.fullmatch(r"0|-?[1-9][0-9]{0,99}", key)
+        ):
             if (number := await self.explain(map_name, int(key)))["present"]:
                 return number
         return {"map": map_name, "key": str(key), **found}
@@ -160,12 +165,13 @@ class Observer:
 
     async def _trends(self) -> list[list[Any]]:
         picture = await self.picture()
-        if _now() > self._steps_at + STEP - 1:
-            self._steps_at = _now()
-            members = [one for one in picture.view["members"] if one["id"] in picture.samples]
-            answers = await self._ask_all(members, "trends")
-            self._steps = [step for steps in answers.values() for step in steps]
-        return self._steps
+        async with self._asking:
+            if _now() > self._steps_at + STEP - 1:
+                members = [one for one in picture.view["members"] if one["id"] in picture.samples]
+                answers = await self._ask_all(members, "trends")
+                self._steps = [step for steps in answers.values() for step in steps]
+                self._steps_at = _now()
+            return self._steps
 
     async def _ask_all(self, members: list[Json], what: str) -> dict[str, Any]:
         """Return the reports of the members that answer, by id."""

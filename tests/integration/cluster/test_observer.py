@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from itertools import permutations
 from typing import Any
@@ -148,6 +149,31 @@ async def test_a_key_is_explained_by_its_owner(cluster: TestCluster) -> None:
         assert [10, 50] == pytest.approx([found["age"], found["ttl"]], abs=1)
         assert found["owner"] == found["written_by"]
     assert not (await look(cluster, "explain", "a:b", "8"))["present"]
+
+
+@cluster_test("simulated", size=1, partition_count=16)
+async def test_the_text_of_any_integer_key_finds_that_key_and_no_other(
+    cluster: TestCluster,
+) -> None:
+    await cluster.member(0).map("m").set_many(dict.fromkeys((2**62, -5, 7), 1))
+
+    found = [await look(cluster, "explain", "m", text) for text in (str(2**62), "-5", "007")]
+
+    assert [True, True, False] == [one["present"] for one in found]
+
+
+@cluster_test("simulated", size=2, partition_count=16)
+async def test_concurrent_readers_get_the_same_trends(cluster: TestCluster) -> None:
+    """The page asks for `maps` and `traffic` at once."""
+    await look(cluster, "maps")
+    await cluster.sleep(2 * meter.STEP)
+    observer = node_of(cluster, 0).observer()
+
+    one, other = await run_on(
+        cluster, 0, lambda: asyncio.gather(observer.traffic(), observer.traffic())
+    )
+
+    assert [] != one["p50"] == other["p50"]
 
 
 def test_a_death_is_a_warning_with_its_cause_and_consequences(
