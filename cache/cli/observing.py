@@ -220,7 +220,7 @@ def _keys(found: Json) -> Iterator[str]:
     ]
     yield ""
     slow = [
-        (_short(one["key"]), one["map"], duration(one["longest"]), one["why"].split()[1])
+        (_short(one["key"]), one["map"], duration(one["longest"]), one["call"])
         for one in found["slow"]
     ]
     yield from table(("slow key", "map", "longest", "call"), slow, right=(2,)) or ["No slow key."]
@@ -264,11 +264,12 @@ def _explained(found: list[Json]) -> Iterator[str]:
             "copies": ", ".join(one["copies"]) or "no other member has one",
         }
         if one["present"]:
-            writer = one["written_by"] or "a member that is gone"
+            # A loaded value names no writer, and a member that is gone has no name.
+            writer = f", on {one['written_by']}" if one["written_by"] else ""
             facts |= {
                 "size": size(one["bytes"]),
                 "version": one["version"],
-                "last change": f"{duration(one['age'])} ago, on {writer}",
+                "last change": f"{duration(one['age'])} ago{writer}",
                 "time left": "no expiry" if one["ttl"] is None else duration(one["ttl"]),
             }
         yield from [""] * bool(number)

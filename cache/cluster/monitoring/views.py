@@ -297,7 +297,7 @@ def events(history: list[Json], dropped: Iterable[Json]) -> list[Json]:
     return found
 
 
-def maps(picture: Picture, trends: Sequence[list[Any]] = (), step: float = 5) -> list[Json]:
+def maps(picture: Picture, trends: Sequence[list[Any]], step: float) -> list[Json]:
     """Return the figures of each map for the whole cluster. `trends` has the steps of all members."""
     samples = picture.samples.values()
     is_measured = all(one["seconds"] >= SECONDS_MIN for one in samples)
@@ -366,9 +366,8 @@ def keys(picture: Picture) -> Json:
             if is_read
             else "A write waited for copies or a store"
         )
-        slow.setdefault(
-            (name, key), {"map": name, "key": key_text(key), "longest": seconds, "why": why}
-        )
+        found = {"map": name, "key": key_text(key), "longest": seconds, "why": why}
+        slow.setdefault((name, key), found | {"call": "read" if is_read else "write"})
     hot.sort(key=lambda one: -one["reads"])
     return {"hot": hot[:KEYS_SHOWN], "slow": list(slow.values())[:KEYS_SHOWN]}
 

@@ -96,7 +96,7 @@ async def test_a_write_that_waits_for_its_backup_is_a_slow_key(cluster: TestClus
     await cluster.sleep(1)
 
     (slow,) = (await look(cluster, "keys"))["slow"]
-    assert ("ada", True) == (slow["key"], slow["longest"] >= 0.03)
+    assert ("ada", "write", True) == (slow["key"], slow["call"], slow["longest"] >= 0.03)
 
 
 @cluster_test("simulated", partition_count=16)
