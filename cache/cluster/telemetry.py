@@ -1,6 +1,6 @@
 """OpenTelemetry for a member or a client: spans that follow a call across members, and all readings.
 
-Nothing imports this module. `instrument` wraps the methods of one router and one endpoint, so that others pay
+The package never imports this module. `instrument` wraps one router and one endpoint, so other nodes pay
 nothing. Spans name maps and members, never keys, values or the text of an error.
 """
 

@@ -163,7 +163,7 @@ class _Pages:
         problems = []
         if due and not running and not any((run.ended or 0) > since for run in runs):
             detail = f"{many(len(due), 'run is', 'runs are')} due, for up to {span(self._now - min(due))}."
-            title, todo = "Nobody begins the runs.", "Start a worker."
+            title, todo = "No worker starts the due runs.", "Start a worker."
             problems.append({"level": "act", "title": title, "detail": detail, "todo": todo})
         return {
             "now": self._now,

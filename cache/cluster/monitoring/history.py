@@ -135,7 +135,7 @@ class History:
         since = self._suspected_at.pop(member.id, None)
         owned, copies = self._last_listed.pop(member.id, _share(self._partitions.table, member.id))
         if member.state is MemberState.LEFT:
-            event = self._add("left", "note", f"{member.name} left", "It was told to stop.")
+            event = self._add("left", "note", f"{member.name} left", "It stopped gracefully.")
         else:
             _remember(self._absent_since, member.id, since or self._wall(), MEMBERS_MAX)
             level = "wait" if copies else "note"
@@ -196,7 +196,7 @@ class History:
         because = f"Their last copies were on {listed([member_name(one) for one in holders])}."
         title = f"{many(len(lost), 'partition')} lost all copies"
         event = self._add("lost", "act", title, because)
-        event.then, event.partitions, event.ended_at = ["They begin anew, empty"], lost, event.at
+        event.then, event.partitions, event.ended_at = ["They restart empty"], lost, event.at
         event.members = list(filter(None, map(self._membership.member, holders)))
 
     def _close_settled(self) -> None:
@@ -278,7 +278,7 @@ class History:
         _remember(self._dropped, (map_name, key), write, DROPPED_MAX)
 
     def _writer(self, origin: int) -> MemberId | None:
-        """Return the member of an origin, which `KeyVersion` may have doubled."""
+        """Return the member that wrote a version. `KeyVersion` doubles the origin in some maps."""
         members = (*self._known, *self._absent_since)
         return next((one for one in members if origin_hash(one) in (origin, origin // 2)), None)
 

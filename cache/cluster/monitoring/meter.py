@@ -47,10 +47,10 @@ KEYS_MAX: Final = 256
 
 KEYS_SHOWN: Final = 10
 SAMPLE_EVERY: Final = 31
-"""One read of this many counts for the hot keys. It is a prime, so that it meets all keys of a loop."""
+"""Every 31st read is sampled for the hot keys. A prime rarely stays in step with a loop over keys."""
 
 SLOW: Final = 0.01
-"""Seconds from which a call makes its key a slow one."""
+"""A key is slow if a call on it takes at least this many seconds."""
 
 SIZE_SAMPLES: Final = 256
 """Entries of a map from which its memory is estimated, because a sum would visit every key."""
@@ -133,7 +133,7 @@ class Meter:
         }
 
     def recent(self) -> dict[str, Any]:
-        """Return the counts of the last `seconds`, which are 5 to 10 once the meter has run for as long.
+        """Return the counts of the last 5 to 10 seconds. The field `seconds` gives the exact period.
 
         The `durations` of a map are two histograms: of reads, and of writes.
         """

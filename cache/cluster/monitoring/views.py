@@ -27,7 +27,9 @@ RECENT: Final = 600.0
 SLOW_P99: Final = 0.01
 SLOW_FACTOR: Final = 5
 SLOW_STALL: Final = 1.0
-"""A member is slow above this stall, or if its p99 exceeds `SLOW_P99` and that multiple of the median."""
+"""A member is slow if its loop stalls for longer than `SLOW_STALL` seconds, or if its p99 exceeds both
+`SLOW_P99` and `SLOW_FACTOR` times the members' median.
+"""
 
 SECONDS_MIN: Final = 0.5
 """A member must have measured for this long before it has rates."""
@@ -186,7 +188,7 @@ def _problems(picture: Picture, rows: list[Json]) -> Iterator[Json]:
         if group["voters"] and group["spare"] < 0:
             gone = listed([one["member"] for one in group["voters"] if one["state"] == "gone"])
             detail = f"The group {group['name']} has no majority of its voters."
-            yield _problem("act", "Locks are not given.", detail, f"Start {gone} again.")
+            yield _problem("act", "No locks can be acquired.", detail, f"Start {gone} again.")
     for event in _recent(picture, "healed")[:1]:
         if count := len(event["dropped"]):
             title = f"A split healed, and dropped {many(count, 'older write')}."
