@@ -21,8 +21,6 @@ class Members:
         self._timeout = timeout
         self._secret = target.secret
         self._client: ClusterClient | None = None
-        self._last = Address(target.at)
-        """The member that described the cluster last."""
         self.observer = Observer(self._ask, self._seeds)
 
     def _seeds(self) -> list[Address]:
@@ -46,17 +44,13 @@ class Members:
         return client
 
     async def _ask(self, address: Address, what: str) -> Any:
-        report = (
-            await (await self._connected()).member(address, timeout=self._timeout).inspect(what)
-        )
-        if what == "view":
-            self._last = address
-        return report
+        client = await self._connected()
+        return await client.member(address, timeout=self._timeout).inspect(what)
 
     async def review(self, action: Literal["pending", "approve", "reject"], name: str) -> Any:
         """List or decide requests to join."""
         await self.observer.view()
-        member = (await self._connected()).member(self._last, timeout=self._target.timeout)
+        member = (await self._connected()).member(self.observer.seed, timeout=self._target.timeout)
         return await member.review_joins(action, name)
 
     async def close(self) -> None:

@@ -46,7 +46,8 @@ class Observer:
     def __init__(self, ask: Ask, seeds: Callable[[], Sequence[Address]]) -> None:
         self._ask = ask
         self._seeds = seeds
-        self._seed = Address("")
+        self.seed = Address("")
+        """The member that described the cluster last."""
         self._picture: Picture | None = None
         self._steps: list[list[Any]] = []
         self._pictured_at = self._steps_at = -math.inf
@@ -67,7 +68,7 @@ class Observer:
 
     async def partitions(self) -> Json:
         """Return the holders of each partition."""
-        return views.partitions(await self.picture(), await self._ask(self._seed, "table"))
+        return views.partitions(await self.picture(), await self._ask(self.seed, "table"))
 
     async def events(self) -> list[Json]:
         """Return the events that the oldest member has seen, newest first, with causes and consequences."""
@@ -101,8 +102,8 @@ class Observer:
             raise ValueError("explain needs a map and a key: explain?map=users&key=ada")
         await self.picture()
         what = f"explain:{map_name}:{encode_key(key).hex()}"
-        found = await self._ask(self._seed, what)
-        if found["address"] not in (None, self._seed):
+        found = await self._ask(self.seed, what)
+        if found["address"] not in (None, self.seed):
             found = await self._ask(found["address"], what)
         if (
             not found["present"]
@@ -142,15 +143,15 @@ class Observer:
         problem = "none is running"
         known = [one["address"] for one in self._picture.view["members"]] if self._picture else []
         seeds = list(self._seeds())
-        if self._seed in seeds or self._seed in known:
-            seeds.insert(0, self._seed)
+        if self.seed in seeds or self.seed in known:
+            seeds.insert(0, self.seed)
         for seed in dict.fromkeys((*seeds, *known)):
             try:
                 view: Json = await self._ask(seed, "view")
             except CacheError as error:
                 problem = str(error)
             else:
-                self._seed = seed
+                self.seed = seed
                 return view
         raise UnavailableError(f"no member answers: {problem}")
 
@@ -179,7 +180,7 @@ class Observer:
 
         async def ask(member: Json) -> None:
             with suppress(CacheError):
-                address = self._seed if member["is_self"] else member["address"]
+                address = self.seed if member["is_self"] else member["address"]
                 answers[member["id"]] = await self._ask(address, what)
 
         await asyncio.gather(*map(ask, members))
