@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import os
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, TypeVar
@@ -53,26 +54,26 @@ def _watched() -> dict[ref[Any], _Hooks]:  # Any: owners of all types
     # The process has one registry, created on first use, because the interpreter's fork hooks cannot be
     # unregistered. One hook per owner would leak.
     watched: dict[ref[Any], _Hooks] = {}
-    forking: list[tuple[Any, _Hooks]] = []  # All three hooks run for the same owners.
+    # All three hooks run for the same owners. Each thread has its own list, because several may fork at once.
+    forking: dict[int, list[tuple[Any, _Hooks]]] = {}
 
     def before() -> None:
-        forking[:] = [
+        owners = forking[threading.get_ident()] = [
             (owner, hooks)
             for reference, hooks in list(watched.items())  # `list` is atomic; other threads run.
             if (owner := reference()) is not None
         ]
-        for owner, hooks in forking:
+        for owner, hooks in owners:
             if hooks.before is not None:
                 hooks.before(owner)
 
     def in_parent() -> None:
-        for owner, hooks in forking:
+        for owner, hooks in forking.pop(threading.get_ident(), ()):
             if hooks.in_parent is not None:
                 hooks.in_parent(owner)
-        forking.clear()
 
     def in_child() -> None:
-        for owner, hooks in forking:
+        for owner, hooks in forking.get(threading.get_ident(), ()):
             hooks.in_child(owner)
         forking.clear()
 

@@ -152,6 +152,26 @@ pool.join()
 print(shop.get("n"), shop.size())
 """
 
+FORKING_TWICE: Final = """
+from cache.forks import watch
+
+class Owner: ...
+
+def fork():
+    if not (pid := os.fork()):
+        os._exit(0)
+    print(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+
+def overtake(_):
+    if threading.current_thread() is threading.main_thread():
+        other = threading.Thread(target=fork)
+        other.start()
+        other.join()
+
+watch(owner := Owner(), lambda _: os._exit(7), before=overtake, in_parent=lambda _: print("free"))
+fork()
+"""
+
 
 @pytest.fixture
 def run() -> Iterator[Run]:
@@ -221,3 +241,7 @@ def test_host_names_are_resolved_while_the_interpreter_exits(run: Run) -> None:
 def test_a_store_that_uses_threads_gets_the_queued_writes_at_exit(run: Run) -> None:
     """Python stops all thread pools before it runs `atexit`."""
     assert (0, "ada 1") == run(STORING)
+
+
+def test_two_threads_that_fork_at_once_each_run_all_hooks(run: Run) -> None:
+    assert (0, "free\n7\nfree\n7") == run(FORKING_TWICE)
