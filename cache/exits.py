@@ -17,6 +17,7 @@ from contextlib import suppress
 from types import ModuleType
 from typing import Final
 
+from cache.forks import watch
 from cache.threads import thread_library
 
 HANDLER_PATIENCE: Final = 2.0
@@ -86,11 +87,36 @@ def call_at_sigterm(leave: Callable[[], None]) -> bool:
 
 
 class _SigtermHandler:
-    """Leaves the cluster in a thread, and then lets SIGTERM end the process. Repeated signals wait."""
+    """Leaves the cluster in a thread, and then lets SIGTERM end the process. Repeated signals wait.
+
+    A forked child has no handler until it joins by itself. Python misses a signal that arrives just before a
+    blocking call, so a worker of `multiprocessing.Pool` could survive `terminate()` and hang its parent.
+    """
 
     def __init__(self, leave: Callable[[], None]) -> None:
         self._leave = leave
         self._is_leaving = self._has_left = False
+        self._blocking: set[int] = set()
+        """The threads that block SIGTERM for their fork."""
+        kind = _SigtermHandler
+        watch(self, kind._in_child, before=kind._block, in_parent=kind._unblock)
+
+    def _block(self) -> None:
+        # Python discards a signal that reaches the child before `_in_child` has removed the handler.
+        if signal.getsignal(signal.SIGTERM) is self and (
+            signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        ):
+            self._blocking.add(threading.get_ident())
+
+    def _unblock(self) -> None:
+        if threading.get_ident() in self._blocking:
+            self._blocking.remove(threading.get_ident())
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+    def _in_child(self) -> None:
+        if signal.getsignal(signal.SIGTERM) is self:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        self._unblock()
 
     def __call__(self, *_: object) -> None:
         if self._has_left:

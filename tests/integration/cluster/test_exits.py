@@ -172,6 +172,28 @@ watch(owner := Owner(), lambda _: os._exit(7), before=overtake, in_parent=lambda
 fork()
 """
 
+TERMINATED_AT_BIRTH: Final = """
+from cache.exits import call_at_sigterm
+from cache.forks import watch
+
+class Owner: ...
+
+watch(owner := Owner(), lambda _: signal.raise_signal(signal.SIGTERM))
+call_at_sigterm(lambda: os._exit(7))
+if not (pid := os.fork()):
+    os._exit(0)
+print(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+print(signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, []))
+"""
+
+TERMINATED_CHILD: Final = """
+def work(work=work):
+    print(signal.getsignal(signal.SIGTERM) is signal.SIG_DFL, flush=True)
+    work()
+    signal.raise_signal(signal.SIGTERM)
+    threading.Event().wait()
+"""
+
 
 @pytest.fixture
 def run() -> Iterator[Run]:
@@ -245,3 +267,12 @@ def test_a_store_that_uses_threads_gets_the_queued_writes_at_exit(run: Run) -> N
 
 def test_two_threads_that_fork_at_once_each_run_all_hooks(run: Run) -> None:
     assert (0, "free\n7\nfree\n7") == run(FORKING_TWICE)
+
+
+def test_sigterm_ends_a_child_that_python_has_not_yet_set_up(run: Run) -> None:
+    """Python discards a signal that reaches a handler this early, and `multiprocessing.Pool` then hangs."""
+    assert (0, f"{-signal.SIGTERM}\nFalse") == run(TERMINATED_AT_BIRTH)
+
+
+def test_a_forked_child_handles_sigterm_only_once_it_has_joined(run: Run) -> None:
+    assert (0, f"True\n{-signal.SIGTERM} 201") == run(CHILD + TERMINATED_CHILD + FORKED)
