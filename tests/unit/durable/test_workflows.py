@@ -681,6 +681,26 @@ def test_signals_arrive_once_and_in_order_or_time_out() -> None:
     assert [(["a", "b", "c", "nobody"], 3700, False)] * len(passes) == passes
 
 
+def test_a_signal_queues_behind_a_backlog_that_is_half_read() -> None:
+    app = App("local://")
+
+    @app.task
+    async def flow() -> list[int]:
+        first = await signal("n", int)
+        await sleep(100)
+        return [first] + [await signal("n", int, timeout=1, default=0) for _ in range(2)]
+
+    async def scenario() -> list[int]:
+        run = await flow.options(delay=10).submit()
+        await run.send("n", 1)
+        await run.send("n", 2)
+        await wait(50)
+        await run.send("n", 3)
+        return await run.result()
+
+    assert [1, 2, 3] == simulate(app, scenario)
+
+
 def test_a_signal_of_the_wrong_type_fails_the_run_until_a_retry() -> None:
     app = App("local://")
 
