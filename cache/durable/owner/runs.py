@@ -151,23 +151,30 @@ class Runs:
         self._sequence = 0
 
     def restore(self, stored: Iterable[RunParts]) -> None:
-        """Continue the runs of an earlier owner."""
+        """Continue the runs of an earlier owner.
+
+        Only a worker forgets those runs or counts their crashes, because another process, such as
+        `cache runs`, may lack the application's `AppConfig`.
+        """
+        is_worker = self._workplace.bodies.limit > 0
         grace = self._workplace.clock.wall() + self._workplace.config.keep_finished
         for parts in sorted(stored, key=self._order):
             record = parts.record
             run = self._runs[record.id] = _Run(parts, self._shard)
             self._sequence = max(self._sequence, record.sequence)
             if record.state.has_ended:
+                if not is_worker:
+                    continue
                 # After a long outage, a step that submitted this run may be about to repeat that.
                 self._forget_later(run, grace if record.is_keyed or record.needs_cleanup else 0.0)
                 if record.needs_cleanup and record.crashes < self._workplace.config.crashes_max:
                     self._enqueue(run)
                 continue
             self._workplace.unfinished[run.backlog] += 1
-            if record.state is RunState.RUNNING:
-                self._count_crash(run)
-            else:
+            if record.state is not RunState.RUNNING:
                 self._schedule(run)
+            elif is_worker:
+                self._count_crash(run)
 
     def _order(self, parts: RunParts) -> tuple[int, float, int]:
         return -self._priority(parts.record), parts.record.due, parts.record.sequence
@@ -307,7 +314,7 @@ class Runs:
         if (run := self._runs.get(run_id)) is None:
             raise UnknownRunError(
                 f"no run has the id {run_id!r}; a finished run is remembered for"
-                f" {self._workplace.config.keep_finished:g} s, or longer if it has a key"
+                f" {self._workplace.config.keep_finished:g} s, or longer if it has a key or has failed"
             )
         return run
 
@@ -530,7 +537,7 @@ class Runs:
     def suspend(self) -> None:
         """Halt the bodies, and record that their runs did not crash."""
         for run in self._runs.values():
-            if run.record.state is RunState.RUNNING:
+            if run.record.state is RunState.RUNNING and run.execution is not None:
                 self._detach(run)
                 run.record.state = RunState.WAITING
                 run.save()

@@ -922,3 +922,52 @@ def test_a_retry_forgets_the_crashes_that_failed_a_run() -> None:
         return await run.result()
 
     assert "done" == simulate(app, scenario)
+
+
+def test_a_process_that_is_no_worker_does_not_forget_stored_runs() -> None:
+    """`cache runs --app URL` has the default settings, and owns all shards while no worker runs."""
+    day = 86_400
+    app = App("local://", AppConfig(keep_failed=30 * day, keep_keyed=30 * day))
+    command = App("local://")
+
+    @app.task
+    async def bill(is_refused: bool) -> None:
+        if is_refused:
+            raise Fatal
+
+    async def scenario() -> dict[str, dict[str, int]]:
+        await bill.submit(is_refused=True)
+        await bill.options(key="k").submit(is_refused=False)
+        await wait(8 * day)
+        await app.close()
+        command._place = app._place
+        await command.start(worker=False)
+        await wait(100)
+        await deploy(command, app)
+        return (await app.report()).counts()
+
+    assert {"bill": {"done": 1, "failed": 1}} == simulate(app, scenario)
+
+
+def test_a_process_that_is_no_worker_leaves_a_crash_for_a_worker_to_count() -> None:
+    app, command = App("local://", AppConfig(crashes_max=1)), App("local://")
+    starts = []
+
+    @app.task
+    async def bill() -> None:
+        starts.append(elapsed())
+        await wait(10)
+
+    async def scenario() -> str:
+        run = await bill.submit()
+        await wait(1)
+        await app._caller.running().abort()
+        await app.close()
+        command._place = app._place
+        await command.start(worker=False)
+        await deploy(command, app)
+        await wait(20)
+        return (await run.status()).state
+
+    assert "failed" == simulate(app, scenario)
+    assert 1 == len(starts)
