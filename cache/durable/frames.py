@@ -22,7 +22,7 @@ class Frame:
 
 @dataclass(slots=True)
 class Stepless(Frame):
-    """A call that keeps its slot and makes no steps: that of a task without `async`, or with `on=`."""
+    """A call of a blocking task, or of a task with `on=`. It keeps its slot and makes no steps."""
 
 
 @dataclass(slots=True)

@@ -119,7 +119,7 @@ class Member:
         self._idle = asyncio.Event()
         """Set when none of the application's code executes here, or for this member's shards."""
         self._moving = asyncio.Lock()
-        """Held while shards retire. Until their last write, nobody may give them, read them, or stop."""
+        """Held while shards retire, so that their last write precedes a hand-over, a read or the stop."""
 
     @property
     def has_stopped(self) -> bool:

@@ -102,8 +102,9 @@ class RunRecord(msgspec.Struct, array_like=True):
     needs_cleanup: bool = False
     """Whether it was cancelled, and a new owner has to replay it so that its body can clean up."""
     on: Workers | None = None
+    """The workers that `Task.options` selected for this run. With None, the task's own `on=` applies."""
     priority: int | None = None
-    """Like `on`, an option of the submission. None leaves it to the task's current code."""
+    """The priority that `Task.options` gave this run. With None, the task's own priority applies."""
     call_id: str = ""
     """The `call_id()` of the step whose work this run does. Other runs use their own id."""
 

@@ -355,7 +355,7 @@ class Branch(Frame):
             outcome: bytes | Failure = await body.invoke(spec, args, kwargs)
         except Exception as error:  # noqa: BLE001  # The root of the application's code.
             outcome = Failure.of(error)
-        # A branch gets the cancellation a turn after its run, and must not get it twice.
+        # A branch is cancelled one turn of the event loop after its run, and must not be cancelled twice.
         if execution.is_cancelled and not was_cancelled and self._task.cancelling() > requests:
             raise asyncio.CancelledError
         if not execution.is_cancelled:

@@ -125,7 +125,7 @@ class _Run(StoredRun):
         self.seat: _Seat | None = None
         self.execution: Execution | None = None
         self.ended: asyncio.Event | None = None
-        """Exists while somebody waits for the end."""
+        """Wakes the callers of `Runs.wait_for_end`. The first of them creates it."""
 
     @property
     def backlog(self) -> str:
@@ -321,7 +321,7 @@ class Runs:
     # -- scheduling ------------------------------------------------------------------------------
 
     def _wait(self, run: _Run, why: Why, due: float) -> None:
-        """Record that a run waits until the wall time `due`, and schedule it. This returns at once."""
+        """Record that a run waits until the wall time `due`, and schedule it."""
         record = run.record
         record.state, record.why, record.due, record.signals = RunState.WAITING, why, due, ()
         run.save()

@@ -41,7 +41,7 @@ class Workplace:
     unfinished: Counter[str] = field(default_factory=Counter)
     """Number of runs, by queue or else by task."""
     attention: asyncio.Event = field(default_factory=asyncio.Event)
-    """Wakes the member: the owners have changed, or a shard is lost, or one that should move is idle."""
+    """Wakes the member when the owners change, a shard is lost, or a shard that should move is idle."""
     timer_context: Context = field(default_factory=Context)
     """An empty context, because a timer must not keep a request's variables alive."""
 

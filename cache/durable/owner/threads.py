@@ -24,8 +24,9 @@ class Threads:
 
     def __init__(self, limit: int) -> None:
         self.gate = Gate(limit)
-        """Admits runs of blocking tasks. The others wait here, without the slots that async tasks need."""
+        """Admits `limit` runs of blocking tasks. Further ones wait here, and hold no slot meanwhile."""
         self._room = asyncio.Semaphore(limit)
+        """Counts the threads, including those of steps and those that outlive a cancelled run."""
 
     async def reserve(self) -> None:
         """Wait until a further thread may start. `call` must follow at once."""
