@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import functools
+import inspect
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final, Generic, TypeVar, cast
 
-from cache.durable.caller import Caller, check_may_await_run
+from cache.durable.caller import Caller, check_may_await_run, turn_error
 from cache.durable.catalog import EntitySpec
-from cache.durable.frames import CURRENT
+from cache.durable.frames import CURRENT, Turn
 from cache.durable.messages import CallEntity
 from cache.durable.owner.branch import Branch, decode_result
 from cache.durable.records import StepKind
 from cache.durable.tasks import Task, check_name
 from cache.durable.values import digest_of
+from cache.errors import ConfigError
 
 # Any: the arguments and results of the application's methods, in this whole module.
 
@@ -46,7 +48,12 @@ def task(method: F) -> F:
     """Mark a method of an entity as a task, so that it may sleep and call tasks and other entities.
 
     It holds no lock, and its `self` is a reference: it reads and changes state through the plain methods.
+
+    Raises:
+        ConfigError: the method is not async.
     """
+    if not inspect.iscoroutinefunction(method):
+        raise ConfigError(f"{method!r} cannot be a task of an entity; define it with async def")
     setattr(method, TASK_MARK, True)
     return method
 
@@ -81,7 +88,9 @@ class Entities(Generic[E]):
     async def _call(self, entity_id: str, method: str, /, *args: object, **kwargs: object) -> Any:
         target = f"{self._spec.kind.__name__}/{entity_id}"
         if (marked := self._tasks.get(method)) is not None:
-            if self._key is None and isinstance(CURRENT.get(), Branch):
+            if isinstance(frame := CURRENT.get(), Turn):  # Before the submit joins its write.
+                raise turn_error(frame, f"{target}.{method}")
+            if self._key is None and isinstance(frame, Branch):
                 return await marked(entity_id, *args, **kwargs)
             check_may_await_run()
             key = self._key and f"{digest_of(target):016x}/{self._key}"

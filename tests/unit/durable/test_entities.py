@@ -173,6 +173,36 @@ def test_marked_methods_call_each_other_without_a_deadlock() -> None:
     assert [[1, 1, 2, 2]] * len(passes) == passes
 
 
+def test_a_marked_method_that_a_turn_may_not_await_is_not_submitted() -> None:
+    app = App("local://")
+
+    class Player(Entity):
+        @task
+        async def play(self) -> None: ...
+
+        async def cheat(self) -> str:
+            with pytest.raises(UsageError) as refusal:
+                await players["b"].play()
+            return str(refusal.value)
+
+    players = app.entity(Player)
+
+    async def scenario() -> None:
+        refusal = await players["a"].cheat()
+
+        assert [] == (await app.report()).runs()
+        assert "cannot await Player/b.play" in refusal
+
+    simulate(app, scenario)
+
+
+def test_a_marked_method_must_be_async() -> None:
+    def play(self: Entity) -> None: ...
+
+    with pytest.raises(ConfigError, match="define it with async def"):
+        task(play)  # type: ignore[type-var]  # This is the mistake.
+
+
 @pytest.mark.parametrize("name", ["_audit", "value", "missing"])
 def test_a_reference_has_only_public_methods(name: str) -> None:
     with pytest.raises(AttributeError, match="is not a public async method"):
