@@ -151,7 +151,7 @@ async def http(
     json: Any = None,  # Any: JSON values
     body: bytes | None = None,
     headers: dict[str, str] | None = None,
-    timeout: float = 30.0,
+    timeout: Duration = 30.0,
 ) -> HttpResponse:
     """Send an HTTP request with the header `Idempotency-Key`, which is the same in all attempts.
 
@@ -166,8 +166,9 @@ async def http(
     import aiohttp  # noqa: PLC0415  # heavy
 
     own = {} if (key := own_call_id()) is None else {"Idempotency-Key": key}
+    limit = aiohttp.ClientTimeout(seconds("timeout", timeout))
     async with (
-        aiohttp.ClientSession(headers=own, timeout=aiohttp.ClientTimeout(timeout)) as session,
+        aiohttp.ClientSession(headers=own, timeout=limit) as session,
         session.request(
             method, url, json=json, data=body, headers=headers, allow_redirects=False
         ) as response,

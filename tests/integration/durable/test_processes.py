@@ -411,7 +411,7 @@ async def test_a_request_is_retried_with_one_idempotency_key() -> None:
     async with server, app:
         response = await (await request.options(key="a").submit("POST", url, json=[1])).result()
         with pytest.raises(TaskFailedError, match="HttpClientError: status 404"):
-            await (await request.options(key="b").submit("GET", url)).result()
+            await (await request.options(key="b").submit("GET", url, timeout="1m")).result()
 
     assert (200, b"[1]", list("aaab")) == (response.status, response.body, keys)
 
