@@ -88,7 +88,7 @@ class Journal:
                 log = self._log
                 if log is None or log.has_ended:
                     log = self._read_to_end()
-                self._append(log, claims=claims, writes=writes)
+                self._append(log, claims, writes)
                 self._flush(log)
                 if (fenced := self._read(log)) is not None:
                     self._is_receipt_due = True
@@ -106,7 +106,7 @@ class Journal:
             is_long = log.size >= self._end_bytes
             if is_long or self._is_receipt_due:
                 with suppress(OSError):  # The disk is full. The next call tries again.
-                    self._append(log, is_end=is_long)
+                    self._append(log, [], [], is_end=is_long)
                     self._is_receipt_due = False
                     self._read(log)
                     if log.has_ended:
@@ -137,10 +137,13 @@ class Journal:
                 self._failure = error
                 raise
 
-    def _append(self, log: LogFile, **fields: list[Claim] | list[EncodedWrite] | bool) -> None:
+    def _append(
+        self, log: LogFile, claims: list[Claim], writes: list[EncodedWrite], *, is_end: bool = False
+    ) -> None:
         self._entry_number += 1
-        head = (self._writer, self._entry_number, *self._receipt)
-        log.append(JournalEntry(*head, **fields))  # type: ignore[arg-type]  # Each name has its type.
+        log.append(
+            JournalEntry(self._writer, self._entry_number, *self._receipt, claims, writes, is_end)
+        )
 
     def _flush(self, log: LogFile) -> None:
         try:

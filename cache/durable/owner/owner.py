@@ -35,7 +35,7 @@ class Owner:
         self._replies = Replies(self.shard, records.replies)
         self._turns = Turns(self.shard, records.entities, self.runs, self._replies)
         self.runs.restore(records.runs.values())
-        if not workplace.bodies.limit:
+        if not workplace.is_worker:
             return
         for name, schedule in workplace.catalog.schedules.items():
             if shard_of(name) == number:

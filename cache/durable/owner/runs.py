@@ -156,14 +156,13 @@ class Runs:
         Only a worker forgets those runs or counts their crashes, because another process, such as
         `cache runs`, may lack the application's `AppConfig`.
         """
-        is_worker = self._workplace.bodies.limit > 0
         grace = self._workplace.clock.wall() + self._workplace.config.keep_finished
         for parts in sorted(stored, key=self._order):
             record = parts.record
             run = self._runs[record.id] = _Run(parts, self._shard)
             self._sequence = max(self._sequence, record.sequence)
             if record.state.has_ended:
-                if not is_worker:
+                if not self._workplace.is_worker:
                     continue
                 # After a long outage, a step that submitted this run may be about to repeat that.
                 self._forget_later(run, grace if record.is_keyed or record.needs_cleanup else 0.0)
@@ -173,7 +172,7 @@ class Runs:
             self._workplace.unfinished[run.backlog] += 1
             if record.state is not RunState.RUNNING:
                 self._schedule(run)
-            elif is_worker:
+            elif self._workplace.is_worker:
                 self._count_crash(run)
 
     def _order(self, parts: RunParts) -> tuple[int, float, int]:
@@ -338,7 +337,7 @@ class Runs:
     def _enqueue(self, run: _Run) -> None:
         record, catalog = run.record, self._workplace.catalog
         if (spec := catalog.tasks.get(record.task)) is None:
-            if record.why is not Why.CODE and self._workplace.bodies.limit:
+            if record.why is not Why.CODE and self._workplace.is_worker:
                 logger.warning("durable.unknown_task run=%s task=%s", record.id, record.task)
                 record.why = Why.CODE
                 run.save()

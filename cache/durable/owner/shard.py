@@ -45,6 +45,11 @@ class Workplace:
     timer_context: Context = field(default_factory=Context)
     """An empty context, because a timer must not keep a request's variables alive."""
 
+    @property
+    def is_worker(self) -> bool:
+        """Whether this member starts runs. One that leaves does not."""
+        return self.bodies.limit > 0
+
 
 class Shard:
     """Writes the records of one shard with one token."""
