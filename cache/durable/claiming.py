@@ -3,6 +3,8 @@
 Every member looks at the grants and the living members, and computes the same plan. It claims its shards
 whose owners are gone. A living owner passes a shard on when nothing runs in it. The store decides between
 competing claims, so a late or wrong view costs time but never safety.
+
+A *look* is one poll of the store: it publishes this member's offer, updates the view, and makes the claims.
 """
 
 from __future__ import annotations

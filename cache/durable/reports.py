@@ -1,4 +1,4 @@
-"""Describes stored work for operators. Reports hold no arguments, results or state, but they hold errors."""
+"""Describes stored work for operators. A status shows errors, but no arguments, results or state."""
 
 from __future__ import annotations
 
@@ -128,7 +128,7 @@ class Report:
         self.stored: dict[str, RunParts] = {
             run_id: run for shard in self._shards for run_id, run in shard.runs.items()
         }
-        """The records of the runs, by id. Their format is not part of the API."""
+        """The records of the runs by id, with arguments and results. Their format is not part of the API."""
 
     def runs(self, *, state: str | None = None, task: str | None = None) -> list[RunStatus]:
         """Return the runs in the order of their submission; only those of a state or task, if given."""

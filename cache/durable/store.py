@@ -157,7 +157,7 @@ class MemoryStore:
         self._changed = asyncio.Event()
 
     def renew(self) -> None:
-        """Give all shards a new token, so that the member loses its memory and reads them again."""
+        """Give all shards a new token, so that the member discards its state and reads them again."""
         self._token += 1
         self._changed.set()
 

@@ -1,4 +1,4 @@
-"""`Committer`: stores the changes of all shards of a member, one write for each turn of the event loop.
+"""`Committer`: stores the changes of all shards of a member. Each write takes all changes that wait.
 
 An owner changes its memory first, and hands the same changes to the committer. It shows nobody an effect of
 them before `stored` returns. The committer repeats a failed write before any later one, so the store always
