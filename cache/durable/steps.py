@@ -14,6 +14,7 @@ from typing import Any, Final, NoReturn, TypeVar, overload
 from cache.codec import decode_value, encode_value
 from cache.durable.caller import turn_error
 from cache.durable.config import Duration, seconds
+from cache.durable.entities import TASK_MARK
 from cache.durable.errors import TooLargeError, UsageError
 from cache.durable.frames import CURRENT, Frame, Turn, own_call_id
 from cache.durable.owner.branch import Branch, Step, decode_result
@@ -165,7 +166,7 @@ async def restart(*args: object, **kwargs: object) -> NoReturn:
     """End this pass, and begin the run again with new arguments and no recorded steps.
 
     The run keeps its id and its unread signals, and takes the current `version`. Use this in a run that would
-    exceed `steps_max`: `return await restart(state)`.
+    exceed `steps_max`: `return await restart(state)`. A method of an entity keeps its `self`.
     """
     branch = _branch("restart", "a loop")
     if not branch.is_root:
@@ -175,7 +176,11 @@ async def restart(*args: object, **kwargs: object) -> NoReturn:
     execution = branch.execution
     execution.check()
     limit = execution.workplace.config.payload_bytes_max
-    branch.stop(Restarted(execution.spec.signature.encode(args, kwargs, limit)))
+    signature = execution.spec.signature
+    if hasattr(execution.spec.function, TASK_MARK):  # The first stored argument is the entity's id.
+        (entity_id, *_), _ = signature.decode(execution.run.arguments)
+        args = (entity_id, *args)
+    branch.stop(Restarted(signature.encode(args, kwargs, limit)))
 
 
 def _frame(name: str) -> Frame:

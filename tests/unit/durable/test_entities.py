@@ -8,7 +8,16 @@ from typing import Any
 
 import pytest
 
-from cache.durable import App, AppConfig, Entity, KeyConflictError, TooLargeError, UsageError, task
+from cache.durable import (
+    App,
+    AppConfig,
+    Entity,
+    KeyConflictError,
+    TooLargeError,
+    UsageError,
+    restart,
+    task,
+)
 from cache.errors import CodecError, ConfigError
 from tests.unit.durable.worlds import crash, elapsed, simulate, simulate_crashes, wait
 
@@ -201,6 +210,29 @@ def test_a_marked_method_must_be_async() -> None:
 
     with pytest.raises(ConfigError, match="define it with async def"):
         task(play)  # type: ignore[type-var]  # This is the mistake.
+
+
+def test_a_method_that_restarts_stays_with_its_entity() -> None:
+    app = App("local://")
+
+    class Reader(Counter):
+        @task
+        async def read(self, page: str = "last") -> tuple[str, int]:
+            count = await self.increment()
+            if page == "first":
+                return await restart("second")
+            if page == "second":
+                return await restart(page="last")
+            return self.id, count
+
+    readers = app.entity(Reader)
+
+    async def scenario() -> object:
+        return await readers["a"].read("first"), await readers["second"].history()
+
+    passes = simulate_crashes(app, scenario)
+
+    assert [(("a", 3), [])] * len(passes) == passes
 
 
 @pytest.mark.parametrize("name", ["_audit", "value", "missing"])
