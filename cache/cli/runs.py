@@ -12,7 +12,7 @@ import click
 
 from cache.cli.options import json_option
 from cache.cli.outcome import NOT_FOUND, USAGE, fail, run
-from cache.cli.tables import local_time, table
+from cache.cli.tables import local_time, printable, table
 from cache.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -100,7 +100,8 @@ def show(run_id: str, *, as_json: bool, app: App) -> None:
     if as_json:
         _echo_json({"run": status, "steps": steps, "traceback": trace})
         return
-    click.echo(f"{status.id}  {status.task}  {status.state}  {_detail(status, None)}".rstrip())
+    detail = printable(_detail(status, None))
+    click.echo(f"{status.id}  {status.task}  {status.state}  {detail}".rstrip())
     click.echo(f"submitted {local_time(status.submitted)}, last worker {status.member or 'none'}")
     rows = []
     for step in steps:
@@ -115,7 +116,7 @@ def show(run_id: str, *, as_json: bool, app: App) -> None:
             )
     _echo_table(("step", "name", "started", "took", ""), rows)
     if trace and status.state != "done":
-        click.echo(trace)
+        click.echo("\n".join(map(printable, trace.split("\n"))))
 
 
 @runs.command()

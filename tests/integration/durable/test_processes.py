@@ -238,6 +238,23 @@ def test_the_commands_inspect_and_steer_runs_without_a_worker(tmp_path: Path) ->
     assert (2, True) == (checked.exit_code, "is not an App" in checked.stderr)
 
 
+def test_the_error_of_a_run_cannot_steer_the_terminal(tmp_path: Path) -> None:
+    url = f"cluster://siblings/shop?data_dir={tmp_path}"
+    app = App(url)
+
+    @app.task(retries=0)
+    async def parse(text: str) -> None:
+        raise ValueError(text)
+
+    with SyncApp(app) as jobs, pytest.raises(TaskFailedError):
+        jobs.submit(parse.options(key="a"), "\x1b[2J").result()
+
+    shown = CliRunner().invoke(cli, ["runs", "show", "a", "--app", url], color=True).stdout
+
+    assert "\x1b" not in shown
+    assert r"ValueError: \x1b[2J" in shown.splitlines()
+
+
 WSGI = """
 from cache.durable import App, SyncApp
 
