@@ -103,7 +103,8 @@ class _SigtermHandler:
 
     def _block(self) -> None:
         # Python discards a signal that reaches the child before `_in_child` has removed the handler.
-        if signal.getsignal(signal.SIGTERM) is self and (
+        is_installed = signal.getsignal(signal.SIGTERM) == self
+        if is_installed and (
             signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
         ):
             self._blocking.add(threading.get_ident())
