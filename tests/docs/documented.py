@@ -14,6 +14,7 @@ import ast
 import asyncio
 import inspect
 import json
+import logging
 import re
 import sys
 import threading
@@ -246,4 +247,6 @@ def run(blocks: list[Block]) -> None:
 
 
 if __name__ == "__main__":
+    # A test cluster stops its members abruptly. Whether a survivor reports that death first is a race.
+    logging.getLogger("cache.cluster.monitoring.history").setLevel(logging.ERROR)
     run([Block(**fields) for fields in json.load(sys.stdin)])
