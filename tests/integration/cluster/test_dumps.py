@@ -895,7 +895,8 @@ async def test_a_table_that_comes_before_a_goodbye_is_no_alarm(
         table = first.partition_table()
         row = Row(9, (last.id,), ())
         before = replace(table, rows=(row, *table.rows[1:]))
-        after = replace(table, rows=(Row(9, (), (), lost=9), *table.rows[1:]))
+        staying = {one: at for one, at in table.addresses.items() if one != last.id}
+        after = replace(table, rows=(Row(9, (), (), lost=9), *table.rows[1:]), addresses=staying)
         first._services.partitions._note_losses(before, after)
 
     warnings = [one for one in caplog.records if "partitions.lost" in one.msg]
