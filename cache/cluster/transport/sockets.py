@@ -428,27 +428,34 @@ async def serve_tcp(
     """
     at_once = max(1, within_descriptors(BACKLOG * ACCEPT_ROUNDS) // ACCEPT_ROUNDS)
     loop = asyncio.get_running_loop()
-    server = await serve(
+    return await serve(
         await loop.create_server(factory, host, port, backlog=at_once, start_serving=False)
     )
-    for listener in server.sockets:
-        # The loop's wrapper has no `listen`. If this fails, the port works with a short queue.
-        with suppress(OSError), listener.dup() as duplicate:
-            duplicate.listen(BACKLOG)
-    return server
 
 
 async def serve(server: asyncio.Server) -> asyncio.Server:
     """Start a server that was created with `start_serving=False`, and close it if that fails.
 
     asyncio leaves the port open if `create_server` itself is cancelled while it starts to serve.
+
+    Raises:
+        OSError: another process that bound the same port began to listen first.
     """
     try:
+        _listen(server)  # uvloop would close the socket and raise nothing.
         await server.start_serving()
+        with suppress(OSError):  # The port also works with the queue that the loop has set.
+            _listen(server)
     except BaseException:
         server.close()
         raise
     return server
+
+
+def _listen(server: asyncio.Server) -> None:
+    for listener in server.sockets:
+        with listener.dup() as duplicate:  # The loop's wrapper has no `listen`.
+            duplicate.listen(BACKLOG)
 
 
 def _bound_socket(host: str, port: int) -> socket.socket:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
+import os
 import socket
 from collections.abc import AsyncIterator
 
 import pytest
 
 from cache.cluster.ids import Address, parse_address
-from cache.cluster.transport.sockets import SocketTransport
+from cache.cluster.transport.sockets import SocketTransport, serve
 from tests.ports import free_port
 from tests.unit.cluster.transport.support import RawPeer, eventually
 
@@ -177,6 +179,18 @@ async def test_an_address_of_another_host_is_named_with_its_protocol() -> None:
 
     with pytest.raises(OSError, match=r"bind=192\.0\.2\.1:7400 \(TCP\): .*address"):
         await transport.listen(lambda source, payload: None, asyncio.Protocol)
+
+
+async def test_loser_of_a_race_for_a_port_learns_that_it_is_in_use() -> None:
+    """Two processes can both bind a port while neither listens. The second to listen must fail."""
+    loop = asyncio.get_running_loop()
+    loser = await loop.create_server(asyncio.Protocol, "127.0.0.1", 0, start_serving=False)
+
+    with (
+        socket.create_server(loser.sockets[0].getsockname()),
+        pytest.raises(OSError, match=os.strerror(errno.EADDRINUSE)),
+    ):
+        await serve(loser)
 
 
 async def test_closed_transport_opens_nothing(sides: tuple[_Side, _Side]) -> None:
