@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import asdict
 from typing import Any, TypeVar
@@ -84,8 +85,8 @@ class SocketsWorld(RealMachine):
         """Stop every node and the proxy, and remove the members' files."""
         try:
             await self._close_clients()
-            for index in sorted(self._nodes):
-                await self._nodes[index].abort()
+            # All stop at once, so that none reports the death of another.
+            await asyncio.gather(*(node.abort() for node in self._nodes.values()))
             self._nodes.clear()
         finally:
             await self._close_rest()
