@@ -20,13 +20,12 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from cache.cluster.config.checks import is_loopback
-from cache.cluster.ids import Address, format_address, parse_address
+from cache.cluster.ids import Address
 from cache.cluster.monitoring.prometheus import CONTENT_TYPE
 from cache.cluster.transport.inherited import let_go
-from cache.cluster.transport.sockets import serve_tcp
+from cache.cluster.transport.sockets import serve_setting
 from cache.errors import CacheError, ConfigError
 from cache.forks import watch
-from cache.threads import resolve
 
 logger = logging.getLogger(__name__)
 
@@ -89,13 +88,8 @@ class HttpPort:
         Raises:
             OSError: the address cannot be bound.
         """
-        host, port = parse_address(bind)
-        try:
-            self._listener = await serve_tcp(self._accept, await resolve(host), port)
-        except OSError as error:
-            raise OSError(error.errno, f"http_bind={bind}: {error.strerror or error}") from error
+        self._listener, bound = await serve_setting(self._accept, "http_bind", bind)
         watch(self, HttpPort._forked)
-        bound = format_address(host, self._listener.sockets[0].getsockname()[1])
         logger.info("http.serving address=%s", bound)
         return bound
 

@@ -9,14 +9,13 @@ import asyncio
 import itertools
 import logging
 
-from cache.cluster.ids import Address, format_address, parse_address
+from cache.cluster.ids import Address
 from cache.cluster.resp.client import Shared
 from cache.cluster.resp.connection import RespConnection
 from cache.cluster.scope import Scope
 from cache.cluster.transport.inherited import HasDescriptor, let_go
-from cache.cluster.transport.sockets import serve_tcp
+from cache.cluster.transport.sockets import serve_setting
 from cache.forks import watch
-from cache.threads import resolve
 
 logger = logging.getLogger(__name__)
 
@@ -37,15 +36,8 @@ class RespServer:
         Raises:
             OSError: the address cannot be bound.
         """
-        host, port = parse_address(bind)
-        try:
-            self._server = await serve_tcp(self._accept, await resolve(host), port)
-        except OSError as error:
-            raise OSError(
-                error.errno, f"resp_bind={bind} (TCP): {error.strerror or error}"
-            ) from error
+        self._server, bound = await serve_setting(self._accept, "resp_bind", bind)
         watch(self, RespServer._forked)
-        bound = format_address(host, self._server.sockets[0].getsockname()[1])
         self._shared.address = bound
         logger.info("resp.serving address=%s", bound)
         return bound

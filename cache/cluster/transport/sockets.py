@@ -418,6 +418,22 @@ def tune(tcp: socket.socket) -> None:
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_SECONDS // 4)
 
 
+async def serve_setting(
+    factory: Callable[[], asyncio.BaseProtocol], setting: str, bind: Address
+) -> tuple[asyncio.Server, Address]:
+    """Listen on the address of a setting; return the server and the bound address.
+
+    Raises:
+        OSError: the address cannot be bound. The message names the setting.
+    """
+    host, port = parse_address(bind)
+    try:
+        server = await serve_tcp(factory, await resolve(host), port)
+    except OSError as error:
+        raise OSError(error.errno, f"{setting}={bind} (TCP): {error.strerror or error}") from error
+    return server, format_address(host, server.sockets[0].getsockname()[1])
+
+
 async def serve_tcp(
     factory: Callable[[], asyncio.BaseProtocol], host: str | Sequence[str], port: int
 ) -> asyncio.Server:
