@@ -74,7 +74,7 @@ class Computations:
             self._start(reservation, request)
         if reservation.progress.stage in (Stage.QUEUED, Stage.RUNNING):
             with suppress(TimeoutError):
-                async with asyncio.timeout(config.reservation_lease - config.session_ttl):
+                async with asyncio.timeout(config.reservation_hold):
                     await reservation.changed.wait()
         return reservation.progress
 

@@ -107,6 +107,11 @@ class AppConfig:
         """Seconds without a message after which a worker and an owner both give up a placed run."""
         return 1.5 * self.session_ttl
 
+    @property
+    def reservation_hold(self) -> float:
+        """Seconds between two requests for a placed run. The rest of the lease allows for a pause."""
+        return self.reservation_lease - self.session_ttl
+
 
 def seconds(name: str, duration: Duration) -> float:
     """Return a duration in seconds. A negative one counts as 0, because its end has passed.

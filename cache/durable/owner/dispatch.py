@@ -46,6 +46,13 @@ class Reservation:
     """The last state that the worker has published."""
     limit: asyncio.Timeout | None = None
     """Ends the current request."""
+    renewal: asyncio.TimerHandle | None = None
+    """Renews the lease between the grant and the call, while the owner waits for its store."""
+
+    def stop_renewal(self) -> None:
+        """Cancel `renewal`, if there is one."""
+        if self.renewal is not None:
+            self.renewal.cancel()
 
 
 class Lane(Gate):
@@ -114,6 +121,7 @@ class Dispatcher:
 
     async def compute(self, reservation: Reservation, run: StoredRun) -> Outcome:
         """Let a worker execute one attempt of a run. The caller releases the reservation."""
+        reservation.stop_renewal()
         record = run.record
         call_id = record.call_id or record.id
         request = Compute(reservation.id, call_id, run.shard.token, record.version, run.arguments)
@@ -127,11 +135,27 @@ class Dispatcher:
 
     def release(self, reservation: Reservation) -> None:
         """Ask the worker to cancel the call and to discard it. If that fails, the lease expires."""
+        reservation.stop_renewal()
         del self._reservations[reservation]
         self._spawn(self._release(reservation), "release")
 
     async def _release(self, reservation: Reservation) -> None:
         await self._ask(reservation, Release(reservation.id))
+
+    def _renew_later(self, reservation: Reservation, wish: Reserve) -> None:
+        """Keep a granted slot. If its lease expired, a stalled store would look like a crashed worker."""
+        config = self._workplace.config
+
+        async def send() -> None:
+            request = replace(wish, id=reservation.id, worker=reservation.worker)
+            with suppress(CacheError):
+                await self._send(reservation.offer.address, request, config.reservation_lease)
+
+        def renew() -> None:
+            self._spawn(send(), "renew")
+            self._renew_later(reservation, wish)
+
+        reservation.renewal = asyncio.get_running_loop().call_later(config.reservation_hold, renew)
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
         Context().run(self._workplace.scope.spawn_if_open, work, name=name)
@@ -163,6 +187,7 @@ class Dispatcher:
                 stage = await self._reserve(lane, reservation, slot.priority)
             lane.granted = reservation
             if stage is Stage.RESERVED and (slot := self._next(lane, worker)) is not None:
+                self._renew_later(reservation, lane.wish)
                 lane.admit(slot)
             if lane.take() is not None:
                 self.release(reservation)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -25,6 +27,7 @@ from cache.durable import (
     token,
     version,
 )
+from cache.durable.host.files import LogFile
 from cache.durable.store import shard_of
 from cache.errors import ConfigError
 from tests.unit.durable.worlds import (
@@ -252,6 +255,20 @@ async def test_runs_that_have_seen_two_crashes_execute_one_at_a_time(site: Site)
     await wait(25)
 
     assert ["d starts", "d ends"] * 2 == [one for one in site.events if one.startswith("d")]
+
+
+@on_host
+async def test_a_run_keeps_its_slot_while_the_disk_is_full(site: Site) -> None:
+    a = await site.start("a", crashes_max=1)
+    await site.start("b", tags=["gpu"], bodies_max=1, crashes_max=1)
+    task, key = a.code.work, site.key_of(a)
+    runs = [await a.run(task.options(key=f"{key}::{one}", on=GPU).submit(1)) for one in "123"]
+
+    with mock.patch.object(LogFile, "append", side_effect=OSError(errno.ENOSPC, "No space left")):
+        await wait(10)
+
+    assert ["b"] * 3 == [await a.run(run.result()) for run in runs]
+    assert ["b starts", "b ends"] * 3 == site.events
 
 
 @on_host
