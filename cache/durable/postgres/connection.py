@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import re
 import socket
 from collections.abc import Mapping
 from contextlib import suppress
@@ -27,14 +28,15 @@ def describe(url: str) -> str:
     Raises:
         ConfigError: the URL is malformed.
     """
-    try:
-        parts = conninfo_to_dict(url)
-    except psycopg.Error:  # Its message may quote the password.
-        raise ConfigError(
-            "the PostgreSQL URL is malformed; write postgresql://USER:PASSWORD@HOST:PORT/DATABASE, with"
-            " special characters percent-encoded"
-        ) from None
-    return f"PostgreSQL at {parts.get('host', 'localhost')}/{parts.get('dbname', '')}"
+    # After a bare @ or / in a password, libpq takes the rest of it for the host or the database.
+    if not re.match(r"\w+://[^@/?]*[@/][^?]*@", url):
+        with suppress(psycopg.Error):  # Its message may quote the password.
+            parts = conninfo_to_dict(url)
+            return f"PostgreSQL at {parts.get('host', 'localhost')}/{parts.get('dbname', '')}"
+    raise ConfigError(
+        "the PostgreSQL URL is malformed; write postgresql://USER:PASSWORD@HOST:PORT/DATABASE, with"
+        " special characters percent-encoded"
+    )
 
 
 class Database:

@@ -32,6 +32,8 @@ from cache.errors import ConfigError
         ),
         ("postgresql://a/b", {"keeper": "a:1"}, "keeper: write etcd://HOST:PORT"),
         ("postgresql://ada:hunter2%@a/b", {}, "the PostgreSQL URL is malformed"),
+        ("postgresql://ada:x@hunter2@a/b", {}, "the PostgreSQL URL is malformed"),
+        ("postgresql://ada:x/hunter2@a/b", {}, "the PostgreSQL URL is malformed"),
         ("local://", {"name": "../up"}, "must be 1 to 64 letters"),
     ],
 )
