@@ -70,6 +70,8 @@ class Computations:
         reservation.lease = loop.call_later(config.reservation_lease, self._drop, request.id)
         if isinstance(request, Reserve):
             reservation.slot.reorder(request.priority)
+            if not request.may_wait:
+                return reservation.progress
         if isinstance(request, Compute) and reservation.progress.stage is Stage.RESERVED:
             self._start(reservation, request)
         if reservation.progress.stage in (Stage.QUEUED, Stage.RUNNING):

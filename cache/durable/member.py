@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import sys
 from collections.abc import Coroutine
 from contextlib import AsyncExitStack, suppress
 from contextvars import Context
 from typing import Any, Final
-from weakref import WeakValueDictionary
 
 import msgspec
 from msgspec.structs import replace
@@ -21,6 +21,7 @@ from cache.cluster.wire.registry import Reply
 from cache.durable.catalog import Catalog
 from cache.durable.computing import Computations
 from cache.durable.config import AppConfig
+from cache.durable.holds import Holds
 from cache.durable.messages import (
     ANSWERS,
     PROGRESS,
@@ -33,7 +34,7 @@ from cache.durable.messages import (
 )
 from cache.durable.owner.committer import Committer
 from cache.durable.owner.dispatch import Dispatcher
-from cache.durable.owner.gates import Gate, Slot
+from cache.durable.owner.gates import Gate
 from cache.durable.owner.owner import Owner
 from cache.durable.owner.shard import Workplace
 from cache.durable.owner.threads import Threads
@@ -100,7 +101,11 @@ class Member:
             bodies=Gate(config.bodies_max if is_worker else 0),
         )
         self._computations = Computations(self._workplace)
-        self._dispatcher = Dispatcher(self._workplace, self._call_worker)
+        # Waits for results and for slots have separate shares of a connection. A quarter stays free.
+        room = sys.maxsize if self._network is None else self._network.in_flight_max
+        self._watches = Holds(max(1, room // 2), self.rng)
+        holds = Holds(max(1, room // 4), self.rng)
+        self._dispatcher = Dispatcher(self._workplace, self._call_worker, holds)
         profile = Profile(
             config.worker_name or socket.gethostname(), tuple(config.tags), dict(config.resources)
         )
@@ -112,8 +117,6 @@ class Member:
         """The lost token of each shard. This member never serves that token again, even if it is listed."""
         self._calls: dict[asyncio.Future[Reply], tuple[int, Address]] = {}
         """The calls to other members that are under way, each with its shard and that shard's owner."""
-        self._watches: WeakValueDictionary[Address | None, Gate] = WeakValueDictionary()
-        """Limits the requests that wait at each other member."""
         self._problem = ""
         """The reason why shards cannot be read; empty if there is none."""
         self._idle = asyncio.Event()
@@ -329,19 +332,8 @@ class Member:
             await owner.runs.wait_for_end(run_id)
         if self._network is None or number in self._owners:
             return await self.ask(Watch(run_id, wait))
-        gate = self._watches.setdefault(self.store.owner(number), Gate(self._network.held_max))
-        granted = asyncio.Event()
-        slot = Slot([gate], granted.set)
-        slot.request()
-        try:
-            if not granted.is_set():
-                with suppress(TimeoutError):  # Without jitter, many calls would poll at once.
-                    async with asyncio.timeout(wait * self.rng.uniform(0.5, 1.0)):
-                        await granted.wait()
-                slot.withdraw()
-            return await self.ask(Watch(run_id, wait if granted.is_set() else 0.0))
-        finally:
-            slot.release()
+        async with self._watches.enter(self.store.owner(number), wait) as may_wait:
+            return await self.ask(Watch(run_id, wait if may_wait else 0.0))
 
     async def _ask_once(self, number: int, request: Request, deadline: float) -> Answer:
         address = self.store.owner(number)

@@ -111,6 +111,8 @@ class Reserve(_ToWorker, frozen=True, tag=7):
     priority: int
     is_suspect: bool
     """Whether another crash would fail the run, see `Workplace.suspects`."""
+    may_wait: bool = False
+    """Whether the worker holds the request for a while if it has no free slot."""
 
 
 class Compute(_ToWorker, frozen=True, tag=8):

@@ -20,8 +20,7 @@ class Network:
     """Carries the calls of the application `name` over the connections of a node."""
 
     def __init__(self, name: str, calls: ShardCalls) -> None:
-        self.held_max = max(1, calls.rpc.in_flight_max // 2)
-        """Requests that may wait at one member. The rest of the connection stays free for other calls."""
+        self.in_flight_max = calls.rpc.in_flight_max
         self._name = name
         self._calls = calls
         self._handler: ShardHandler | None = None

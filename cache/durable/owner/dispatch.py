@@ -18,6 +18,7 @@ from weakref import WeakValueDictionary
 from msgspec.structs import replace
 
 from cache.cluster.ids import Address
+from cache.durable.holds import Holds
 from cache.durable.messages import Compute, Progress, Release, Reserve, Stage, WorkerRequest
 from cache.durable.owner.execution import Changed, Interrupted, Outcome
 from cache.durable.owner.gates import Gate, Slot
@@ -96,9 +97,10 @@ class Lane(Gate):
 class Dispatcher:
     """Places the runs of all shards of a member."""
 
-    def __init__(self, workplace: Workplace, send: CallWorker) -> None:
+    def __init__(self, workplace: Workplace, send: CallWorker, holds: Holds) -> None:
         self._workplace = workplace
         self._send = send
+        self._holds = holds
         self._members: Mapping[str, Offer] = {}
         self._lanes: WeakValueDictionary[str, Lane] = WeakValueDictionary()
         self._reservations: dict[Reservation, None] = {}
@@ -200,10 +202,12 @@ class Dispatcher:
         request = replace(
             lane.wish, id=reservation.id, worker=reservation.worker, priority=priority
         )
+        wait = self._workplace.config.reservation_hold
         try:
             async with asyncio.timeout(None) as limit:
                 lane.requests[limit] = priority
-                return (await self._ask(reservation, request)).stage
+                async with self._holds.enter(reservation.offer.address, wait) as may_wait:
+                    return (await self._ask(reservation, replace(request, may_wait=may_wait))).stage
         except TimeoutError:
             return Stage.QUEUED
         finally:

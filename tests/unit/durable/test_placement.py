@@ -12,6 +12,7 @@ from unittest import mock
 
 import pytest
 
+from cache.cluster import LimitsConfig
 from cache.durable import (
     App,
     AppConfig,
@@ -31,12 +32,14 @@ from cache.durable.host.files import LogFile
 from cache.durable.store import shard_of
 from cache.errors import ConfigError
 from tests.unit.durable.worlds import (
+    Cluster,
     Host,
     Worker,
     crash,
     deploy,
     elapsed,
     simulate,
+    simulate_cluster,
     simulate_crashes,
     simulate_host,
     wait,
@@ -310,6 +313,29 @@ async def test_a_workflow_calls_a_placed_task_as_a_step_and_cancels_it(site: Sit
     await wait(1)
 
     assert ["b starts", "b ends", "b starts", "b is cancelled"] == site.events
+
+
+@pytest.mark.slow
+def test_runs_with_many_selections_do_not_fill_the_connection() -> None:
+    configs = [AppConfig(), AppConfig(resources={"memory": 100}), AppConfig()]
+
+    async def scenario(cluster: Cluster[Code]) -> None:
+        owner, worker, _ = await cluster.start_all()
+        own, other = (Site().key_of(one) for one in (owner, worker))
+
+        async def submit(key: str, memory: int, seconds: float) -> Run[str]:
+            task = owner.code.work.options(key=key, on=Workers(resources={"memory": memory}))
+            return await owner.run(task.submit(seconds))
+
+        first = await submit(own, 100, 20)
+        runs = [await submit(f"{own}::{memory}", memory, 0) for memory in range(1, 41)]
+        runs.append(await submit(other, 1, 0))
+
+        assert RunState.RUNNING == (await owner.run(first.status())).state
+        assert [""] * 41 == [await owner.run(run.result()) for run in runs]
+
+    limits = LimitsConfig(in_flight_max=32)
+    simulate_cluster(lambda: Code([], configs.pop()), scenario, limits=limits)
 
 
 def test_a_placed_step_has_one_run_whichever_write_is_lost() -> None:
