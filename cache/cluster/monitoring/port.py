@@ -43,6 +43,10 @@ CONNECTIONS_MAX: Final = 128
 BODY_BYTES_MAX: Final = 64 * 1024
 BODY_TIMEOUT: Final = 10.0
 
+REQUEST_BYTES_MAX: Final = 2 * BODY_BYTES_MAX
+REQUEST_LINES_MAX: Final = 1024
+"""All that a connection may send, in its one request. Lines count, because tiny chunks are slow to parse."""
+
 POLICY: Final = (
     "default-src 'none'; connect-src 'self'; img-src data:; style-src 'unsafe-inline';"
     " base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
@@ -80,7 +84,7 @@ class HttpPort:
         self._reads = reads
         self._changes = changes
         self._listener: asyncio.Server | None = None
-        self._server = web.Server(self._handle, access_log=None, logger=_quiet_logger())
+        self._server = web.Server(self._handle)
 
     async def start(self, bind: Address) -> Address:
         """Listen; return the bound address.
@@ -105,7 +109,7 @@ class HttpPort:
     def _accept(self) -> asyncio.Protocol:
         for transport in self._transports()[: 1 - CONNECTIONS_MAX]:
             transport.abort()
-        return self._server()
+        return _Connection(self._server)
 
     def _transports(self) -> list[asyncio.Transport]:
         return [one.transport for one in self._server.connections if one.transport is not None]
@@ -132,6 +136,7 @@ class HttpPort:
             response.headers["WWW-Authenticate"] = "Bearer"
         response.headers.update(HEADERS)
         response.headers.setdefault("Content-Security-Policy", POLICY)
+        response.force_close()  # See `REQUEST_BYTES_MAX`.
         return response
 
     async def _respond(self, request: web.BaseRequest) -> web.Response:
@@ -184,6 +189,28 @@ class HttpPort:
         if not isinstance(body, dict):
             raise ValueError("the body must be a JSON object")
         return body
+
+
+class _Connection(web.RequestHandler):
+    """Limits the memory and the time that a stranger costs before the token is checked."""
+
+    def __init__(self, server: web.Server) -> None:
+        super().__init__(
+            server,
+            loop=asyncio.get_running_loop(),
+            access_log=None,  # type: ignore[arg-type]  # aiohttp documents None for "off".
+            logger=_quiet_logger(),
+            auto_decompress=False,
+        )
+        self._size_bytes = self._line_count = 0
+
+    def data_received(self, data: bytes) -> None:
+        self._size_bytes += len(data)
+        self._line_count += data.count(b"\n")
+        if self._size_bytes <= REQUEST_BYTES_MAX and self._line_count <= REQUEST_LINES_MAX:
+            super().data_received(data)
+        elif self.transport is not None:
+            self.transport.abort()
 
 
 def _host_name(request: web.BaseRequest) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
 import json
 import re
 import sys
@@ -220,6 +221,42 @@ async def test_a_malformed_request_leaves_no_traceback(caplog: pytest.LogCapture
 
     assert b" 400 " in answer
     assert [] == [record for record in caplog.records if record.exc_info]
+
+
+async def answer_to(node: Node, request: bytes) -> bytes:
+    """Return all that the port sends before it closes the connection."""
+    reader, writer = await asyncio.open_connection(*parse_address(node.http_address or ""))
+    writer.write(request)
+    try:
+        async with asyncio.timeout(20):
+            return await reader.read()
+    except ConnectionError:
+        return b""
+    finally:
+        writer.transport.abort()
+
+
+async def test_a_body_is_never_decompressed() -> None:
+    """A stranger's megabyte would inflate to a gigabyte, on the member's event loop."""
+    body = gzip.compress(b'{"name": "x"}')
+    head = (
+        "POST /api/approve HTTP/1.1\r\nHost: a\r\nOrigin: http://a\r\nConnection: close\r\n"
+        f"Authorization: Bearer {TOKEN}\r\nContent-Type: application/json\r\n"
+        f"Content-Encoding: gzip\r\nContent-Length: {len(body)}\r\n\r\n"
+    )
+    async with node_with(http_token=TOKEN) as node:
+        assert b"can't decode byte 0x8b" in await answer_to(node, head.encode() + body)
+
+
+async def test_a_stranger_cannot_make_a_connection_cost_much_memory_or_time() -> None:
+    headers = b"".join(b"X-%d: %s\r\n" % (number, b"x" * 8000) for number in range(30))
+    probe = b"GET /livez HTTP/1.1\r\nHost: a\r\n"
+    chunks = b"Transfer-Encoding: chunked\r\n\r\n" + b"1\r\nx\r\n" * 2000 + b"0\r\n\r\n"
+    last = b"Connection: close\r\n\r\n"
+    async with node_with(http_token=TOKEN) as node:
+        assert b"" == await answer_to(node, probe + headers + last)
+        assert b"" == await answer_to(node, probe + chunks)
+        assert 1 == (await answer_to(node, probe + b"\r\n" + probe + last)).count(b"200 OK")
 
 
 async def test_the_node_command_opens_the_port() -> None:
