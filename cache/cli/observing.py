@@ -116,16 +116,20 @@ def events(*, as_json: bool, target: Target) -> None:
 @target_options
 def explain(key: str, map_name: str | None, *, as_json: bool, target: Target) -> None:
     """Show the owner, copies, version and expiry of KEY, never its value; exit with 1 if it is absent."""
+    from cache.cluster.monitoring.meter import MAPS_MAX
 
-    async def read(observer: Observer) -> list[Json]:
+    async def read(observer: Observer) -> tuple[list[Json], int]:
         names = [map_name] if map_name else [one["name"] for one in await observer.maps()]
         found = [await observer.explain(name, key) for name in names]
-        return [one for one in found if one["present"] or map_name]
+        return [one for one in found if one["present"] or map_name], len(names)
 
-    found = run(_observe(target, read))
+    found, map_count = run(_observe(target, read))
     _print(found if as_json else _explained(found), as_json=as_json)
     if not any(one["present"] for one in found):
-        fail(f"no key {key!r} in {f'map {map_name!r}' if map_name else 'any map'}", NOT_FOUND)
+        place = f"map {map_name!r}" if map_name else "any map"
+        if map_count >= MAPS_MAX:  # A member lists no more.
+            place = f"the first {map_count} maps; name its map with --map"
+        fail(f"no key {key!r} in {place}", NOT_FOUND)
 
 
 async def _observe(target: Target, read: Callable[[Observer], Awaitable[Any]]) -> Any:

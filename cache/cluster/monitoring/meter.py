@@ -217,7 +217,8 @@ class Meter:
         samples: dict[str, list[int]] = {}
         for partition, copy in self._replication.copies.items():
             for name, count in copy.value_counts():
-                if name.startswith(HIDDEN) or (name not in held and len(held) >= MAPS_MAX):
+                has_room = name in held or len(held) < MAPS_MAX
+                if not count or not has_room or name.startswith(HIDDEN):
                     continue
                 held[name] += count
                 owned[name] += count * (partition in self._replication.owned)
@@ -227,7 +228,6 @@ class Meter:
         return {
             name: _size(owned[name], count, sum(samples[name]) / (len(samples[name]) or 1))
             for name, count in held.items()
-            if count
         }
 
     # -- calls -------------------------------------------------------------------------------

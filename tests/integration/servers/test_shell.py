@@ -12,6 +12,7 @@ from click.testing import CliRunner, Result
 
 from cache.cli.commands import cli
 from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
+from cache.cluster.monitoring.meter import MAPS_MAX
 from tests.integration.waiting import eventually
 
 HOT = "hot\x1b[2J" + "x" * 200
@@ -64,6 +65,26 @@ async def test_an_application_is_found_by_its_name(
     assert "private" not in explained.stdout
     absent = await cache(*app, "explain", "bob")
     assert (1, "cache: no key 'bob' in any map\n") == (absent.exit_code, absent.stderr)
+
+
+async def test_explain_says_when_it_has_not_searched_every_map() -> None:
+    async with Node(ClusterConfig.local(partition_count=1)) as node:
+        for number in range(MAPS_MAX + 1):
+            await node.map(f"map-{number}").set(f"key-{number}", 1)
+
+        missed = await cache("explain", f"key-{MAPS_MAX}", "--at", node.address)
+
+    assert f"in the first {MAPS_MAX} maps; name its map with --map" in missed.stderr
+
+
+async def test_explain_finds_a_key_beside_many_emptied_maps() -> None:
+    async with Node(ClusterConfig.local(partition_count=1)) as node:
+        for number in range(MAPS_MAX):
+            await node.map(f"map-{number}").set("key", 1)
+            await node.map(f"map-{number}").delete("key")
+        await node.map("users").set("ada", 1)
+
+        assert 0 == (await cache("explain", "ada", "--at", node.address)).exit_code
 
 
 async def test_traffic_is_measured_and_a_hostile_key_is_tamed(
