@@ -88,7 +88,9 @@ class Database:
                 connection = self._connection or await self._open()
                 return await self._run(connection, statement, values, timeout, is_long=is_long)
             except (psycopg.Error, TimeoutError) as error:
-                if self._connection is not None and self._connection.closed:
+                # After a fail-over, only a new connection can reach the new primary.
+                is_standby = isinstance(error, psycopg.errors.ReadOnlySqlTransaction)
+                if is_standby or (self._connection is not None and self._connection.closed):
                     await self.close()
                 is_full = isinstance(error, psycopg.errors.DiskFull)
                 kind = StorageFullError if is_full else StorageFailedError

@@ -174,6 +174,19 @@ async def test_a_statement_that_was_given_up_stops_waiting_for_its_lock(postgres
         await holder.close()
 
 
+async def test_a_connection_that_cannot_write_is_replaced(postgres: Postgres) -> None:
+    """During a fail-over, the database's name can still lead to the old primary, which is now a standby."""
+    database, write = Database(postgres.url, 60), "CREATE TEMPORARY TABLE written ()"
+    try:
+        await database.run("SET default_transaction_read_only = on")
+        with pytest.raises(StorageFailedError, match="read-only"):
+            await database.run(write)
+
+        assert [] == await database.run(write)
+    finally:
+        await database.close()
+
+
 async def test_a_database_without_an_encoding_works(postgres: Postgres) -> None:
     name, database = f"ascii_{uuid.uuid4().hex}", Database(postgres.url, 60)
     try:
