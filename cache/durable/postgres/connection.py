@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 import psycopg
-from psycopg.conninfo import conninfo_to_dict
+from psycopg.conninfo import conninfo_to_dict, timeout_from_conninfo
 
 from cache.errors import ConfigError, StorageFailedError, StorageFullError
 
@@ -20,6 +20,9 @@ Row = tuple[Any, ...]  # Any: the columns of a statement
 
 BYTES_PER_SECOND_MIN: Final = 500_000
 """The slowest rate at which a large statement may reach the server. Below it, each repetition would fail."""
+
+HOST_TIMEOUT: Final = 2
+"""Default seconds for connecting to each of several hosts. It is the least that psycopg accepts."""
 
 
 def describe(url: str) -> str:
@@ -98,11 +101,16 @@ class Database:
                 raise kind(f"{describe(self._url)}: {problem}") from error
 
     async def _open(self) -> psycopg.AsyncConnection[Row]:
-        async with asyncio.timeout(self._timeout):
+        parts = conninfo_to_dict(self._url)
+        # Otherwise a dead host would use up the whole timeout, and the next one would never be tried.
+        if spare_count := str(parts.get("host", "")).count(","):
+            parts.setdefault("connect_timeout", HOST_TIMEOUT)
+        async with asyncio.timeout(self._timeout + spare_count * timeout_from_conninfo(parts)):
             connection = await psycopg.AsyncConnection.connect(
                 self._url,
                 autocommit=True,
                 client_encoding="utf8",
+                connect_timeout=parts.get("connect_timeout"),
                 fallback_application_name="cachegrid",
             )
         try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import socket
 import uuid
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -185,6 +186,16 @@ async def test_a_connection_that_cannot_write_is_replaced(postgres: Postgres) ->
         assert [] == await database.run(write)
     finally:
         await database.close()
+
+
+async def test_a_silent_host_does_not_hide_the_next_one_of_the_url(postgres: Postgres) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = postgres.url.replace("@", f"@127.0.0.1:{silent.getsockname()[1]},")
+        database = Database(url, 2)
+        try:
+            assert [(1,)] == await database.run("SELECT 1")
+        finally:
+            await database.close()
 
 
 async def test_a_database_without_an_encoding_works(postgres: Postgres) -> None:
