@@ -14,7 +14,9 @@ from typing import Any, Final
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, timeout_from_conninfo
 
+from cache.cluster.transport.inherited import let_go
 from cache.errors import ConfigError, StorageFailedError, StorageFullError
+from cache.forks import watch
 
 Row = tuple[Any, ...]  # Any: the columns of a statement
 
@@ -56,6 +58,7 @@ class Database:
         self._timeout = timeout
         self._connection: psycopg.AsyncConnection[Row] | None = None
         self._using = asyncio.Lock()
+        watch(self, Database._forked)
 
     @property
     def server_address(self) -> str:
@@ -171,6 +174,11 @@ class Database:
         connection, self._connection = self._connection, None
         if connection is not None:
             await connection.close()
+
+    def _forked(self) -> None:
+        """Release the parent's connection in a forked child, or it would outlive a killed parent."""
+        if self._connection is not None and not self._connection.closed:
+            let_go([self._connection])
 
 
 def _sever(connection: psycopg.AsyncConnection[Row]) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import os
+import signal
 import socket
 import uuid
 from collections.abc import AsyncIterator
@@ -13,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from cache.cluster.ids import Address
+from cache.cluster.transport.inherited import let_go
 from cache.durable import App, AppConfig, Entities
 from cache.durable.placement import Offer, Rank
 from cache.durable.postgres import statements
@@ -196,6 +199,33 @@ async def test_a_silent_host_does_not_hide_the_next_one_of_the_url(postgres: Pos
             assert [(1,)] == await database.run("SELECT 1")
         finally:
             await database.close()
+
+
+@pytest.mark.filterwarnings("ignore:This process")
+async def test_a_forked_child_does_not_keep_a_connection_open(postgres: Postgres) -> None:
+    """Otherwise a killed worker would seem alive for as long as the child of a task lives."""
+    database, other = Database(postgres.url, 60), Database(postgres.url, 60)
+    ((backend,),) = await database.run("SELECT pg_backend_pid()")
+    if (child := os.fork()) == 0:
+        try:
+            signal.pause()
+        finally:
+            os._exit(0)
+
+    async def has_ended() -> bool:
+        return (backend,) not in await other.run("SELECT pid FROM pg_stat_activity")
+
+    try:
+        assert [(backend,)] == await database.run("SELECT pg_backend_pid()")
+        assert database._connection is not None
+        let_go([database._connection])  # As at a kill, the server gets no message.
+
+        await eventually(has_ended, within=15, what="the end of the server process")
+    finally:
+        os.kill(child, signal.SIGKILL)
+        await asyncio.to_thread(os.waitpid, child, 0)
+        await database.close()
+        await other.close()
 
 
 async def test_a_database_without_an_encoding_works(postgres: Postgres) -> None:
