@@ -14,7 +14,7 @@ import os
 import socket
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
@@ -26,14 +26,15 @@ THREADS_MAX: Final = 32
 
 
 def in_thread(
-    function: Callable[..., R], *arguments: object, pool: str = "disk"
+    function: Callable[..., R], *arguments: object, pool: str | Executor = "disk"
 ) -> asyncio.Future[R]:
     """Run `function` in a thread of `pool`; return the future of its result.
 
     During interpreter shutdown it runs in this thread, because no thread can start then. Blocking caches are
     closed that late.
     """
-    loop, executor = asyncio.get_running_loop(), thread_pool(pool)
+    loop = asyncio.get_running_loop()
+    executor = thread_pool(pool) if isinstance(pool, str) else pool
     unclaimed = [function]
     outcome: Future[R] = Future()
 

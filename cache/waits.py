@@ -13,6 +13,7 @@ Source: edge chasing, in "Distributed Deadlock Detection" (Chandy, Misra, Haas, 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import ExitStack
 from contextvars import Context, ContextVar, copy_context
 from hashlib import blake2b
@@ -41,6 +42,11 @@ class Waits:
         self._awaited: dict[object, Waits] = {}
         self._marks: list[bytes] = []
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether this load waits for another load."""
+        return bool(self._awaited)
+
     def running(self) -> ExitStack[None]:
         """Return a block whose waits belong to this load."""
         block: ExitStack[None] = ExitStack()  # `contextmanager` fails on frozen exceptions.
@@ -54,14 +60,14 @@ class Waits:
             # The wait is recorded before the search, so that one of two threads sees both waits.
             waiter._awaited[block] = self
             block.callback(waiter._awaited.pop, block)
-            if waiter in self._reachable():
+            if waiter in reachable([self]):
                 block.close()
                 raise self._cycle()
         return block
 
     def marks(self) -> bytes:
         """Return the marks to send with a renewal of this load's lease."""
-        marks = {mark for load in self._reachable() for mark in load._marks}
+        marks = {mark for load in reachable([self]) for mark in load._marks}
         return b"".join(sorted(marks)[:MARKS_MAX])
 
     def wait_for_lease(self, token: bytes, marks: bytes) -> None:
@@ -76,19 +82,22 @@ class Waits:
         """Record that this load no longer waits for another process."""
         self._marks = []
 
-    def _reachable(self) -> set[Waits]:
-        found, pending = {self}, [self]
-        while pending:
-            new = set(pending.pop()._awaited.copy().values()) - found
-            found |= new
-            pending += new
-        return found
-
     def _cycle(self) -> CacheError:
         return CacheError(
             f"get_or_set of {self.key!r} inside its own factory would wait for itself; "
             "a load must not need its own key, not even through other loads"
         )
+
+
+def reachable(loads: Iterable[Waits]) -> set[Waits]:
+    """Return `loads` and all loads that they wait for, directly or through others."""
+    found = set(loads)
+    pending = list(found)
+    while pending:
+        new = set(pending.pop()._awaited.copy().values()) - found
+        found |= new
+        pending += new
+    return found
 
 
 def current_waits() -> Waits:

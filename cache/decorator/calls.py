@@ -12,13 +12,14 @@ from typing import Any, Final, Protocol, runtime_checkable
 
 from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan, Work
 from cache.decorator.policy import FAULTS, MISSING, REFRESHES_MAX, Freshness
+from cache.decorator.pools import load_pool
 from cache.decorator.waiting import within
 from cache.entries import CacheEntry
 from cache.flights import Loaded, SingleFlight
 from cache.keys import Key, Ttl
 from cache.sharing import IMMUTABLE, private_copy
 from cache.threads import in_thread
-from cache.waits import detached_context
+from cache.waits import Waits, detached_context
 
 TASK_NAME: Final = "cache.refresh"
 
@@ -132,9 +133,13 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
             raise
         return load.loaded
 
-    def _run_in_thread(self, /, *args: Any, **kwargs: Any) -> asyncio.Future[Any]:
+    async def _run_in_thread(self, /, *args: Any, **kwargs: Any) -> Any:
         run = partial(_run_blocking, self.plan.function, *args, **kwargs)
-        return in_thread(copy_context().run, run, pool=f"load.{self.plan.name}")
+        waits = Waits(self.plan.name)  # A custom cache may load without a flight.
+        with waits.awaited():
+            with waits.running():
+                result = in_thread(copy_context().run, run, pool=load_pool(self.plan.name))
+            return await result
 
     async def _get_or_set(self, call: Call, load: Load, min_ttl: float) -> Any:
         factory, ttl, tags = partial(self._load, load), self._policy.row_ttl(), self.plan.tags(call)

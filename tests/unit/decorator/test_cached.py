@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import math
 import threading
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 import pytest
 
-from cache.decorator import cached
+from cache.decorator import cached, pools
 from cache.errors import (
     ConfigError,
 )
@@ -311,6 +312,56 @@ async def test_threads_that_wait_for_a_sync_function_cannot_keep_it_from_running
         await load(0)
 
         assert all(await waiting)
+
+
+@pytest.mark.parametrize("names", [["one"], ["one", "other"]], ids=["itself", "mutual"])
+@pytest.mark.parametrize("is_queued", [False, True], ids=["new", "queued"])
+async def test_a_sync_function_recurses_deeper_than_it_has_threads(
+    names: list[str], is_queued: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """All threads wait for a load that needs a thread. Another caller may have begun that load."""
+    monkeypatch.setattr(pools, "STALL_SECONDS", math.inf)
+    loop, levels = asyncio.get_running_loop(), 2 * THREADS_MAX + 4
+
+    def depth(level: int) -> int:
+        return level and 1 + asyncio.run_coroutine_threadsafe(call(level - 1), loop).result(10)
+
+    async def call(level: int) -> int:
+        return await functions[level % len(names)](level)
+
+    async with LocalCache[Any]() as local:
+        functions = []
+        for name in names:
+            depth.__qualname__ = name
+            functions.append(cached(local, key="{level}")(depth))
+        called = range(levels, -1, -1) if is_queued else [levels]
+
+        assert await asyncio.gather(*map(call, called)) == list(called)
+
+
+@pytest.mark.parametrize("is_stalled", [False, True])
+async def test_calls_that_wait_for_one_slow_load_get_more_threads_only_after_a_stall(
+    is_stalled: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That load may run in another process, and wait there for a load that is queued here."""
+    monkeypatch.setattr(pools, "STALL_SECONDS", 0 if is_stalled else math.inf)
+    loop, ready, threads = asyncio.get_running_loop(), asyncio.Event(), set[threading.Thread]()
+    expected = THREADS_MAX + 3 * is_stalled
+
+    async def slow(name: str) -> None:
+        await ready.wait()
+
+    def wait(number: int) -> None:
+        threads.add(threading.current_thread())
+        if len(threads) == expected:
+            loop.call_soon_threadsafe(ready.set)
+        asyncio.run_coroutine_threadsafe(cached_slow("it"), loop).result(10)
+
+    async with LocalCache[Any]() as local:
+        cached_slow = cached(local, key="slow:{name}")(slow)
+        await asyncio.gather(*map(cached(local, key="{number}")(wait), range(THREADS_MAX + 3)))
+
+    assert len(threads) == expected
 
 
 async def test_a_sync_function_sees_the_context_variables_of_its_caller() -> None:
