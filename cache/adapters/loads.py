@@ -26,8 +26,9 @@ from cache.adapters.connection import Word
 from cache.adapters.scripts import BEGIN_LOAD, END_LOAD, RENEW_LOAD, Script
 from cache.adapters.state import LoopState
 from cache.cluster.owner.remote_errors import pack_error, unpack_error
-from cache.errors import CacheError, LoaderError
+from cache.errors import NO_RESPONSE, CacheError, LoaderError
 from cache.flights import Factory, Loaded, load_value
+from cache.request_limits import RequestLimit
 from cache.waits import current_waits
 
 logger = logging.getLogger(__name__)
@@ -75,7 +76,7 @@ class Load:
         command = ("EVALSHA", script.digest, 2, *self._keys, self._base, self.token, *arguments)
         return await self.state.router.one(self._bucket, command)
 
-    async def wait_for_value_or_lease(self, min_ttl: float) -> bytes | None:
+    async def wait_for_value_or_lease(self, min_ttl: float, limit: RequestLimit) -> bytes | None:
         """Wait for a value and return it, or return None when this attempt gets the lease.
 
         Raises:
@@ -87,7 +88,10 @@ class Load:
         pause = WAIT_MIN
         while True:
             try:
-                return await self._begin(min_ttl, seen)
+                return await limit(self._begin(min_ttl, seen))
+            except NO_RESPONSE:
+                self.give_up()  # The request may still get the lease.
+                raise
             except Busy as busy:
                 current_waits().wait_for_lease(self.token, busy.marks)
                 if busy.holder != seen:

@@ -59,6 +59,7 @@ from cache.flights import Factory, check_factory
 from cache.forks import watch
 from cache.interface import CacheEntry, CacheStats, ConnectedCache
 from cache.keys import INT64_MAX, INT64_MIN, K, Key, Ttl, check_keys, check_tags, has_prefix
+from cache.request_limits import RequestLimit, take_limit
 from cache.serializers import Serializer
 from cache.unusable_values import ABSENT, LoadResult, Unusable
 
@@ -436,7 +437,8 @@ class RedisCache(ConnectedCache[V]):
             CodecError: the value works only once, or `min_ttl` is infinite and the value cannot be stored.
         """
         check_factory(factory)
-        raw = await self._get(key) if min_ttl <= 0 else None
+        limit = take_limit()
+        raw = await limit(self._get(key)) if min_ttl <= 0 else None
         if (value := self._unusable.read(self._values.decode, raw)) is not ABSENT:
             self._hits += 1
             return cast(V, value)
@@ -446,21 +448,27 @@ class RedisCache(ConnectedCache[V]):
         async def load() -> LoadResult:
             await self._begun(state)
             return await self._load(
-                self._new_load(state, key, checked_tags), key, factory, ttl, min_ttl
+                self._new_load(state, key, checked_tags), key, factory, ttl, min_ttl, limit
             )
 
         result: LoadResult = await state.flights.run(key, load, tags=checked_tags)
         return cast(V, result.take(self._values.decode))
 
     async def _load(
-        self, load: Load, key: Key, factory: Factory[V], ttl: Ttl, min_ttl: float
+        self,
+        load: Load,
+        key: Key,
+        factory: Factory[V],
+        ttl: Ttl,
+        min_ttl: float,
+        limit: RequestLimit,
     ) -> LoadResult:
-        found = await load.wait_for_value_or_lease(min_ttl)
+        found = await load.wait_for_value_or_lease(min_ttl, limit)
         while found is not None:
             if (value := self._unusable.read(self._values.decode, found)) is not ABSENT:
                 self._hits += 1
                 return LoadResult(value, found)
-            found = await load.wait_for_value_or_lease(math.inf)
+            found = await load.wait_for_value_or_lease(math.inf, limit)
         self._misses += 1
         loaded = await load.run(factory, lambda: load.state.flights.outdate(key))
         try:
@@ -476,8 +484,9 @@ class RedisCache(ConnectedCache[V]):
             load.give_up()
             return result
         try:
-            self._sets += await load.keep(result.raw, left, checked_tags, store=loaded.store)
+            self._sets += await limit(load.keep(result.raw, left, checked_tags, store=loaded.store))
         except CacheError as error:
+            load.give_up()
             logger.warning("adapters.loaded_not_stored cache=%s error=%s", self.name, error)
         return result
 

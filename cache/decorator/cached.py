@@ -363,7 +363,7 @@ def cached(
         One load: concurrent callers that miss the same key share one call of the function, across all
         processes that share the cache. Cancelling one caller does not affect the others. An error of the
         function reaches all waiting callers and is not stored.
-        Under failure: if the cache rejects a request or a read takes longer than `timeout`, the function is
+        Under failure: if the cache rejects a request or does not respond within `timeout`, the function is
         called without it. Async callers in one process share that call. Failures are counted, and logged
         once a minute. After three reads in a row without a response, calls skip the cache until it is back.
         Tested by: tests/unit/decorator.

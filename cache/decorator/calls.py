@@ -4,22 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from contextlib import nullcontext
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Final, Protocol, runtime_checkable
+from typing import Any, Final, Protocol, TypeVar, runtime_checkable
 
 from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan, Work
 from cache.decorator.policy import FAULTS, MISSING, REFRESHES_MAX, Freshness
 from cache.decorator.pools import load_pool
 from cache.decorator.waiting import within
 from cache.entries import CacheEntry
+from cache.errors import NO_RESPONSE
 from cache.flights import Loaded, SingleFlight
 from cache.keys import Key, Ttl
+from cache.request_limits import REQUEST_LIMIT, take_limit
 from cache.sharing import IMMUTABLE, private_copy
 from cache.threads import in_thread
 from cache.waits import Waits, detached_context
+
+T = TypeVar("T")
 
 TASK_NAME: Final = "cache.refresh"
 
@@ -120,6 +124,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
     async def _load(self, load: Load) -> Loaded[Any]:
         """Run the function, and return its value with the time to live and tags."""
         monotonic = self.plan.settings.clock.monotonic
+        take_limit()  # A local or custom cache leaves it set.
         self.counts.loads += 1
         started_at = monotonic()
         try:
@@ -143,7 +148,28 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
 
     async def _get_or_set(self, call: Call, load: Load, min_ttl: float) -> Any:
         factory, ttl, tags = partial(self._load, load), self._policy.row_ttl(), self.plan.tags(call)
-        return await self.cache.get_or_set(call.key, factory, ttl=ttl, tags=tags, min_ttl=min_ttl)
+        earlier_fault = call.fault
+        REQUEST_LIMIT.set(partial(self._limited, call))
+        try:
+            value = await self.cache.get_or_set(
+                call.key, factory, ttl=ttl, tags=tags, min_ttl=min_ttl
+            )
+        finally:
+            take_limit()
+        if call.fault is not None and call.fault is not earlier_fault:
+            self._policy.cache_failed(call.fault)
+        return value
+
+    async def _limited(
+        self, call: Call, request: Coroutine[Any, Any, T], poll_seconds: float = 0.0
+    ) -> T:
+        """Await a request of `get_or_set`; see `RequestLimit`."""
+        seconds = None if self._timeout is None else self._timeout + poll_seconds
+        try:
+            return await within(request, seconds)
+        except NO_RESPONSE as error:
+            call.fault = error
+            raise
 
     async def _read(self, key: Key) -> Any:
         return await within(
@@ -151,7 +177,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
         )
 
     async def _delete(self, key: Key) -> None:
-        await self.cache.delete(key)
+        await within(self.cache.delete(key), self._timeout)
 
     async def _call_without_cache(self, call: Call) -> Any:
         """Call the function once for all callers in this process that wait for the key."""
@@ -203,7 +229,10 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
     async def refresh(self, args: Args, kwargs: Kwargs) -> Any:
         """Reload the value of a call and return it."""
         call = self.plan.call(args, kwargs)
-        return self.plan.for_caller(await self._reload(call, float("inf")))
+        value = await self._reload(call, float("inf"))
+        if call.fault is not None:  # The old value may still be there.
+            raise call.fault
+        return self.plan.for_caller(value)
 
 
 def _run_blocking(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

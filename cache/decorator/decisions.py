@@ -53,6 +53,8 @@ class Call:
     copy: Callable[[Args, Kwargs], tuple[Args, Kwargs]]
     key: Key
     is_copied: bool = False
+    fault: Exception | None = None
+    """The last error of a request inside `get_or_set`, which may have returned a value nevertheless."""
 
     def copy_arguments(self) -> None:
         """Copy lists, dicts and sets before other code can change them. The key describes their contents."""

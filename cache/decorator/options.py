@@ -44,8 +44,8 @@ class CachedOptions(TypedDict, total=False):
     jitter: float
     """Largest fraction, from 0 to 1, by which `ttl` is shortened at random."""
     timeout: Ttl
-    """How long to wait for a read of the cache before continuing without it. The default is 1 second. None
-    leaves only the cache's own timeout, which also limits storing a result. A blocking cache rejects this
+    """How long to wait for each response of the cache before continuing without it. It does not limit a
+    load. The default is 1 second. None leaves only the cache's own timeout. A blocking cache rejects this
     option.
     """
     copy: bool

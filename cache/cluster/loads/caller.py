@@ -12,7 +12,6 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import Any, Final
 
 from cache.cluster.loads.messages import (
@@ -35,6 +34,7 @@ from cache.cluster.wire.messages import NEVER, Done
 from cache.errors import NO_RESPONSE, CacheError, LoaderError
 from cache.flights import Factory, Loaded, load_value
 from cache.keys import Key, check_tags
+from cache.request_limits import RequestLimit, take_limit, unlimited
 from cache.unusable_values import ABSENT, LoadResult
 from cache.waits import current_waits
 
@@ -63,12 +63,15 @@ class Loader:
         self, key: Key, factory: Factory[Any], ttl: float, tags: tuple[str, ...], min_ttl: float
     ) -> object:
         """Return the value of a key. If it is absent, one caller in the cluster loads it."""
-        until = self._patience_ends()
+        until, limit = self._patience_ends(), take_limit()
         if min_ttl < math.inf:
             # A row from a store gets `ttl` and `tags` only if it is loaded under this call's lease.
             read = self._access.peek if tags or ttl != NEVER else self._access.read
-            with suppress(*NO_RESPONSE):
-                raw = await read(key, until)
+            try:
+                raw = await self._before_lease(limit)(read(key, until))
+            except NO_RESPONSE:
+                until = self._access.now()
+            else:
                 if (
                     min_ttl <= 0
                     and (value := self._unusable.read(self._access.decode, raw)) is not ABSENT
@@ -81,10 +84,14 @@ class Loader:
 
         async def load() -> object:
             until = self._access.now() + patience  # This call may have waited for another's load.
-            return await self._load(key, factory, ttl, tags, min_ttl, until)
+            return await self._load(key, factory, ttl, tags, min_ttl, until, limit)
 
         result: LoadResult = await self._flights.run(key, load, tags=tags)
         return result.take(self._access.decode)
+
+    def _before_lease(self, limit: RequestLimit) -> RequestLimit:
+        """Return the limit of the requests before a load. There is none if they wait for the map's store."""
+        return unlimited if self._access.is_loaded else limit
 
     def _patience_ends(self) -> float:
         """Return the deadline for the owner's response. After it, the caller goes on without the owner."""
@@ -98,6 +105,7 @@ class Loader:
         tags: tuple[str, ...],
         min_ttl: float,
         until: float,
+        limit: RequestLimit,
     ) -> LoadResult:
         """Load a key, and reload it if the partition's ownership changed during the load.
 
@@ -111,13 +119,14 @@ class Loader:
         for _ in range(LOADS_MAX):
             load = self._attempt(key, tags)
             try:
-                turn = await load.turn(needed_ttl, seconds, until)
+                turn = await load.turn(needed_ttl, seconds, until, self._before_lease(limit))
             except asyncio.CancelledError:
                 load.give_up()  # The owner may hold the lease for this attempt while it queries a store.
                 raise
             except CacheError as error:
                 if result is None and not isinstance(error, NO_RESPONSE):
                     raise
+                load.give_up()  # The request may still get the lease.
                 reason = error
                 break
             if turn.turn == LOAD_PRESENT:
@@ -140,12 +149,12 @@ class Loader:
                 load.give_up()
                 return result
             try:
-                if await load.keep(
-                    result.raw, ttl, store=loaded.store, until=self._patience_ends()
-                ):
+                until = self._patience_ends()
+                if await limit(load.keep(result.raw, ttl, store=loaded.store, until=until)):
                     self._counts.sets += loaded.store
                     return result
             except CacheError as error:
+                load.give_up()
                 reason = error
                 break
             until = self._patience_ends()
@@ -198,20 +207,21 @@ class Load:
         self._epoch = 0
         """Epoch in which the owner granted the lease."""
 
-    async def turn(self, min_ttl: float, ttl: float, until: float) -> LoadTurn:
+    async def turn(self, min_ttl: float, ttl: float, until: float, limit: RequestLimit) -> LoadTurn:
         """Poll the owner until it responds with a value, an error, or the lease.
 
         Raises:
             RejectedError, IndeterminateError: the owner did not respond by `until`, or stopped responding.
             LoaderError: another member's factory failed. Its own exception is raised if that can be rebuilt.
         """
-        request = BeginLoad(
-            self._map, self._partition, self._key, self._token, min_ttl, list(self._tags), ttl
-        )
+        place = (self._map, self._partition, self._key)
+        polls = limit is unlimited  # A limit could not distinguish a long poll from a hung owner.
         # A local owner responds at once, even if the caller has spent its patience on another flight.
         until = max(until, self._router.clock.monotonic() + ATTEMPT_MIN)
         while True:
-            reply = await self._router.call_owner(self._partition, request, until)
+            request = BeginLoad(*place, self._token, min_ttl, list(self._tags), ttl, polls)
+            asking = self._router.call_owner(self._partition, request, until)
+            reply = await limit(asking, WAIT_SECONDS if polls else 0.0)
             assert isinstance(reply, LoadTurn)
             if reply.turn == LOAD_FAILED:
                 raise unpack_error(reply.value, LoaderError, "the loader on another member")
@@ -219,7 +229,7 @@ class Load:
                 self._epoch = reply.epoch
                 return reply
             current_waits().wait_for_lease(self._token, reply.value)
-            until = self._router.clock.monotonic() + LOAD_PATIENCE
+            until, polls = self._router.clock.monotonic() + LOAD_PATIENCE, True
 
     async def run(self, factory: Factory[Any], on_outdated: Callable[[], None]) -> Loaded[Any]:
         """Run the factory while renewing the lease. Report a failure to the owner, for the waiters.

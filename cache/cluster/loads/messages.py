@@ -24,6 +24,8 @@ class BeginLoad(WireMessage, frozen=True, tag=85):
     """Tags of the value to be loaded, as far as they are known in advance."""
     ttl: SecondsRemaining = NEVER
     """Time to live of a row from the map's store, unless the store specifies one."""
+    polls: bool = True
+    """Whether the owner may delay its response while another caller loads."""
 
 
 class LoadTurn(WireMessage, frozen=True, tag=86):

@@ -77,7 +77,7 @@ class LoadService:
             )
             self._given.add()
         elif lease.token != message.token:
-            return _wait(lease)
+            return _wait(lease) if message.polls else LoadTurn(LOAD_BUSY, lease.marks)
         return LoadTurn(LOAD_YOURS, b"", ownership.epoch)
 
     def _held(self, message: RenewLoad | EndLoad, ownership: Ownership) -> Lease | None:

@@ -46,6 +46,7 @@ from tests.redis_servers import (
     join,
 )
 from tests.unit.cluster.transport.support import eventually
+from tests.unit.decorator.support import AlwaysMissing
 
 pytestmark = [
     pytest.mark.sockets,
@@ -201,6 +202,31 @@ async def test_a_write_whose_server_is_killed_may_have_been_carried_out(
         assert {ConnectionLostError} == {type(error) for error in errors_of(caught.value)}
         with pytest.raises(UnavailableError):
             await reading
+
+
+@pytest.mark.parametrize("request_name", ["read", "lease", "store"])
+async def test_the_timeout_of_cached_limits_each_request(
+    own_server: RedisServer, request_name: str
+) -> None:
+    """The cache's own timeout is longer than the test may take."""
+    async with lazily(opened(own_server.url, operation_timeout=600)) as cache:
+        await cache.open()
+
+        @AlwaysMissing(cache).cached(key="{name}", timeout=0.3)
+        async def read(name: str) -> str:
+            own_server.signal(signal.SIGSTOP)
+            return name
+
+        if request_name != "store":
+            own_server.signal(signal.SIGSTOP)
+        async with asyncio.timeout(10):
+            if request_name == "lease":
+                with pytest.raises(UnavailableError):
+                    await read.refresh("ada")
+            else:
+                assert await read("ada") == "ada"
+                assert (1, 1) == (read.cache_info().loads, read.cache_info().failures)
+        own_server.signal(signal.SIGCONT)
 
 
 def errors_of(error: BaseException) -> list[BaseException]:

@@ -10,9 +10,9 @@ from typing import Any
 from cache.decorator import CacheInfo, cached
 from cache.errors import UnavailableError
 from cache.flights import Loaded
-from cache.interface import CacheEntry
+from cache.interface import Cache, CacheEntry
 from cache.keys import Key
-from cache.local import LocalCache
+from cache.local import LocalCache, NullCache
 from tests.contract.conftest import ManualClock
 
 
@@ -73,6 +73,17 @@ class FlakyCache(LocalCache[Any]):
         if self.load_error is not None:
             raise self.load_error
         return value
+
+
+class AlwaysMissing(NullCache[Any]):
+    """Misses each read at once, so that every call reaches `get_or_set` of another cache."""
+
+    def __init__(self, inner: Cache[Any]) -> None:
+        super().__init__()
+        self._inner = inner
+
+    async def get_or_set(self, key: Key, factory: Any, **options: Any) -> Any:
+        return await self._inner.get_or_set(key, factory, **options)
 
 
 class World:
