@@ -87,6 +87,8 @@ class Board:
                     await run.send(_text(body, "signal"), body.get("value")),
                     "has the signal",
                 )
+        except UnknownRunError as error:
+            raise ValueError(str(error)) from error
         finally:
             self._fresh_until = -math.inf
         if not is_done:

@@ -164,8 +164,9 @@ class HttpPort:
         raise web.HTTPNotFound(text="no such path for this method; try GET /, /metrics or /readyz")
 
     def _check_token(self, request: web.BaseRequest) -> None:
-        given = request.headers.get("Authorization", "").encode(errors="replace")
-        if self._token and not hmac.compare_digest(given, f"Bearer {self._token}".encode()):
+        scheme, _, token = request.headers.get("Authorization", "").partition(" ")
+        given = token.encode(errors="replace") if scheme.lower() == "bearer" else b""
+        if self._token and not hmac.compare_digest(given, self._token.encode()):
             raise web.HTTPUnauthorized(text="send the http_token as `Authorization: Bearer TOKEN`")
 
     async def _checked_body(self, request: web.BaseRequest) -> dict[str, Any]:  # Any: JSON values

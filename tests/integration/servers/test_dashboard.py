@@ -229,6 +229,7 @@ async def test_a_change_needs_the_token_its_own_origin_and_json() -> None:
             assert 415 == (await post(body, Content_Type="text/plain"))[0]
             assert 404 == (await fetch(address, f"/api/retry?run={run.id}", **good)).status
             assert [400, 400] == [(await post(bad))[0] for bad in ("text", {"run": 5})]
+            assert 400 == (await post({"run": "unknown"}))[0]
             assert cause["same_code"]
             assert (200, '{"said": "1 run begins again."}') == await post(body)
 

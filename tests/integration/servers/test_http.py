@@ -175,7 +175,8 @@ async def test_a_token_from_the_url_guards_all_data(monkeypatch: pytest.MonkeyPa
         for path in ("/metrics", "/api/overview"):
             assert 401 == (await fetch(address, path)).status
             assert 401 == (await fetch(address, path, Authorization=f"Bearer {TOKEN}x")).status
-            given = await fetch(address, path, Authorization=f"Bearer {TOKEN}", Host="web:7480")
+            assert 401 == (await fetch(address, path, Authorization=f"Basic {TOKEN}")).status
+            given = await fetch(address, path, Authorization=f"bearer {TOKEN}", Host="web:7480")
             assert 200 == given.status
         assert 200 == (await fetch(address, "/readyz")).status
         assert TOKEN not in repr(opened.config)
