@@ -16,6 +16,7 @@ import logging
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager
+from contextvars import ContextVar
 from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakSet
 
@@ -35,6 +36,9 @@ below the 30 s after which gunicorn and Kubernetes kill a process.
 
 STOP_MARGIN: Final = 1.0
 """Seconds that the loop may take to stop after `EXIT_TIMEOUT`."""
+
+IS_INSPECTED: Final = ContextVar("is_inspected", default=False)
+"""True while a command such as `cache check` imports the application, which must not start as a worker."""
 
 
 class Closable(Protocol):

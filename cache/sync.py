@@ -23,6 +23,7 @@ from typing import (
     runtime_checkable,
 )
 
+from cache.background import IS_INSPECTED
 from cache.durations import DEFAULT
 from cache.engines import MISSING, Engine, LoopEngine, Method, SyncFactory, engine_for
 from cache.errors import CacheError, ConfigError, LockLostError, SessionLostError
@@ -142,7 +143,7 @@ class SyncCache(Generic[V]):
         others miss the entries in its dumps.
         """
         root = self._cache._root()
-        if isinstance(root, ConnectedCache):
+        if isinstance(root, ConnectedCache) and not IS_INSPECTED.get():
             self._run(root.open)
 
     def __enter__(self) -> Self:

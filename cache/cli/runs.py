@@ -24,8 +24,8 @@ ERROR_LENGTH_MAX: Final = 80
 
 def load_app(_: object, __: object, name: str) -> App:
     """Return the app that `module:attribute` names, or one without tasks for a URL."""
+    from cache.background import IS_INSPECTED
     from cache.durable import App, SyncApp
-    from cache.durable.sync import IS_INSPECTED
 
     if "://" in name:
         try:

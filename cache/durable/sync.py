@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from contextvars import Context, ContextVar
-from typing import Any, Final, Generic, ParamSpec, Self, TypeVar
+from contextvars import Context
+from typing import Any, Generic, ParamSpec, Self, TypeVar
 
-from cache.background import check_may_wait, loop_thread, submit, wait_for
+from cache.background import IS_INSPECTED, check_may_wait, loop_thread, submit, wait_for
 from cache.cluster.opened import ClusterCache
 from cache.durable.app import App
 from cache.durable.config import Duration, seconds
@@ -22,9 +22,6 @@ from cache.threads import late_lock
 
 P = ParamSpec("P")
 R = TypeVar("R")
-
-IS_INSPECTED: Final = ContextVar("is_inspected", default=False)
-"""True while a command such as `cache check` imports the application, which must not become a worker."""
 
 
 class SyncApp:

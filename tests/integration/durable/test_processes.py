@@ -264,6 +264,12 @@ job = app.task(lambda: print("executed"), name="job")
 jobs.start()
 """
 
+CACHE_THAT_CANNOT_START = """
+from cache import SyncCache
+
+SyncCache.open("cluster://127.0.0.1:0/shop?data_dir=wsgi.py").start()
+"""
+
 
 @pytest.mark.parametrize(
     ("words", "more", "printed"),
@@ -271,6 +277,7 @@ jobs.start()
         ("check wsgi:app", "", "the code can continue all unfinished runs"),
         ("check wsgi:jobs", "jobs.submit(job)", "the code can continue all unfinished runs"),
         ("runs cancel a --app wsgi:app", "jobs.submit(job)", "1 run cancelled"),
+        ("check wsgi:jobs", CACHE_THAT_CANNOT_START, "the code can continue all unfinished runs"),
     ],
 )
 def test_a_command_executes_nothing_although_its_module_starts_the_app(
