@@ -91,7 +91,8 @@ def drain(wait: float, *, as_json: bool, target: Target) -> None:
     """Make a member migrate its data and leave; print the result.
 
     Exits with 1 if some data could not be migrated, for example because the last member of a cluster
-    has no folder for a dump.
+    has no folder for a dump. An application that contains the member keeps running without a cache,
+    so stop such an application instead.
     """
     if target.app is not None:
         raise click.UsageError("drain stops one member: name it with --at instead of --app")

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from statistics import median_low
 from typing import Any, Final
 
+from cache.cluster.ids import PROCESS_TAG
 from cache.cluster.monitoring.histogram import add_up, percentiles, quantile
 from cache.cluster.monitoring.words import listed, many, span
 from cache.cluster.raft.directory import replica_member
@@ -258,12 +259,19 @@ def _restart(picture: Picture, rows: list[Json]) -> Json:
         why = "The others take over, but may reach their memory limit and evict entries."
     if picture.view["cluster"] != "cache":
         command += f" --cluster-name {picture.view['cluster']}"
+    # A drain stops only the member. The application around it would stay up and fail every request.
+    is_embedded = picture.view["has_siblings"] or any(
+        one["address"] == chosen["address"] and PROCESS_TAG in one["tags"]
+        for one in picture.view["members"]
+    )
     if picture.view["has_siblings"]:
         why = "Let your server replace its workers one by one."
+    elif is_embedded:
+        why += " Restart the application that contains it."
     return {
         "safe": True,
         "next": chosen["name"],
-        "command": None if picture.view["has_siblings"] else command,
+        "command": None if is_embedded else command,
         "why": why,
     }
 

@@ -13,6 +13,7 @@ from click.testing import CliRunner, Result
 from cache.cli.commands import cli
 from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
 from cache.cluster.monitoring.meter import MAPS_MAX
+from cache.cluster.opened import ClusterCache
 from tests.integration.waiting import eventually
 
 HOT = "hot\x1b[2J" + "x" * 200
@@ -108,6 +109,17 @@ async def test_traffic_is_measured_and_a_hostile_key_is_tamed(
     assert all(r"hot\x1b[2Jx" in text and "\x1b" not in text for text in (keys, top))
     assert one.name in top
     assert max(map(len, (maps + keys).splitlines())) <= 100
+
+
+async def test_no_drain_is_suggested_for_a_member_inside_an_application() -> None:
+    async with Node(ClusterConfig.local(partition_count=16)) as ada:
+        config = ClusterConfig.local(partition_count=16, peers=(ada.address,))
+        async with ClusterCache[int](config, "shop") as shop:
+            await settled(ada, shop.node)
+
+            restart = (await ada.observer().overview())["restart"]
+
+            assert (shop.node.name, None) == (restart["next"], restart["command"])
 
 
 async def test_a_death_is_shown_at_an_address() -> None:
