@@ -64,7 +64,7 @@ class History:
         self._config = replication.config
         self._wall = replication.clock.wall
         self._merges = repair.merges
-        self._events: deque[_Event] = deque(maxlen=EVENTS_MAX)
+        self._events: deque[_Event] = deque()
         self._numbers = itertools.count(1)
         self._known: dict[MemberId, Member] = {}
         self._suspected_at: dict[MemberId, float] = {}
@@ -100,6 +100,9 @@ class History:
     def _add(self, kind: str, level: str, title: str, because: str) -> _Event:
         number, now = next(self._numbers), self._wall()
         event = _Event(id=number, at=now, kind=kind, level=level, title=title, because=because)
+        if len(self._events) == EVENTS_MAX:
+            # Each `cache runs` joins and leaves. That must not displace the death that is being examined.
+            self._events.remove(next(filter(_is_routine, self._events), self._events[0]))
         self._events.append(event)
         return event
 
@@ -293,3 +296,7 @@ def _remember(known: dict[Any, Any], key: object, value: object, limit: int) -> 
     known[key] = value
     if len(known) > limit:
         del known[next(iter(known))]
+
+
+def _is_routine(event: _Event) -> bool:
+    return event.kind in ("joined", "left") and not any(one.holds_data for one in event.members)

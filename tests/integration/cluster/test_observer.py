@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from cache.cluster import LimitsConfig
-from cache.cluster.monitoring import meter
+from cache.cluster.monitoring import history, meter
 from cache.errors import ConfigError
 from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, run_on
@@ -274,6 +274,22 @@ def test_a_quorum_of_replicas_forbids_a_restart_and_is_a_problem_when_lost(quoru
 
     config: dict[str, Any] = {quorum: 2}
     run_cluster(scenario, partition_count=16, **config)
+
+
+@cluster_test("simulated", partition_count=16)
+async def test_members_without_data_do_not_push_a_death_out_of_the_events(
+    cluster: TestCluster,
+) -> None:
+    await cluster.kill(2)
+    await cluster.sleep(30)
+    for index in range(3, 3 + history.EVENTS_MAX // 2 + 1):
+        await cluster.add_member(data=False)
+        await cluster.remove_member(index)
+    await cluster.sleep(2)
+
+    kinds = [event["kind"] for event in await look(cluster, "events")]
+
+    assert (history.EVENTS_MAX, "left", True) == (len(kinds), kinds[0], "died" in kinds)
 
 
 @cluster_test("simulated", partition_count=16, limits=LimitsConfig(memory_bytes_max=150_000))
