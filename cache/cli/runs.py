@@ -62,7 +62,7 @@ app_option = click.option(
 
 @click.group()
 def runs() -> None:
-    """Inspect and steer the runs of tasks on this host. The workers need not be running."""
+    """Inspect and steer the runs of tasks. Only work in a Raft group needs running workers."""
 
 
 @runs.command("list")

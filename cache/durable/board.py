@@ -40,7 +40,7 @@ IDS_MAX: Final = 20
 RETRIES_AT_ONCE: Final = 32
 ERROR_LENGTH_MAX: Final = 300
 
-KINDS: Final = {Why.DELAY: "sleep", Why.WORKER: "queue"}
+KINDS: Final = {Why.DELAY: "sleep"}
 """Reasons to wait that the page shows under another name."""
 
 
@@ -289,7 +289,11 @@ def _step(run: RunStatus, step: StepStatus) -> Json:
 def _body(run: RunStatus) -> Json:
     """Return a line for the task's own code, whose attempts are not recorded."""
     is_changed = run.state is RunState.CHANGED
-    reasons = {"code": "Waits for a worker that knows the task.", "run": "Waits for another run."}
+    reasons = {
+        "code": "Waits for a worker that knows the task.",
+        "run": "Waits for another run.",
+        "worker": "Waits for a free place in a worker that on= selects. There may be no such worker.",
+    }
     waits = reasons.get(run.why or "", "Waits for a free place.") if run.why else None
     return {
         "place": "",

@@ -94,7 +94,8 @@ class Dashboard:
     def _source(self) -> WorkSource:
         if (source := self._work()) is None:
             raise ConfigError(
-                "No App runs here. To see the work of an application, run: cache dashboard --app NAME"
+                "No App runs here that stores its work in this member. To see other work, run"
+                " `cache dashboard --app NAME`, with `--work MODULE:NAME` for PostgreSQL or several hosts."
             )
         return source
 

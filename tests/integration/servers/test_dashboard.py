@@ -145,6 +145,8 @@ async def test_the_command_shows_an_application_and_steers_its_runs(tmp_path: Pa
         await page.shows("#run", "order-1", "reserve", "2 attempts")
         await page.shows("#schedules", "nightly")
         await page.photograph("runs")
+        overdue = "D.schedules[0].next = D.work.now - 3; JSON.stringify(schedules())"
+        assert "<small>now</small>" in await page.evaluate(overdue)
 
         broken.clear()
         await page.click("#failed [data-act=retry]")

@@ -55,6 +55,13 @@ async def test_only_runs_that_cannot_go_on_need_a_look() -> None:
     assert ["step 2 differs"] == [step["why"] for step in (await read("run", changed))["steps"]]
 
 
+async def test_a_run_that_waits_for_a_selected_worker_says_so() -> None:
+    placed = stored("a", why=Why.WORKER)
+
+    assert ["worker"] == [row["kind"] for row in await read("waiting", placed)]
+    assert "on= selects" in (await read("run", placed))["steps"][0]["why"]
+
+
 async def test_overdue_runs_are_a_problem_only_if_nothing_runs() -> None:
     late = stored("a", submitted=NOW - OVERDUE - 1)
 
