@@ -269,7 +269,7 @@ class Member:
                 unreadable[number] = error
                 continue
             self._owners[number] = Owner(
-                number, tokens[number], records, self._workplace, self._dispatcher
+                number, tokens[number], records, self._workplace, self._dispatcher, self.ask
             )
             if stored:
                 await asyncio.sleep(0)

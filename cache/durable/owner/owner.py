@@ -9,7 +9,7 @@ from cache.durable.errors import KeyConflictError, TooLargeError, UnknownRunErro
 from cache.durable.messages import Answer, CallEntity, Cancel, Request, Retry, Send, Submit, Watch
 from cache.durable.owner.dispatch import Dispatcher
 from cache.durable.owner.replies import Replies
-from cache.durable.owner.runs import Runs
+from cache.durable.owner.runs import Ask, Runs
 from cache.durable.owner.schedules import Schedules
 from cache.durable.owner.shard import Shard, Workplace
 from cache.durable.owner.turns import Turns
@@ -28,9 +28,10 @@ class Owner:
         records: ShardRecords,
         workplace: Workplace,
         dispatcher: Dispatcher,
+        ask: Ask,
     ) -> None:
         self.shard = Shard(number, token, workplace)
-        self.runs = Runs(self.shard, dispatcher)
+        self.runs = Runs(self.shard, dispatcher, ask)
         self.schedules = Schedules(self.shard, self.runs)
         self._replies = Replies(self.shard, records.replies)
         self._turns = Turns(self.shard, records.entities, self.runs, self._replies)

@@ -20,13 +20,13 @@ import asyncio
 import copy
 import logging
 import math
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial
 
 from cache.durable.catalog import TaskSpec, backoff
 from cache.durable.errors import Fatal, KeyConflictError, UnknownRunError
-from cache.durable.messages import Send, Submit, Watch
+from cache.durable.messages import Answer, Cancel, Send, Submit, Watch
 from cache.durable.owner.branch import execute
 from cache.durable.owner.dispatch import Dispatcher, Lane, Reservation
 from cache.durable.owner.execution import Changed, Execution, Interrupted, Outcome, Restarted, Wait
@@ -38,6 +38,9 @@ from cache.durable.values import Failure, digest_of
 from cache.errors import CacheError, OverloadedError
 
 logger = logging.getLogger(__name__)
+
+Ask = Callable[[Cancel], Awaitable[Answer]]
+"""Sends a request to the owner of its shard, see `Member.ask`."""
 
 
 class CrashLoopError(Fatal):
@@ -142,7 +145,8 @@ class _Run(StoredRun):
 class Runs:
     """Schedules and executes the runs of a shard. The caller commits before it shows a result."""
 
-    def __init__(self, shard: Shard, dispatcher: Dispatcher) -> None:
+    def __init__(self, shard: Shard, dispatcher: Dispatcher, ask: Ask) -> None:
+        self._ask = ask
         self._shard = shard
         self._dispatcher = dispatcher
         self._workplace = shard.workplace
@@ -168,6 +172,8 @@ class Runs:
                 self._forget_later(run, grace if record.is_keyed or record.needs_cleanup else 0.0)
                 if record.needs_cleanup and record.crashes < self._workplace.config.crashes_max:
                     self._enqueue(run)
+                else:
+                    self._cancel_placed(run)
                 continue
             self._workplace.unfinished[run.backlog] += 1
             if record.state is not RunState.RUNNING:
@@ -427,6 +433,7 @@ class Runs:
         self._detach(run)
         run.record.needs_cleanup = False
         run.save()
+        self._cancel_placed(run)
 
     def _detach(self, run: _Run) -> None:
         """Separate a run from its execution. A body that ignores the halt keeps its slot until it ends."""
@@ -464,6 +471,7 @@ class Runs:
                 record.state, record.difference = RunState.CHANGED, difference
                 run.save()
             case Restarted(arguments):
+                self._cancel_placed(run)
                 run.remove_steps(list(run.steps))
                 run.set_arguments(arguments)
                 record.version, record.failures = spec.version, 0
@@ -484,6 +492,7 @@ class Runs:
         logger.info(
             "durable.attempt_failed run=%s task=%s error=%s", record.id, spec.name, failure.kind
         )
+        self._cancel_placed(run)
         run.reopen("")
         pause = backoff(spec.backoff, record.failures, self._workplace.rng)
         self._wait(run, Why.RETRY, self._workplace.clock.wall() + pause)
@@ -506,7 +515,26 @@ class Runs:
         run.save()
         self._uncount(run)
         self._forget_later(run, 0.0)
+        self._cancel_placed(run)
         run.wake_watchers()
+
+    def _cancel_placed(self, run: _Run) -> None:
+        """Cancel the runs of the open steps that have `on=`, because no body will await them."""
+        if not self._workplace.is_worker:  # It may lack the tasks. The next worker does this.
+            return
+        for step in run.steps.values():
+            if step.operation and not step.has_ended:
+                spec = self._workplace.catalog.tasks.get(step.name)
+                queue = "" if spec is None or spec.queue is None else f"{spec.queue}::"
+                request = Cancel(queue + step.operation, step.operation, is_keyed=False)
+                self._shard.spawn(self._insist(request), "cancel")
+
+    async def _insist(self, request: Cancel) -> None:
+        while not self._shard.is_lost:
+            with suppress(CacheError):
+                await self._shard.commit()  # Until then, a next owner would still need the run.
+                await self._ask(request)
+                return
 
     def _uncount(self, run: _Run) -> None:
         unfinished = self._workplace.unfinished

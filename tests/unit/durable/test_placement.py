@@ -24,6 +24,8 @@ from cache.durable import (
     Why,
     Workers,
     call_id,
+    gather,
+    restart,
     sleep,
     token,
     version,
@@ -637,3 +639,67 @@ def test_a_direct_call_cannot_choose_its_worker() -> None:
 
     with pytest.raises(UsageError, match="applies only to submit"):
         simulate(code.app, lambda: code.work.options(on=GPU)(0))
+
+
+@pytest.mark.parametrize("queue", [None, "q"])
+@pytest.mark.parametrize(
+    "end", ["crashes", "late clean-up", "changed", "return", "raise", "restart"]
+)
+def test_a_workflow_leaves_no_placed_run_behind(end: str, queue: str | None) -> None:
+    """In each case, the body does not see a cancellation at the placed step."""
+    app, passes = App("local://", AppConfig(crashes_max=1)), list[None]()
+
+    @app.task(on=GPU, queue=queue)
+    async def render() -> None: ...
+
+    @app.task(retries=1)
+    async def flow() -> None:
+        passes.append(None)
+        if end == "crashes":
+            await gather(render(), wait(60))
+        elif end == "late clean-up":
+            try:
+                await sleep(60)
+            finally:
+                await render()
+        elif len(passes) == 1:
+            await render()
+        elif end == "changed":
+            await sleep(1)
+        elif end == "raise":
+            raise KeyError
+        elif end == "restart" and len(passes) == 2:
+            await restart()
+
+    async def scenario() -> list[RunState]:
+        run = await flow.submit()
+        await wait(1)
+        if end != "late clean-up":
+            await crash(app)
+            await wait(1)
+        if end in ("late clean-up", "changed"):
+            await run.cancel()
+        await wait(30)
+        return [one.state for one in (await app.report()).runs(task="render")]
+
+    assert [RunState.CANCELLED] == simulate(app, scenario)
+
+
+def test_the_next_owner_cancels_the_placed_run_of_a_failed_workflow() -> None:
+    app = App("local://", AppConfig(crashes_max=1))
+
+    @app.task(on=GPU)
+    async def render() -> None: ...
+
+    @app.task
+    async def flow() -> None:
+        await gather(render(), wait(60))
+
+    async def scenario() -> bool:
+        await flow.submit()
+        await wait(1)
+        await crash(app)
+        await wait(30)
+        return all(one.state.has_ended for one in (await app.report()).runs())
+
+    assert {True} == set(simulate_crashes(app, scenario))
