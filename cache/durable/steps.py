@@ -85,7 +85,8 @@ async def sleep(duration: Duration) -> None:
     branch, length = _branch("sleep", "asyncio.sleep"), seconds("duration", duration)
 
     async def work(step: Step) -> bytes:
-        await branch.execution.pause(Why.SLEEP, step.deadline(length))
+        latest = await branch.deadline()
+        await branch.execution.pause(Why.SLEEP, step.deadline(length), latest)
         return _NOTHING
 
     await branch.step(StepKind.SLEEP, "sleep", 0, work)
@@ -121,8 +122,9 @@ async def signal(
         return TimeoutError(f"no signal {name} arrived within {length:g} s")
 
     async def work(step: Step) -> bytes | Failure:
+        latest = await branch.deadline()
         try:
-            value = await branch.execution.receive(name, step.deadline(length))
+            value = await branch.execution.receive(name, step.deadline(length), latest)
         except TooLargeError as error:
             return Failure.of(error)
         if value is None:

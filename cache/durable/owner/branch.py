@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import sys
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from types import FrameType
@@ -18,6 +18,7 @@ from cache.durable.errors import TooLargeError, UsageError
 from cache.durable.frames import CURRENT, Frame, Stepless
 from cache.durable.owner.execution import Changed, Execution, Outcome, Restarted, Wait
 from cache.durable.owner.threads import Threads
+from cache.durable.owner.timeouts import time_left
 from cache.durable.records import Attempt, StepKind, StepRecord, Why
 from cache.durable.values import PACKAGE, Failure, digest_of
 from cache.errors import CodecError
@@ -92,6 +93,7 @@ class Branch(Frame):
         "_origin",
         "_prefix",
         "_task",
+        "_tasks",
         "execution",
     )
 
@@ -104,6 +106,7 @@ class Branch(Frame):
         *,
         enclosing: Step | None = None,
         limits: tuple[asyncio.Timeout, ...] = (),
+        tasks: Iterable[asyncio.Task[Any]] = (),
     ) -> None:
         self.execution = execution
         record = execution.run.record
@@ -114,6 +117,9 @@ class Branch(Frame):
         self._origin = origin
         """The file and line of the `gather` that started this branch's task."""
         self._task = asyncio.current_task()
+        assert self._task is not None
+        self._tasks = {self._task, *tasks}
+        """The asyncio tasks of the enclosing branches, and of this one."""
         self._count = 0
         self._is_interrupted = False
         """Whether a cancellation has left a step without an outcome."""
@@ -144,6 +150,10 @@ class Branch(Frame):
             f"{self.id_of(f'{self._prefix}{self._count}')} {self.execution.run.record.submitted!r}"
         )
         return xxh3_128_hexdigest(name.encode())[:24]
+
+    async def deadline(self) -> float:
+        """Return the wall time at which the first timeout around the current step expires."""
+        return await time_left(self._tasks) + self.execution.workplace.clock.wall()
 
     async def invoke(
         self, spec: TaskSpec, args: tuple[object, ...], kwargs: Mapping[str, object]
@@ -351,6 +361,7 @@ class Branch(Frame):
                 self._origin,
                 enclosing=step,
                 limits=self._limits,
+                tasks=self._tasks,
             )
             outcome: bytes | Failure = await body.invoke(spec, args, kwargs)
         except Exception as error:  # noqa: BLE001  # The root of the application's code.
@@ -376,7 +387,8 @@ class Branch(Frame):
 
         async def run(number: int) -> Any:
             own = f"{place}/{number}"
-            CURRENT.set(Branch(execution, own, self._depth + 1, origin, limits=self._limits))
+            depth, limits = self._depth + 1, self._limits
+            CURRENT.set(Branch(execution, own, depth, origin, limits=limits, tasks=self._tasks))
             try:
                 return await coroutines[number]
             except (Exception, SystemExit) as error:  # noqa: BLE001  # The parent raises it.

@@ -221,10 +221,13 @@ class Execution:
                     self._is_parked = False
         self.check()
 
-    async def pause(self, why: Why, until: float) -> None:
-        """Wait until a wall time. Later jumps of the clock do not move the end."""
+    async def pause(self, why: Why, until: float, latest: float = math.inf) -> None:
+        """Wait until a wall time. Later jumps of the clock do not move the end.
+
+        A new owner replays the run at the wall time `latest`, if that is earlier.
+        """
         if (left := until - self.workplace.clock.wall()) > 0:
-            await self.wait(Wait(why, until), asyncio.sleep(left))
+            await self.wait(Wait(why, min(until, latest)), asyncio.sleep(left))
 
     def notice_signal(self) -> None:
         """Wake the branches that wait for signals."""
@@ -232,11 +235,15 @@ class Execution:
             self._signalled = None
             event.set()
 
-    async def receive(self, name: str, until: float) -> bytes | None:
-        """Take the next signal of this name; return None if none has arrived at the wall time `until`."""
+    async def receive(self, name: str, until: float, latest: float) -> bytes | None:
+        """Take the next signal of this name; return None if none has arrived at the wall time `until`.
+
+        A new owner replays the run at the wall time `latest`, if that is earlier.
+        """
+        wait = Wait(Why.SIGNAL, min(until, latest), name)
         ends_at = asyncio.get_running_loop().time() + until - self.workplace.clock.wall()
         while not self.run.has_signal(name):
-            if not await self.wait(Wait(Why.SIGNAL, until, name), self._arrival(name, ends_at)):
+            if not await self.wait(wait, self._arrival(name, ends_at)):
                 return None
         return self.run.take_signal(name)
 

@@ -1477,3 +1477,35 @@ def test_a_run_needs_a_slot_again_after_a_step_has_timed_out_in_a_sleep(retries:
     simulate(app, scenario)
 
     assert ["nap", "slot freed", *["nap"] * retries, "timed out"] == log
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        lambda: signal("never"),
+        lambda: sleep("2d"),
+        lambda: gather(gather(signal("never")), sleep("2d")),
+    ],
+    ids=["signal", "sleep", "gather"],
+)
+def test_an_asyncio_timeout_begins_again_in_the_next_owner(
+    step: Callable[[], Awaitable[object]],
+) -> None:
+    """The new period starts when the old one ends, as for the `timeout` of a task."""
+    app = App("local://")
+
+    @app.task
+    async def flow() -> None:
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(None), asyncio.timeout(60):
+                await step()
+
+    async def scenario() -> float:
+        run = await flow.submit()
+        await wait(1)
+        await crash(app)
+        async with asyncio.timeout(1000):
+            await run.result()
+        return elapsed()
+
+    assert 120 == round(simulate(app, scenario))
