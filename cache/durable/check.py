@@ -42,6 +42,9 @@ class _NoSeat:
     async def resume(self) -> None:
         pass
 
+    async def admit(self, task: str) -> None:
+        pass
+
 
 async def differences(report: Report, catalog: Catalog, config: AppConfig) -> list[Difference]:
     """Return the runs of `report` that the tasks of `catalog` cannot continue. Nothing is stored."""

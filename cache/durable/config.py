@@ -45,7 +45,11 @@ class AppConfig:
     """Time in which a cancelled run may still make steps."""
 
     bodies_max: int = 100
-    """Runs that execute at once in one worker. A run that sleeps or waits for a signal does not count."""
+    """Runs that execute at once in one worker. A run that sleeps or waits for a signal does not count.
+
+    After such a wait, a run continues at once, because it may hold a lock. Its next call of a task waits
+    for a slot, but one call of each task may execute beyond this limit.
+    """
 
     weight: int = 1
     """This worker's share of the work, relative to the others: 1 to 100."""

@@ -17,6 +17,7 @@ from cache.durable.catalog import TaskSpec, backoff
 from cache.durable.errors import TooLargeError, UsageError
 from cache.durable.frames import CURRENT, Frame, Stepless
 from cache.durable.owner.execution import Changed, Execution, Outcome, Restarted, Wait
+from cache.durable.owner.gates import Slot
 from cache.durable.owner.threads import Threads
 from cache.durable.owner.timeouts import time_left
 from cache.durable.records import Attempt, StepKind, StepRecord, Why
@@ -92,6 +93,7 @@ class Branch(Frame):
         "_limits",
         "_origin",
         "_prefix",
+        "_spare",
         "_task",
         "_tasks",
         "execution",
@@ -107,6 +109,7 @@ class Branch(Frame):
         enclosing: Step | None = None,
         limits: tuple[asyncio.Timeout, ...] = (),
         tasks: Iterable[asyncio.Task[Any]] = (),
+        spare: Slot | None = None,
     ) -> None:
         self.execution = execution
         record = execution.run.record
@@ -114,6 +117,8 @@ class Branch(Frame):
         self._prefix = place and f"{place}/"
         self._depth = depth
         self._enclosing = enclosing
+        self._spare = spare
+        """The spare slot in which this body executes until its first step, which may need the same one."""
         self._origin = origin
         """The file and line of the `gather` that started this branch's task."""
         self._task = asyncio.current_task()
@@ -251,6 +256,8 @@ class Branch(Frame):
         execution.check()
         if not execution.is_cancelled:
             self._check_not_interrupted(name)
+        if self._spare is not None:
+            self._spare.release()
         place = self.next_place
         self._count += 1
         execution.next_places.discard(place)
@@ -351,7 +358,9 @@ class Branch(Frame):
         assert self._task is not None
         execution = self.execution
         was_cancelled, requests = execution.is_cancelled, self._task.cancelling()
+        spare = await execution.seat.admit(spec.name)
         try:
+            execution.check()
             # Each attempt gets a copy. A change to the caller's objects would be missing in a replay.
             args, kwargs = spec.signature.decode(arguments)
             body = Branch(
@@ -362,10 +371,14 @@ class Branch(Frame):
                 enclosing=step,
                 limits=self._limits,
                 tasks=self._tasks,
+                spare=spare,
             )
             outcome: bytes | Failure = await body.invoke(spec, args, kwargs)
         except Exception as error:  # noqa: BLE001  # The root of the application's code.
             outcome = Failure.of(error)
+        finally:
+            if spare is not None:
+                spare.release()
         # A branch is cancelled one turn of the event loop after its run, and must not be cancelled twice.
         if execution.is_cancelled and not was_cancelled and self._task.cancelling() > requests:
             raise asyncio.CancelledError

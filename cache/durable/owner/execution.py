@@ -3,6 +3,10 @@
 When every branch (`branch.py`) waits for a timer, a signal or another run, the execution *parks*: it gives up
 its slot, and its shard may move. The next owner replays the body.
 
+After the wait, the body continues before it has a slot again. It may hold a lock, and the runs that wait
+for that lock may have all slots. Only the function of a step waits: for the slot, or else for the one *spare*
+slot of its task. Tasks do not share a spare, because the step that has it may wait for the lock too.
+
 A *halted* execution gets `CancelledError` at every await of a step, and records nothing. To the body, this
 looks like the death of its process: an `except` or `finally` block can make no step.
 """
@@ -17,6 +21,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeVar
 
 from cache.durable.catalog import TaskSpec
+from cache.durable.owner.gates import Slot
 from cache.durable.owner.stored_run import StoredRun
 from cache.durable.records import Why
 from cache.durable.values import Failure
@@ -75,7 +80,11 @@ class Seat(Protocol):
         ...
 
     async def resume(self) -> None:
-        """Wait for a slot, and record that the run executes."""
+        """Wait for the run's queue, record that the run executes, and ask for a slot."""
+        ...
+
+    async def admit(self, task: str) -> Slot | None:
+        """Wait until a step may call `task`. The caller releases the spare slot, if it gets one."""
         ...
 
 
@@ -107,7 +116,7 @@ class Execution:
         """The place of the step that each branch would make next."""
         self.deadlines: list[float] = []
         """The wall times at which the open attempts time out. A new owner replays the run by then."""
-        self._seat = seat
+        self.seat = seat
         self._task: asyncio.Task[Any] | None = None
         self._is_halted = False
         self._outcome: Outcome = None
@@ -194,7 +203,7 @@ class Execution:
             self.on_replayed()
         else:
             self._is_parked = True
-            self._seat.park(self._waits, min(self.deadlines, default=math.inf))
+            self.seat.park(self._waits, min(self.deadlines, default=math.inf))
 
     async def wait(self, wait: Wait, event: Awaitable[T]) -> T:
         """Await something that may take long, without holding a slot.
@@ -212,11 +221,11 @@ class Execution:
         return result
 
     async def resume(self) -> None:
-        """Take a slot again if the execution is parked."""
+        """Continue the execution if it is parked."""
         if self._is_parked:
             async with self._resuming:
                 if self._is_parked:
-                    await self._seat.resume()
+                    await self.seat.resume()
                     await self.commit()
                     self._is_parked = False
         self.check()

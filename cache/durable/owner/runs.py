@@ -1,7 +1,7 @@
 """The runs of one shard, from their submission until they are forgotten.
 
     from               to                  cause                                    method
-    waiting            running             the run gets its slot                    `_Seat.take`
+    waiting            running             the run gets its slot, or its wait ends  `_Seat.take`
     running            waiting             every branch waits                       `_Seat.park`
     running            waiting             a failed attempt, a restart or a crash   `_wait`
     running            waiting             the member leaves                        `suspend`
@@ -42,6 +42,9 @@ logger = logging.getLogger(__name__)
 Ask = Callable[[Cancel], Awaitable[Answer]]
 """Sends a request to the owner of its shard, see `Member.ask`."""
 
+_Gates = tuple[list[Gate], list[Gate]]
+"""The gates of a run's queue, and those of its worker."""
+
 
 class CrashLoopError(Fatal):
     """The workers that executed a run died too often. The run may be the cause."""
@@ -50,7 +53,7 @@ class CrashLoopError(Fatal):
 class _Seat:
     """Requests and frees the slots of one execution, and records whether its run executes or waits."""
 
-    def __init__(self, run: StoredRun, gates: Callable[[], list[Gate]], priority: int) -> None:
+    def __init__(self, run: StoredRun, gates: Callable[[], _Gates], priority: int) -> None:
         self.slot: Slot | None = None
         self.is_detached = False
         """Whether the run's state no longer depends on this execution."""
@@ -58,6 +61,11 @@ class _Seat:
         self._gates = gates
         self._priority = priority
         self._is_taken = False
+        self._pending: Slot | None = None
+        """The slot at the worker's gates, for which a resumed run does not wait."""
+        self._has_slot = True
+        self._steps: dict[asyncio.Event, None] = {}
+        """Wakes the steps that wait in `admit`."""
         self._on_late: Callable[[], None] | None = None
 
     def limit_cleanup(self, on_late: Callable[[], None] | None) -> None:
@@ -71,9 +79,13 @@ class _Seat:
 
     def request(self, on_granted: Callable[[], None]) -> None:
         """Ask for a slot. `on_granted` is called when the run has one, possibly during this call."""
+        queue, worker = self._gates()
+        self._enter([*queue, *worker], on_granted)
+
+    def _enter(self, gates: list[Gate], on_granted: Callable[[], None]) -> None:
         self.free()
         self._run.shard.cancel_timer(self)
-        self.slot = Slot(self._gates(), on_granted, self._priority)
+        self.slot = Slot(gates, on_granted, self._priority)
         self.slot.request()
 
     def take(self) -> None:
@@ -92,8 +104,9 @@ class _Seat:
         if self._is_taken:
             self._is_taken = False
             self._run.shard.add_busy(-1)
-        if self.slot is not None:
-            self.slot.release()
+        for slot in (self.slot, self._pending):
+            if slot is not None:
+                slot.release()
 
     def park(self, waits: Collection[Wait], latest: float) -> None:
         """See `Seat.park`. A cancelled run does not park, because no later owner would resume it."""
@@ -109,13 +122,44 @@ class _Seat:
         """See `Seat.resume`."""
         if self._is_taken:
             return
-        granted = asyncio.Event()
-        self.request(partial(self._take_and_wake, granted))
+        granted, (queue, worker) = asyncio.Event(), self._gates()
+        self._enter(queue, partial(self._take_and_wake, granted, worker))
         await granted.wait()
 
-    def _take_and_wake(self, granted: asyncio.Event) -> None:
-        self.take()
-        granted.set()
+    def _take_and_wake(self, granted: asyncio.Event, gates: list[Gate]) -> None:
+        if self._run.shard.workplace.is_worker:  # One that leaves continues no run.
+            self.take()
+            self._has_slot, self._pending = False, Slot(gates, self._wake_steps, self._priority)
+            self._pending.request()
+            granted.set()
+
+    def _wake_steps(self) -> None:
+        self._has_slot = True
+        for granted in self._steps:
+            granted.set()
+
+    async def admit(self, task: str) -> Slot | None:
+        """See `Seat.admit`."""
+        if self._has_slot:
+            return None
+        shard, granted = self._run.shard, asyncio.Event()
+        spare = Slot([shard.workplace.spares[task]], granted.set, self._priority)
+        spare.request()
+        if granted.is_set():
+            return spare
+        self._steps[granted] = None
+        shard.cancel_timer(self)
+        try:
+            await granted.wait()
+        except asyncio.CancelledError:
+            spare.release()
+            raise
+        finally:
+            del self._steps[granted]
+            if not self._steps:
+                self.limit_cleanup(self._on_late)
+        spare.withdraw()
+        return spare
 
 
 class _Run(StoredRun):
@@ -365,7 +409,7 @@ class Runs:
     def _is_suspect(self, record: RunRecord) -> bool:
         return record.crashes >= max(1, self._workplace.config.crashes_max - 1)
 
-    def _gates(self, record: RunRecord, spec: TaskSpec, lane: Lane | None) -> list[Gate]:
+    def _gates(self, record: RunRecord, spec: TaskSpec, lane: Lane | None) -> _Gates:
         """Return the gates that a run has to pass now."""
         workplace, catalog = self._workplace, self._workplace.catalog
         gates = []
@@ -378,13 +422,12 @@ class Runs:
             name = f"{record.task}:"  # No queue has a colon.
             gates.append(self._queues.setdefault(name, Gate(1)))
         if lane is not None:
-            return [*gates, lane]
-        if self._is_suspect(record):
-            gates.append(workplace.suspects)
+            return gates, [lane]
+        worker = [workplace.suspects] if self._is_suspect(record) else []
         # In a queue, an async run could pass a blocking one that waits at this gate.
         if not (spec.is_async or record.queue):
-            gates.append(workplace.threads.gate)
-        return [*gates, workplace.bodies]
+            worker.append(workplace.threads.gate)
+        return gates, [*worker, workplace.bodies]
 
     def _start(self, run: _Run, spec: TaskSpec, seat: _Seat, lane: Lane | None) -> None:
         if self._shard.is_lost:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Coroutine
 from contextvars import Context
 from dataclasses import dataclass, field
@@ -38,6 +38,8 @@ class Workplace:
     """Limits the runs that execute. A limit of 0 marks a member that is no worker, or that leaves."""
     suspects: Gate = field(default_factory=lambda: Gate(1))
     """Admits one of the runs that another crash would fail, so that such a crash fails only one."""
+    spares: defaultdict[str, Gate] = field(default_factory=lambda: defaultdict(lambda: Gate(1)))
+    """Admits, for each task, one step of a run that has no slot."""
     unfinished: Counter[str] = field(default_factory=Counter)
     """Number of runs, by queue or else by task."""
     attention: asyncio.Event = field(default_factory=asyncio.Event)

@@ -398,10 +398,14 @@ def test_bodies_are_limited_and_sleeping_runs_do_not_count() -> None:
     app, starts = App("local://", AppConfig(bodies_max=2)), list[float]()
 
     @app.task
-    async def job() -> None:
-        await sleep(10)
+    async def work() -> None:
         starts.append(elapsed())
         await wait(1)
+
+    @app.task
+    async def job() -> None:
+        await sleep(10)
+        await (await work.submit()).result()
 
     async def scenario() -> None:
         for run in [await job.submit() for _ in range(5)]:

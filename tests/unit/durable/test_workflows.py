@@ -1509,3 +1509,94 @@ def test_an_asyncio_timeout_begins_again_in_the_next_owner(
         return elapsed()
 
     assert 120 == round(simulate(app, scenario))
+
+
+@pytest.mark.parametrize(
+    "shape", ["plain", "after a sleep", "in a step", "in a gather", "in a loop"]
+)
+@pytest.mark.parametrize("permits", [1, 2])
+def test_a_lock_around_a_step_does_not_deadlock_the_worker(shape: str, permits: int) -> None:
+    """The holder frees its slot until the retry, and runs that wait for the lock take all slots."""
+    app, lock = App("local://", AppConfig(bodies_max=2)), asyncio.Semaphore(permits)
+    failed = set[str]()
+
+    @app.task
+    async def flaky() -> None:
+        if call_id() not in failed:
+            failed.add(call_id())
+            raise ConnectionError
+
+    async def locked() -> None:
+        async with lock:
+            await flaky()
+
+    inner = app.task(locked)
+
+    @app.task
+    async def flow() -> None:
+        if shape != "plain":
+            await sleep(1)
+        if shape == "in a gather":
+            await gather(locked(), inner())
+        for _ in range(2 if shape == "in a loop" else 1):
+            await (inner() if shape == "in a step" else locked())
+
+    async def scenario() -> None:
+        async with asyncio.timeout(1000):
+            for run in [await flow.submit() for _ in range(8)]:
+                await run.result()
+
+    simulate(app, scenario)
+
+    assert len(failed) >= 8
+
+
+def test_runs_that_wake_together_exceed_bodies_max_by_one_step_of_a_task() -> None:
+    app, starts = App("local://", AppConfig(bodies_max=2)), Counter[int]()
+
+    @app.task
+    async def work(depth: int) -> None:
+        if depth:
+            return await work(depth - 1)
+        starts[round(elapsed())] += 1
+        return await wait(10)
+
+    @app.task
+    async def flow() -> None:
+        await sleep(10)
+        await work(1)
+
+    async def scenario() -> None:
+        for run in [await flow.submit() for _ in range(12)]:
+            await run.result()
+
+    simulate(app, scenario)
+
+    assert (10, 3) == (min(starts), max(starts.values()))
+
+
+def test_a_clean_up_that_waits_for_a_slot_is_not_skipped() -> None:
+    app, undone = App("local://", AppConfig(bodies_max=1)), list[None]()
+
+    @app.task
+    async def undo() -> None:
+        await wait(9)
+        undone.append(None)
+
+    @app.task
+    async def flow() -> None:
+        try:
+            await signal("go")
+        finally:
+            await undo()
+
+    async def scenario() -> None:
+        runs = [await flow.submit() for _ in range(6)]
+        await wait(1)
+        for run in runs:
+            await run.cancel()
+        await wait(100)
+
+    simulate(app, scenario)
+
+    assert 6 == len(undone)
