@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
@@ -87,6 +88,12 @@ SIGNS_OF_LIFE: Final = (IndeterminateError, OverloadedError, SilentPeerError)
 WARNINGS: Final = ("member.cannot_refute", "member.name_conflict", "member.no_room")
 """Events that need an operator's attention."""
 
+FAILURES: Final = ("member.suspect", "member.dead", "member.refuting")
+"""Events after which this member may be on one side of a split."""
+
+DOUBT_SECONDS: Final = 3.0
+"""Seconds for which the doubt outlasts a failure, because the other side may detect a split later."""
+
 ADMIT_DIFFERS: Final = 'admit differs: "ask" must be set on every member, or on none'
 
 
@@ -160,7 +167,7 @@ class MembershipService:
         """Whether `join` may form a cluster, or join one whose members are all leaving."""
         self.gate: JoinGate | None = None
         """Set if `admit="ask"`."""
-        self._joined = False
+        self._joined = self._is_suspecting = False
         self._exchanging: dict[Address, None] = {}
         self._unknown_until: dict[MemberId, float] = {}
         """Unknown senders that were dialled, and when each may be dialled again."""
@@ -496,8 +503,15 @@ class MembershipService:
                 self._metrics.counter(event).add()
                 level = logging.WARNING if event in WARNINGS else logging.INFO
                 logger.log(level, "%s member=%s by=%s", event, member, self.local().id)
+                self._update_doubt(event)
                 for listener in self.note_listeners:
                     listener(event, member)
+
+    def _update_doubt(self, event: str) -> None:
+        """Keep this member in doubt while it suspects another one, and shortly after every failure."""
+        if event in FAILURES or self._is_suspecting:
+            self._is_suspecting = bool(self._swim.view.suspicions)
+            self._rpc.doubt_for(math.inf if self._is_suspecting else DOUBT_SECONDS)
 
     async def _probe_by_stream(self, probe: StreamProbe) -> None:
         self._refused.pop(probe.address, None)

@@ -182,6 +182,8 @@ COUNTERS: Final[Mapping[str, tuple[str, str]]] = {
         "Look for a port scanner or a frozen peer."),
     "rpc.late_replies": ("Replies that arrived after their caller had given up.",
         "Find the slow member with `cache top`."),
+    "rpc.late_writes": ("Writes rejected around a member's failure, because they may have been delayed.",
+        "Nothing; callers retry them."),
     "rpc.links_lost": ("Open connections to members that ended.", "Outside deploys, check the network."),
     "rpc.links_opened": ("Connections opened to members.", NORMAL),
     "rpc.links_silent": ("Connections closed, because the peer did not answer a ping.",

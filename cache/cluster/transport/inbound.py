@@ -27,7 +27,7 @@ from cache.cluster.transport.backlog import (
 from cache.cluster.transport.connection import Connection, ConnectionContext, Ending
 from cache.cluster.transport.failures import exception_to_failure
 from cache.cluster.transport.handshake import Handshake, HandshakeState
-from cache.cluster.transport.messages import Hello
+from cache.cluster.transport.messages import Hello, Traced
 from cache.cluster.transport.turns import COPIED_STEP_BYTES, SLICE_BYTES
 from cache.cluster.wire import frames
 from cache.cluster.wire.detached import DETACHED_BYTES, Detached, bytes_of
@@ -38,9 +38,10 @@ from cache.cluster.wire.messages import (
     CODE_INDETERMINATE,
     CODE_INTERNAL,
     CODE_OVERLOADED,
+    CODE_UNAVAILABLE,
     Failure,
 )
-from cache.cluster.wire.registry import Reply
+from cache.cluster.wire.registry import Reply, Request, Write
 from cache.errors import CacheError, CodecError, RemoteProtocolError
 
 logger = logging.getLogger(__name__)
@@ -52,7 +53,10 @@ AGE_MAX: Final = 50.0
 """Maximum seconds from sending a request to handling it. `KEPT_SECONDS` of results must cover it."""
 
 ECHO_INTERVAL_MIN: Final = 5.0
-"""Minimum seconds between two ECHO frames, however often the caller pings."""
+"""Minimum seconds between two ECHO frames that follow pings."""
+
+WRITE_AGE_MAX: Final = 1.0
+"""Maximum seconds from sending a write to handling it, on a member in doubt. It must cover a round trip."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,6 +182,8 @@ class InboundConnection(Connection):
             text = f"{self._waiting_count} requests of this peer wait here (limits.in_flight_max)"
             self._fail(request_id, Failure(CODE_OVERLOADED, text))
             return
+        if self._proven_at < self.context.doubt_ends_at and self._rejects_late(request_id, request):
+            return
         try:
             result = handler(request, self._peer)
         except Exception as error:  # noqa: BLE001 - the error becomes the reply
@@ -224,10 +230,34 @@ class InboundConnection(Connection):
         if self.context.clock.monotonic() - self._proven_at > AGE_MAX:
             self.end(Ending(f"no round trip to the caller within {AGE_MAX:.0f} s"))
 
-    def _send_echo(self) -> None:
-        """Start a round trip. Only a ping causes one, because the caller takes any frame for a response."""
+    def _rejects_late(self, request_id: int, request: Request) -> bool:
+        """Reject a write that may have been sent `WRITE_AGE_MAX` before now, and before the doubt ended.
+
+        Otherwise a write could take effect twice:
+
+        1. The network holds its first attempt, and the other members declare this owner dead.
+        2. The caller retries with the next owner. Later writes follow.
+        3. The attempt arrives. This member knows no retry, and gives it a version that wins the merge.
+
+        A caller that still waits returns the ECHO before it retries, so its retry is proven to be recent.
+        """
+        if isinstance(request, Traced):
+            request = decode_request(request.request)
+        if not isinstance(request, Write):
+            return False
+        context = self.context
+        self._send_echo(WRITE_AGE_MAX / 4)  # Steady writers never need a retry.
+        if min(context.clock.monotonic(), context.doubt_ends_at) - self._proven_at <= WRITE_AGE_MAX:
+            return False
+        context.late_writes.add()
+        text = f"a member has failed, and the write may have taken over {WRITE_AGE_MAX:.0f} s to arrive"
+        self._fail(request_id, Failure(CODE_UNAVAILABLE, text))
+        return True
+
+    def _send_echo(self, interval: float) -> None:
+        """Start a round trip. Only a received frame may cause one, because it counts as a response."""
         now = self.context.clock.monotonic()
-        if now - max(self._echoes, default=self._proven_at) >= ECHO_INTERVAL_MIN:
+        if now - max(self._echoes, default=self._proven_at) >= interval:
             self._echoes.append(now)
             self.send(frames.ECHO, 0, b"")
 
@@ -359,7 +389,7 @@ class InboundConnection(Connection):
             self._take_notice(request_id, body)
         elif kind == frames.PING:
             self.send(frames.PONG, request_id, b"")
-            self._send_echo()
+            self._send_echo(ECHO_INTERVAL_MIN)
         elif kind == frames.ECHO and self._echoes:
             self._proven_at = self._echoes.pop(0)
         elif kind == frames.DETACHED:

@@ -120,7 +120,7 @@ class Link(Connection):
         self._arrived_count = 0
         """Number of one-way messages that a PONG has confirmed."""
         self._echoes_allowed = 0
-        """Each PING allows one ECHO, so a peer that does not read cannot fill the write buffer."""
+        """Pings minus echoes. A ping or request allows one ECHO, so a peer cannot fill the write buffer."""
         self._last_id = 0
         self._heard_at = 0.0
         self._pinged_at: float | None = None
@@ -312,7 +312,7 @@ class Link(Connection):
     def _receive_rare(self, kind: int, request_id: int, body: bytes) -> None:
         if kind == frames.PONG and request_id <= self._notice_count:
             self._arrived_count = max(self._arrived_count, request_id)
-        elif kind == frames.ECHO and self._echoes_allowed:
+        elif kind == frames.ECHO and self._echoes_allowed + self._last_id > 0:
             self._echoes_allowed -= 1
             self.send(frames.ECHO, 0, b"")
         elif kind == frames.DETACHED:

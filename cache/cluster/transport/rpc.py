@@ -142,6 +142,10 @@ class RpcEndpoint:
         assert message_type not in self._notice_handlers, f"{name} has a handler already"
         self._notice_handlers[message_type] = handler
 
+    def doubt_for(self, seconds: float) -> None:
+        """Reject writes that may be late for the next `seconds`, see `InboundConnection._rejects_late`."""
+        self._context.doubt_ends_at = self._clock.monotonic() + seconds
+
     def _on_traced(self, message: Traced, peer: Peer) -> Reply | Awaitable[Reply]:
         request = decode_request(message.request)
         handler = self._handlers.get(type(request))

@@ -115,6 +115,19 @@ from cache.cluster.wire.messages import Done, Failure
 Notice = RaftNotice | ReplicaGone
 """One-way messages. They get no reply, and are lost if the link is down."""
 
+Write = (
+    Set
+    | SetMany
+    | Modify
+    | DeleteMany
+    | Execute
+    | Pipelined
+    | ClearEntries
+    | InvalidateTags
+    | AppendMessage
+)
+"""The requests that carry a caller's operation ids to an owner, and must take effect once."""
+
 Request = (
     StreamPing
     | PushPull

@@ -122,3 +122,80 @@ def test_an_attempt_that_waits_in_a_paused_owner_spares_later_writes(write: str)
         assert 100 == await client.map("m").get(key)
 
     run_cluster(scenario, size=3, partition_count=8)
+
+
+@pytest.mark.parametrize("caller", ["client", "member"])
+@pytest.mark.parametrize("write", WRITES)
+def test_an_attempt_that_reaches_a_former_owner_late_spares_later_writes(
+    write: str, caller: str
+) -> None:
+    """The former owner is alone, so neither a record nor a replica tells it about the retry."""
+    delay = 5.0
+
+    async def scenario(cluster: TestCluster) -> None:
+        one = await cluster.client() if caller == "client" else cluster.member(2)
+        owner, users = node_of(cluster, 1), one.map("m")
+        key = next(key for key in "abcdefghijklmnop" if owner.map("m").owner_of(key) == owner.id)
+        await users.set(key, 0)
+        cluster.set_cuts([(0, 1), (1, 0), (1, 2)] + ([(2, 1)] if caller == "client" else []))
+        cluster.link(one.index, 1, latency=delay)
+
+        await one.run(lambda node: WRITES[write](node.map("m"), key))
+        await users.set(key, 100)
+        assert 0 == await cluster.member(1).map("m").get(key), "the first attempt is on its way"
+        await cluster.sleep(delay)
+        cluster.mend(one.index, 1)
+        cluster.heal()
+        await cluster.sleep(10.0)
+        await cluster.wait_for_convergence()
+
+        assert 100 == await users.get(key)
+
+    run_cluster(scenario, size=3, partition_count=8)
+
+
+def test_a_late_attempt_spares_later_writes_when_its_owner_is_back() -> None:
+    """The owner was paused and suspects nobody. The record of the retry has been discarded."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        client, owner = await cluster.client(), node_of(cluster, 1)
+        users, owner_of = client.map("m"), owner.map("m").owner_of
+        keys = [key for key in map(str, range(60)) if owner_of(key) == owner.id]
+        await users.set_many(dict.fromkeys(keys, 0))
+        cluster.link(client.index, 1, latency=35.0)
+        await cluster.pause(1)
+
+        await users.set_many(dict.fromkeys(keys, 1))
+        for value in range(101):
+            await users.set_many(dict.fromkeys(keys, value))
+        cluster.set_cuts([(client.index, 0), (client.index, 2)])  # A tunnel would replace the link.
+        await cluster.sleep(10.0)
+        await cluster.resume(1)
+        await cluster.sleep(15.0)
+        assert owner.id in map(owner_of, keys)
+        await cluster.sleep(15.0)
+
+        assert dict.fromkeys(keys, 100) == await cluster.member(0).map("m").get_many(keys)
+
+    run_cluster(scenario, size=3, partition_count=32)
+
+
+def test_an_owner_in_doubt_rejects_only_the_first_write_of_a_caller() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        client, owner = await cluster.client(), node_of(cluster, 1)
+        users = client.map("m")
+        key = next(key for key in "abcdefghijklmnop" if owner.map("m").owner_of(key) == owner.id)
+        await users.set(key, 0)
+        await cluster.sleep(2.0)
+        await cluster.kill(2)
+        await cluster.sleep(0.5)
+
+        for count in range(1, 21):
+            assert count == await users.incr(key)
+            await cluster.sleep(0.1)
+        await cluster.sleep(13.0)
+        await users.incr(key)
+
+        assert 1 == owner._metrics.counter("rpc.late_writes").value
+
+    run_cluster(scenario, size=3, partition_count=8)

@@ -34,6 +34,9 @@ class End:
         self._net = net
         self._handlers = net.handlers.setdefault(address, {})
 
+    def doubt_for(self, seconds: float) -> None:
+        pass
+
     def register(self, kind: type, handler: Callable[..., object]) -> None:
         self._handlers[kind] = handler
 
