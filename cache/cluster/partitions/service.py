@@ -50,6 +50,9 @@ CALL_TIMEOUT: Final = 1.0
 RETRY_INTERVAL: Final = 0.1
 """Seconds between two attempts to reach a member that did not respond."""
 
+QUORUM_WARNING_INTERVAL: Final = 10.0
+"""Seconds between two warnings of a start that waits for the member quorum."""
+
 BATCH_INTERVAL: Final = 0.005
 """Seconds in which reports are gathered before the next table is computed."""
 
@@ -149,18 +152,20 @@ class PartitionService:
 
     async def wait_ready(self) -> None:
         """Wait until this member has a table that lists it. See `_is_minority` for a long wait."""
-        quorum, has_warned = self._config.member_quorum, False
+        quorum, warn_at = self._config.member_quorum, 0.0
+        now = asyncio.get_running_loop().time
         while self._me not in self.table.addresses:
             self._adopted.clear()
             try:
                 async with asyncio.timeout(RETRY_INTERVAL):
                     await self._adopted.wait()
             except TimeoutError:
-                if not has_warned and (count := len(self._membership.members())) < quorum:
-                    has_warned = True
+                if now() >= warn_at and (count := len(self._membership.members())) < quorum:
+                    warn_at = now() + QUORUM_WARNING_INTERVAL
                     logger.warning(
                         "node.awaits_quorum members=%d member_quorum=%d: a cluster that has lost members"
-                        " adds none until it has its quorum again; start the others now",
+                        " adds none until it has its quorum again; start the others now, or lower"
+                        " member_quorum on all members",
                         count,
                         quorum,
                     )

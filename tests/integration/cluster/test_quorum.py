@@ -72,6 +72,8 @@ def test_a_start_that_waits_for_the_member_quorum_says_so(caplog: pytest.LogCapt
 
         assert not starting.done()
         assert 1 == caplog.text.count("node.awaits_quorum members=2 member_quorum=3")
+        await cluster.sleep(20.0)
+        assert 3 == caplog.text.count("node.awaits_quorum members=2 member_quorum=3")
         await cluster.restart(2)
         await starting
         await cluster.wait_for_convergence(3)
