@@ -39,6 +39,7 @@ from cache.errors import ConfigError
 from cache.forks import watch
 from cache.interface import Cache
 from cache.sync import SyncCache
+from cache.threads import in_thread
 
 # Any: the application's functions, in this whole module.
 
@@ -379,7 +380,8 @@ class App:
         async with self._inspecting() as (store, clock):
 
             async def read() -> Report:
-                return Report(map(decode_shard, (await store.read_all()).values()), clock.wall())
+                shards = map(decode_shard, (await store.read_all()).values())
+                return await in_thread(Report, shards, clock.wall(), pool="reports")
 
             yield read
 

@@ -22,6 +22,7 @@ from cache.durable.errors import UnknownRunError
 from cache.durable.records import RunState, StepKind, Why
 from cache.durable.reports import Report, RunStatus, StepStatus
 from cache.durable.tasks import Run
+from cache.threads import in_thread
 
 Json = dict[str, Any]  # Any: JSON values, and the unread results of runs, in this whole module
 
@@ -125,14 +126,14 @@ class Board:
         now = asyncio.get_running_loop().time
         async with self._reading:
             if self._pages is None or now() > self._fresh_until:
-                began = now()
-                self._pages = _Pages(await self._report(), self._tasks)
+                began, report = now(), await self._report()
+                self._pages = await in_thread(_Pages, report, dict(self._tasks), pool="reports")
                 self._fresh_until = now() + max(FRESH, (now() - began) / BUSY_SHARE)
             return self._pages
 
 
 class _Pages:
-    """The answers for one report."""
+    """The answers for one report. A thread builds them, because that visits every run."""
 
     def __init__(self, report: Report, tasks: Mapping[str, TaskSpec]) -> None:
         self._report, self._tasks, self._now = report, tasks, report.now

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import threading
 from typing import Any
 
+import pytest
+
+from cache.durable import App
 from cache.durable.board import OVERDUE, ROWS_MAX, Board
 from cache.durable.records import (
     RunParts,
@@ -80,3 +84,24 @@ async def test_a_long_timeline_keeps_its_open_step() -> None:
     assert (ROWS_MAX, 10) == (len(shown["steps"]), shown["left_out"])
     assert ("1", "running") == (shown["steps"][0]["place"], shown["steps"][0]["state"])
     assert await read("run") is None
+
+
+async def test_runs_are_decoded_and_grouped_beside_the_event_loop(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Both take seconds for many runs, and the loop may be that of a member."""
+    threads = []
+
+    def noted(method: Any) -> Any:
+        def call(*arguments: Any) -> Any:
+            threads.append(threading.current_thread())
+            return method(*arguments)
+
+        return call
+
+    async with App("local://") as app:
+        for name in ("__init__", "runs"):
+            monkeypatch.setattr(Report, name, noted(getattr(Report, name)))
+        await app._board(app.report).read("work", {})
+
+    assert [False, False] == [thread is threading.current_thread() for thread in threads]
