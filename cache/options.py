@@ -81,6 +81,13 @@ def _size(text: str) -> int:
     return int(float(found[1]) * unit)
 
 
+def _memory(text: str) -> int:
+    size = _size(text)
+    if size < 2**20 and not text[-1].isalpha():
+        raise ValueError("probably megabytes")
+    return size
+
+
 def _seconds(text: str) -> float:
     seconds = parse_ttl(float(text) if re.fullmatch(r"\d+(\.\d+)?", text, re.ASCII) else text)
     assert seconds is not None, "only None is never"
@@ -119,6 +126,7 @@ def _pairs(text: str) -> dict[str, str]:
 
 WHOLE: Final = Option(_whole, "a whole number")
 SIZE_IN_BYTES: Final = Option(_size, "a number of bytes, or a size such as 64MiB")
+MEMORY: Final = Option(_memory, "a size with a unit, such as 64MiB, or at least 1048576 bytes")
 SECONDS: Final = Option(_seconds, "above 0: seconds, or a duration such as 5m or 1h30m")
 SHARE: Final = Option(_share, "a share from 0 to 1, or 0% to 100%")
 FLAG: Final = Option(_flag, "true or false")

@@ -30,6 +30,7 @@ from cache.errors import ConfigError
 from cache.options import (
     FLAG,
     LIST,
+    MEMORY,
     OBJECT,
     PAIRS,
     SECONDS,
@@ -89,6 +90,8 @@ def _option(field: Field[Any]) -> Option:  # Any: of any type
         return OBJECT
     if field.name == "voters":
         return VOTERS
+    if field.name == "memory_bytes_max":
+        return or_none(MEMORY)
     if kind.startswith("tuple"):
         return LIST
     if kind.startswith("Mapping"):
