@@ -115,8 +115,10 @@ class Observer:
         return {"map": map_name, "key": str(key), **found}
 
     async def metrics(self, http_bind: str = "") -> str:
-        """Return the text for Prometheus: of all members, or of the seed's and those that share its port."""
+        """Return the text for Prometheus: of all members, or of those that share the seed's `http_bind`."""
         members = (await self.view())["members"]
+        if http_bind and self.seed not in self._seeds():
+            raise UnavailableError("the member has left the cluster")
         own = next(one for one in members if one["is_self"])
         if http_bind.endswith(":0"):
             members = [own]

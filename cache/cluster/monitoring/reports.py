@@ -15,6 +15,7 @@ from cache.cluster.monitoring.meter import Meter
 from cache.cluster.monitoring.readings import COUNTERS
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.routing.updates import format_version
+from cache.errors import UnavailableError
 from cache.metrics import Metrics
 
 # Any: MessagePack values, in this whole module.
@@ -67,6 +68,8 @@ class Monitoring:
     def _view(self) -> dict[str, Any]:
         config, table = self._config, self._replication.partitions.table
         live = {one.id: one for one in self._membership.members()}
+        if self._replication.member not in live:
+            raise UnavailableError("the member has left the cluster")
         staying = sum(one.holds_data and not one.leaving for one in live.values())
         possible = max(1, min(config.replica_count, staying))
         held = (sum(holder in live for holder in row.replicas) for row in table.rows)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from itertools import permutations
 from typing import Any
 
@@ -11,7 +12,7 @@ import pytest
 
 from cache.cluster import LimitsConfig
 from cache.cluster.monitoring import history, meter
-from cache.errors import ConfigError
+from cache.errors import ConfigError, UnavailableError
 from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, run_on
 
@@ -383,3 +384,23 @@ def test_a_healed_split_lists_the_writes_that_it_dropped(
         assert not any("both1" in one for one in warnings(caplog))
 
     run_cluster(scenario, size=4)
+
+
+@cluster_test("simulated", partition_count=16)
+async def test_a_leaving_member_reports_its_own_metrics_or_is_unavailable(
+    cluster: TestCluster,
+) -> None:
+    """A member still answers for a moment after it has left its own list of members."""
+    node = node_of(cluster, 1)
+
+    async def scrape_while_leaving() -> None:
+        observer = node.observer()
+        await observer.overview()  # It now knows other members that could answer.
+        draining = asyncio.create_task(node.drain())
+        while not draining.done():
+            with suppress(UnavailableError):
+                await observer.metrics("127.0.0.1:0")
+                assert node.address == observer.seed
+            await asyncio.wait([draining], timeout=0.001)
+
+    await run_on(cluster, 1, scrape_while_leaving)
