@@ -7,8 +7,8 @@ nothing. Spans name maps and members, never keys, values or the text of an error
 from __future__ import annotations
 
 import asyncio
-import weakref
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Final
 
@@ -17,6 +17,7 @@ from cache.cluster.ids import Address
 from cache.cluster.monitoring.histogram import BOUNDS
 from cache.cluster.monitoring.readings import BY_MAP, COUNTERS, GAUGES
 from cache.cluster.node import Node
+from cache.cluster.owner.answers import Answer, confirmed, watch_answer
 from cache.cluster.routing.router import Router
 from cache.cluster.transport.messages import Traced
 from cache.cluster.transport.rpc import Handler, Peer, RpcEndpoint
@@ -127,7 +128,7 @@ class _Spans:
             span = self._tracer.start_span(f"cache.{name}", attributes=self._member)
             if name in ("get", "set"):
                 span.set_attribute("cache.map", arguments[0])
-            return await _within(span, answer)
+            return await confirmed(_in_span(span, answer), None)
         except Exception as error:
             attributes["error.type"] = type(error).__name__
             raise
@@ -142,7 +143,7 @@ class _Spans:
         span = self._start(request, trace.SpanKind.CLIENT)
         span.set_attribute("server.address", to)
         answer = self._call_plainly(to, _traced(request, span), timeout=timeout, anybody=anybody)
-        answer.add_done_callback(partial(_end_with, span))
+        _in_span(span, answer)
         return answer
 
     def _serve(
@@ -150,20 +151,12 @@ class _Spans:
     ) -> Reply | Awaitable[Reply]:
         span = self._start(request, trace.SpanKind.SERVER, _W3C.extract({"traceparent": parent}))
         try:
-            with trace.use_span(span, record_exception=False, set_status_on_exception=False):
+            with _current(span):
                 answer = handler(request, peer)
         except Exception as error:
             _end(span, error)
             raise
-        if isinstance(answer, asyncio.Future):
-            answer.add_done_callback(partial(_end_with, span))
-        elif isinstance(answer, Coroutine):
-            traced = _within(span, answer)
-            weakref.finalize(traced, answer.close)  # `traced` may be closed before it starts.
-            return traced
-        else:
-            span.end()
-        return answer
+        return _in_span(span, answer)
 
     def _start(self, request: Request, kind: trace.SpanKind, parent: Any = None) -> trace.Span:
         span = self._tracer.start_span(
@@ -187,19 +180,13 @@ def _traced(request: Request, span: trace.Span) -> Request:
     return Traced(carrier["traceparent"], body)
 
 
-async def _within(span: trace.Span, answer: Awaitable[Any]) -> Any:
-    try:
-        with trace.use_span(span, record_exception=False, set_status_on_exception=False):
-            result = await answer
-    except BaseException as error:
-        _end(span, error)
-        raise
-    span.end()
-    return result
+def _in_span(span: trace.Span, answer: Answer) -> Answer:
+    """Return `answer`, whose end also ends `span`."""
+    return watch_answer(answer, partial(_end, span), partial(_current, span))
 
 
-def _end_with(span: trace.Span, answer: asyncio.Future[Any]) -> None:
-    _end(span, asyncio.CancelledError() if answer.cancelled() else answer.exception())
+def _current(span: trace.Span) -> AbstractContextManager[object]:
+    return trace.use_span(span, record_exception=False, set_status_on_exception=False)
 
 
 def _end(span: trace.Span, error: BaseException | None) -> None:

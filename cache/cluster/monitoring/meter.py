@@ -9,10 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-import weakref
 from bisect import bisect_left
 from collections import Counter, deque
-from collections.abc import Coroutine
 from dataclasses import dataclass, field
 from itertools import islice, pairwise
 from typing import Any, Final, NamedTuple
@@ -23,11 +21,10 @@ from cache.cluster.maps.open_maps import OpenMaps
 from cache.cluster.maps.owner import MapOwner
 from cache.cluster.monitoring.histogram import BOUNDS, add_up, empty
 from cache.cluster.near.messages import GetNear
-from cache.cluster.owner.answers import Answer, Handler
+from cache.cluster.owner.answers import Answer, Handler, watch_answer
 from cache.cluster.replication.entries import ENTRY_BYTES
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.registry import Reply
 
 # Any: requests of several types, and MessagePack values, in this whole module.
 
@@ -237,24 +234,7 @@ class Meter:
 
         def handle(request: Any, peer: Peer | None) -> Answer:
             began = now()
-            answer = handler(request, peer)
-            if isinstance(answer, asyncio.Future):
-                answer.add_done_callback(lambda _: record(request, peer, began))
-            elif isinstance(answer, Coroutine):
-                timed = finish(answer, request, peer, began)
-                weakref.finalize(timed, answer.close)  # `timed` may be closed before it starts.
-                return timed
-            else:
-                record(request, peer, began)
-            return answer
-
-        async def finish(
-            answer: Coroutine[Any, Any, Reply], request: Any, peer: Peer | None, began: float
-        ) -> Reply:
-            try:
-                return await answer
-            finally:
-                record(request, peer, began)
+            return watch_answer(handler(request, peer), lambda _: record(request, peer, began))
 
         return handle
 

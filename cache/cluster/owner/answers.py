@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+import weakref
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from cache.cluster.maps.messages import Outcomes, Value
@@ -133,3 +135,41 @@ async def outcome(answer: Answer | CacheError, timeout: float | None) -> Reply |
         return await confirmed(answer, timeout)
     except CacheError as error:
         return error
+
+
+def watch_answer(
+    answer: Answer,
+    on_end: Callable[[BaseException | None], None],
+    context: Callable[[], AbstractContextManager[object]] = nullcontext,
+) -> Answer:
+    """Call `on_end` with the error or None when `answer` ends; return an answer of the same kind.
+
+    A coroutine runs inside `context()`. If it is closed before it starts, `on_end` is not called.
+    """
+    if isinstance(answer, asyncio.Future):
+        answer.add_done_callback(
+            lambda done: on_end(asyncio.CancelledError() if done.cancelled() else done.exception())
+        )
+    elif isinstance(answer, Coroutine):
+        watched = _watched(answer, on_end, context)
+        # `watched` may be closed before it starts. At exit, a background loop may still run it.
+        weakref.finalize(watched, answer.close).atexit = False
+        return watched
+    else:
+        on_end(None)
+    return answer
+
+
+async def _watched(
+    answer: Awaitable[Reply],
+    on_end: Callable[[BaseException | None], None],
+    context: Callable[[], AbstractContextManager[object]],
+) -> Reply:
+    try:
+        with context():
+            reply = await answer
+    except BaseException as error:
+        on_end(error)
+        raise
+    on_end(None)
+    return reply
