@@ -17,7 +17,6 @@ import msgspec
 from cache.cluster.cluster_events import ClusterEvents
 from cache.cluster.consistent.access import error_of
 from cache.cluster.consistent.state.commands import (
-    BATCH_BYTES_MAX,
     ClaimShards,
     CommandFailure,
     CommandResult,
@@ -47,6 +46,11 @@ LEASE_ELECTIONS: Final = 4
 
 FAREWELL_TIMEOUT: Final = 1.0
 """Seconds for which `close` waits for the group. The node then repeats the request in the background."""
+
+PART_BYTES: Final = 128 * 1024
+"""Bytes of a write in one entry. Heartbeats queue behind one part of each member, so those parts together
+must cross a link well within an election timeout.
+"""
 
 STEP_HEADROOM: Final = 2
 """The multiple of `raft_bytes_max` up to which the steps of stored runs may add work."""
@@ -157,10 +161,10 @@ class RaftStore(ClaimingStore):
             )
 
     async def _write(self, writes: Sequence[ShardWrite]) -> Collection[int]:
-        """Send the writes in parts that fit into an entry. The group applies them with the last part."""
+        """Send the writes in parts, one at a time. The group applies them with the last part."""
         data, number = msgspec.msgpack.encode(writes), next(self._numbers)
-        for part, start in enumerate(range(0, len(data), BATCH_BYTES_MAX)):
-            end = start + BATCH_BYTES_MAX
+        for part, start in enumerate(range(0, len(data), PART_BYTES)):
+            end = start + PART_BYTES
             answer = await self._access.send(
                 WriteShards(
                     self._name, self._member, number, part, data[start:end], end >= len(data)

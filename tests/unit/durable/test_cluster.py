@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
@@ -49,6 +50,11 @@ class Code:
             await signal("go")
             return len(data)
 
+        @app.task
+        async def fill(size_bytes: int) -> bytes:
+            await wait(1)
+            return bytes(size_bytes)
+
         @app.singleton
         async def only() -> None:
             events.append(("up", token()))
@@ -67,7 +73,7 @@ class Code:
             await child.send("go")
             return await child.result()
 
-        self.flow, self.hold, self.delegate = flow, hold, delegate
+        self.flow, self.hold, self.delegate, self.fill = flow, hold, delegate, fill
         self.counters = app.entity(Counter)
         self.counter = self.counters["a"]
 
@@ -408,3 +414,22 @@ def test_waiting_for_results_does_not_crowd_out_the_signal_that_ends_the_wait() 
 @pytest.mark.parametrize("seed", range(2))
 def test_the_ledger_is_clean_after_random_faults(seed: int) -> None:
     run_seed(seed, on_cluster=True)
+
+
+@on_cluster()
+async def test_a_burst_of_large_results_on_narrow_links_interrupts_no_work(
+    cluster: Cluster[Code], events: Events
+) -> None:
+    """A mebibyte takes longer on these links than the election timeout."""
+    one, *_others = await cluster.start_all()
+    for source, target in itertools.permutations(cluster.hosts, 2):
+        cluster.world.network.set_link(source, target, bandwidth=3e6)
+    await wait(1)
+    events.clear()
+
+    runs = [await one.run(one.code.fill.submit(500_000)) for _ in range(24)]
+    await wait(10)
+
+    assert [] == events
+    for run in runs:
+        assert "done" == (await one.run(run.status())).state
