@@ -31,6 +31,7 @@ from cache.durable import (
     version,
 )
 from cache.durable.host.files import LogFile
+from cache.durable.owner.dispatch import Dispatcher
 from cache.durable.store import shard_of
 from cache.errors import ConfigError
 from tests.unit.durable.worlds import (
@@ -235,6 +236,21 @@ async def test_a_worker_cancels_the_call_of_a_killed_owner(site: Site) -> None:
 
 
 @on_host
+async def test_a_worker_cancels_a_call_for_which_its_living_owner_no_longer_asks(
+    site: Site,
+) -> None:
+    a, _ = await site.start("a"), await site.start("b", tags=["gpu"])
+    run = await a.run(a.code.work.options(key=site.key_of(a), on=GPU).submit(100))
+    await wait(1)
+
+    with mock.patch.object(Dispatcher, "_release", mock.AsyncMock()):
+        await a.run(run.cancel())
+        await wait(2 * site.config.session_ttl)
+
+    assert ["b starts", "b is cancelled"] == site.events
+
+
+@on_host
 async def test_a_run_that_kills_three_workers_fails(site: Site) -> None:
     a = await site.start("a")
     run = await a.run(a.code.work.options(on=GPU).submit(100))
@@ -338,6 +354,30 @@ def test_runs_with_many_selections_do_not_fill_the_connection() -> None:
 
     limits = LimitsConfig(in_flight_max=32)
     simulate_cluster(lambda: Code([], configs.pop()), scenario, limits=limits)
+
+
+def test_a_cancelled_call_occupies_its_resources_until_it_has_cleaned_up() -> None:
+    app, events = App("local://", AppConfig(resources={"gpu": 1})), list[str]()
+
+    @app.task(on=Workers(resources={"gpu": 1}))
+    async def render(seconds: float) -> None:
+        events.append("starts")
+        try:
+            await wait(seconds)
+        finally:
+            await wait(3)
+            events.append("ends")
+
+    async def scenario() -> None:
+        first = await render.submit(100)
+        await wait(1)
+        second = await render.submit(0)
+        await first.cancel()
+        await second.result()
+
+    simulate(app, scenario)
+
+    assert ["starts", "ends"] * 2 == events
 
 
 def test_a_placed_step_has_one_run_whichever_write_is_lost() -> None:
