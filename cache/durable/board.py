@@ -126,9 +126,11 @@ class Board:
         now = asyncio.get_running_loop().time
         async with self._reading:
             if self._pages is None or now() > self._fresh_until:
+                self._pages, self._fresh_until = None, math.inf  # A change meanwhile lowers it.
                 began, report = now(), await self._report()
                 self._pages = await in_thread(_Pages, report, dict(self._tasks), pool="reports")
-                self._fresh_until = now() + max(FRESH, (now() - began) / BUSY_SHARE)
+                lifetime = max(FRESH, (now() - began) / BUSY_SHARE)
+                self._fresh_until = min(self._fresh_until, now() + lifetime)
             return self._pages
 
 

@@ -105,3 +105,20 @@ async def test_runs_are_decoded_and_grouped_beside_the_event_loop(
         await app._board(app.report).read("work", {})
 
     assert [False, False] == [thread is threading.current_thread() for thread in threads]
+
+
+async def test_a_change_during_a_read_makes_its_pages_stale() -> None:
+    runs: dict[str, RunParts] = {}
+
+    async def report() -> Report:
+        before = Report([ShardRecords(dict(runs))], NOW)
+        runs["a"] = stored("a")
+        with pytest.raises(ValueError, match="run"):
+            await board.change("cancel", {})
+        return before
+
+    no_runs: Any = None
+    board = Board(report, no_runs, {})
+
+    assert await board.read("run", {"id": "a"}) is None
+    assert await board.read("run", {"id": "a"}) is not None
