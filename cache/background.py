@@ -23,7 +23,7 @@ from weakref import WeakSet
 from cache.errors import ClosedError, ConfigError, WrongLoopError
 from cache.exits import call_at_child_exit, call_before_pools_stop, is_child_exiting
 from cache.forks import watch
-from cache.threads import late_lock, thread_library
+from cache.threads import late_lock, running_loop, thread_library
 
 logger = logging.getLogger(__name__)
 
@@ -221,7 +221,7 @@ def check_may_wait(target: asyncio.AbstractEventLoop, *, may_block_loop: bool = 
     Raises:
         WrongLoopError: this thread runs a loop that must not block, or `target` is not running.
     """
-    running = asyncio._get_running_loop()
+    running = running_loop()
     if running is target:
         raise WrongLoopError(
             "a blocking call on the cache's own event loop would wait for itself; await the async "

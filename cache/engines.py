@@ -27,6 +27,7 @@ from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache
 from cache.keys import Key, Ttl, check_tags
 from cache.local import LocalCache, NullCache
 from cache.sharing import private_error
+from cache.threads import running_loop
 from cache.waits import CURRENT, Waits
 
 logger = logging.getLogger(__name__)
@@ -364,7 +365,7 @@ class LoopEngine:
         return thread.loop()
 
     def _check_may_wait(self, loop: asyncio.AbstractEventLoop) -> None:
-        running, connected = asyncio._get_running_loop(), self._connected
+        running, connected = running_loop(), self._connected
         if (
             running
             and running is not loop

@@ -30,6 +30,7 @@ from cache.errors import CacheError, ConfigError, LockLostError, SessionLostErro
 from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache, V
 from cache.keys import K, Key, Ttl, check_keys, check_tags
 from cache.opening import open_cache
+from cache.threads import running_loop
 
 if TYPE_CHECKING:
     from cache.cluster.consistent.lock import ConsistentLock
@@ -83,7 +84,7 @@ class SyncCache(Generic[V]):
             return
         if options:
             raise ConfigError(f"{next(iter(options))}: options go with a URL, not with a cache")
-        self._serve(cache, loop=loop or asyncio._get_running_loop(), blocking=blocking)
+        self._serve(cache, loop=loop or running_loop(), blocking=blocking)
 
     @classmethod
     def open(

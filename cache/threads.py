@@ -12,7 +12,9 @@ import functools
 import ipaddress
 import os
 import socket
+import sys
 import threading
+import traceback
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -77,6 +79,18 @@ def _pools(_process: int) -> WeakValueDictionary[str, ThreadPoolExecutor]:
 def thread_library() -> str:
     """Return the package that provides threads: "_thread", or "gevent" or "eventlet" after their patch."""
     return threading.get_ident.__module__.partition(".")[0]
+
+
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    """Return the event loop that a blocking call would block here, if any.
+
+    asyncio records one loop for each real thread. Under gevent, that may be the loop of another greenlet.
+    """
+    loop = asyncio._get_running_loop()
+    if isinstance(loop, asyncio.BaseEventLoop) and thread_library() == "gevent":
+        callers = (frame.f_code.co_name for frame, _ in traceback.walk_stack(sys._getframe()))
+        return loop if "run_forever" in callers else None
+    return loop
 
 
 def late_lock() -> Callable[[], threading.Lock]:

@@ -25,6 +25,7 @@ from cache.durable.records import StepKind
 from cache.durable.reports import RunStatus, status_of
 from cache.durable.values import PLAIN, Codec, digest_of
 from cache.errors import ConfigError
+from cache.threads import running_loop
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -256,7 +257,7 @@ class BlockingTask(BaseTask[P, R]):
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the function here and now. An async task uses `step` instead."""
-        if isinstance(CURRENT.get(), (Branch, Turn)) and asyncio._get_running_loop() is not None:
+        if isinstance(CURRENT.get(), (Branch, Turn)) and running_loop() is not None:
             raise UsageError(
                 f"{self.name} would block the event loop; write `await {self.name}.step(…)` in an async task"
             )

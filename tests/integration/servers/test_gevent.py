@@ -117,3 +117,27 @@ jobs = SyncApp(app)
     """
 
     assert ["[0, 2, 4, 6, 8]"] == run(folder, script, head=head + PATCH)
+
+
+def test_the_event_loop_of_one_greenlet_does_not_fail_the_calls_of_others(folder: Path) -> None:
+    """asyncio records one running loop for all greenlets of a thread."""
+    script = """
+        is_running, has_called = gevent.event.Event(), gevent.event.Event()
+
+        async def request():
+            try:
+                shop.incr("n")
+            except cache.errors.WrongLoopError:
+                print("refused on the loop")
+            is_running.set()
+            has_called.wait(50)
+
+        other = gevent.spawn(asyncio.run, request())
+        is_running.wait(50)
+        wrapped = cache.SyncCache(cache.open("cluster://127.0.0.1:0/users?partitions=16"))
+        print(shop.incr("n"), wrapped.incr("n"), shop.incr("n"))
+        has_called.set()
+        other.get()
+    """
+
+    assert ["refused on the loop", "1 1 2"] == run(folder, script)
