@@ -80,7 +80,7 @@ class LoopThread:
         """Return the loop, starting it if necessary.
 
         Raises:
-            ConfigError: eventlet has patched `threading`.
+            ConfigError: eventlet has patched `threading`, or gevent has and this is not the main thread.
         """
         with self._lock():
             if self._loop is None or self._loop.is_closed():
@@ -181,8 +181,9 @@ def _runner() -> AbstractContextManager[asyncio.Runner]:
             " processes as workers (gunicorn: --worker-class gthread, Celery: --pool threads)"
         )
     if thread_library() == "gevent":
-        from cache.greenlets import green_runner  # noqa: PLC0415  # It imports gevent.
+        from cache.greenlets import check_main_thread, green_runner  # noqa: PLC0415  # Imports gevent.
 
+        check_main_thread()
         return green_runner()
     try:
         import uvloop  # noqa: PLC0415  # It is optional.

@@ -19,6 +19,17 @@ import gevent
 import greenlet
 from gevent.selectors import GeventSelector
 
+from cache.errors import ConfigError
+
+
+def check_main_thread() -> None:
+    """Refuse to start the loop in another native thread, whose greenlets stand still while it is idle."""
+    if not gevent.get_hub().main_hub:
+        raise ConfigError(
+            "under gevent, the first call must come from the main thread, and not from a native thread"
+            " such as one of gevent's threadpool; call `start()` when the worker boots"
+        )
+
 
 @contextmanager
 def green_runner() -> Iterator[asyncio.Runner]:

@@ -141,3 +141,21 @@ def test_the_event_loop_of_one_greenlet_does_not_fail_the_calls_of_others(folder
     """
 
     assert ["refused on the loop", "1 1 2"] == run(folder, script)
+
+
+def test_a_native_thread_may_call_but_not_start_the_loop(folder: Path) -> None:
+    """The loop would stand still whenever that thread is idle, and later calls would hang."""
+    script = """
+        def count():
+            try:
+                return shop.incr("n")
+            except cache.errors.ConfigError as error:
+                return "start()" in str(error)
+
+        pool = gevent.get_hub().threadpool
+        if pool.apply(count) is not True:
+            os._exit(1)  # A regular exit would hang, too.
+        print(count(), pool.apply(count))
+    """
+
+    assert ["1 2"] == run(folder, script)
