@@ -9,16 +9,17 @@ import re
 import sys
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
-from subprocess import PIPE
+from subprocess import PIPE, check_output
 from typing import Any
+from unittest.mock import AsyncMock
 
 import aiohttp
 import pytest
 
 import cache
 from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
-from cache.cluster.ids import parse_address
-from cache.cluster.monitoring.port import CONNECTIONS_MAX
+from cache.cluster.ids import Address, parse_address
+from cache.cluster.monitoring.port import BODY_BYTES_MAX, CONNECTIONS_MAX, HttpPort
 from cache.errors import ConfigError
 from tests.integration.http_client import fetch, free_address
 from tests.integration.waiting import eventually
@@ -280,3 +281,66 @@ async def test_the_node_command_opens_the_port() -> None:
         assert 200 == (await fetch(ready["http_address"], "/readyz")).status
     finally:
         await process.communicate(b" ")
+
+
+async def test_a_change_without_an_origin_or_with_a_large_body_is_not_applied(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    applied = AsyncMock(return_value="done")
+    port = HttpPort(
+        token=TOKEN, why_unready=lambda: None, metrics=AsyncMock(), reads={}, changes={"x": applied}
+    )
+    address = await port.start(Address("127.0.0.1:0"))
+    headers = {"Authorization": f"Bearer {TOKEN}", "Content_Type": "application/json"}
+    own = headers | {"Origin": f"http://{address}"}
+    largest = "{}".ljust(BODY_BYTES_MAX)
+    try:
+        assert 403 == (await fetch(address, "/api/x", "{}", **headers)).status
+        assert 400 == (await fetch(address, "/api/x", f"{largest} ", **own)).status
+        applied.assert_not_called()
+
+        assert 200 == (await fetch(address, "/api/x", largest, **own)).status
+    finally:
+        await port.close()
+
+    assert 1 == caplog.text.count("http.changed action=x")
+
+
+async def test_a_browser_neither_stores_nor_guesses_the_type_of_private_data() -> None:
+    async with node_with() as node:
+        headers = (await fetch(node.http_address, "/api/keys")).headers
+
+    assert ("no-store", "nosniff") == (headers["Cache-Control"], headers["X-Content-Type-Options"])
+
+
+FORKING = """
+import asyncio, os, socket
+from cache.cluster import ClusterConfig, Node
+from cache.cluster.ids import Address, parse_address
+
+async def main():
+    async with Node(ClusterConfig.local(http_bind="127.0.0.1:0", partition_count=16)) as node:
+        place = parse_address(node.http_address)
+        idle = socket.create_connection(place, timeout=20)
+        reader, writer = await asyncio.open_connection(*place)
+        writer.write(b"GET /livez HTTP/1.0\\r\\n\\r\\n")
+        await reader.read()  # The port has now accepted the earlier connection, too.
+        writer.close()
+        parent, child = socket.socketpair()
+        if os.fork() == 0:
+            parent.close()
+            child.send(b"!")
+            child.recv(1)  # Returns when the parent has exited.
+            os._exit(0)
+        parent.recv(1)
+    socket.create_server(place).close()
+    print("free", idle.recv(1))
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.processes
+def test_a_forked_child_keeps_neither_the_port_nor_its_connections() -> None:
+    """No sibling could take the port over, and probes would wait for a child that never answers."""
+    assert b"free b''\n" == check_output([sys.executable, "-c", FORKING], timeout=60)
