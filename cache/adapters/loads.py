@@ -89,7 +89,7 @@ class Load:
         while True:
             try:
                 return await limit(self._begin(min_ttl, seen))
-            except NO_RESPONSE:
+            except (*NO_RESPONSE, asyncio.CancelledError):
                 self.give_up()  # The request may still get the lease.
                 raise
             except Busy as busy:
@@ -125,14 +125,17 @@ class Load:
         """
         current_waits().got_lease()
         failure: BaseException | None = None
-        async with asyncio.TaskGroup() as group:
-            renewing = group.create_task(self._renew(on_outdated), name="load.renew")
-            try:
-                return await load_value(factory)
-            except BaseException as error:  # noqa: BLE001  # Raised below, to avoid an exception group.
-                failure = error
-            finally:
-                renewing.cancel()
+        try:
+            async with asyncio.TaskGroup() as group:
+                renewing = group.create_task(self._renew(on_outdated), name="load.renew")
+                try:
+                    return await load_value(factory)
+                except BaseException as error:  # noqa: BLE001  # A group would wrap it.
+                    failure = error
+                finally:
+                    renewing.cancel()
+        except asyncio.CancelledError as error:  # It arrived while the renewals stopped.
+            failure = error
         assert failure is not None, "either a value or a failure"
         if isinstance(failure, Exception) and not current_waits().is_abandoned:
             self._release_soon(FAILED, pack_error(failure))

@@ -485,6 +485,9 @@ class RedisCache(ConnectedCache[V]):
             return result
         try:
             self._sets += await limit(load.keep(result.raw, left, checked_tags, store=loaded.store))
+        except asyncio.CancelledError:
+            load.give_up()
+            raise
         except CacheError as error:
             load.give_up()
             logger.warning("adapters.loaded_not_stored cache=%s error=%s", self.name, error)

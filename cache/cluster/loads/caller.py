@@ -153,6 +153,9 @@ class Loader:
                 if await limit(load.keep(result.raw, ttl, store=loaded.store, until=until)):
                     self._counts.sets += loaded.store
                     return result
+            except asyncio.CancelledError:
+                load.give_up()
+                raise
             except CacheError as error:
                 load.give_up()
                 reason = error
@@ -238,14 +241,17 @@ class Load:
         """
         current_waits().got_lease()
         failure: BaseException | None = None
-        async with asyncio.TaskGroup() as group:
-            renewing = group.create_task(self._renew(on_outdated), name="loader.renew")
-            try:
-                return await load_value(factory)
-            except BaseException as error:  # noqa: BLE001  Raised again below: a group would wrap it.
-                failure = error
-            finally:
-                renewing.cancel()
+        try:
+            async with asyncio.TaskGroup() as group:
+                renewing = group.create_task(self._renew(on_outdated), name="loader.renew")
+                try:
+                    return await load_value(factory)
+                except BaseException as error:  # noqa: BLE001  A group would wrap it.
+                    failure = error
+                finally:
+                    renewing.cancel()
+        except asyncio.CancelledError as error:  # It arrived while the renewals stopped.
+            failure = error
         assert failure is not None, "either a value or a failure"
         if isinstance(failure, Exception) and not current_waits().is_abandoned:
             self._report(LoadOutcome.ERROR, pack_error(failure))

@@ -18,6 +18,7 @@ import uvloop
 
 import cache as library
 from cache.adapters.layout import BUCKETS
+from cache.adapters.loads import Load
 from cache.adapters.redis import RedisCache
 from cache.errors import (
     BatchError,
@@ -46,7 +47,7 @@ from tests.redis_servers import (
     join,
 )
 from tests.unit.cluster.transport.support import eventually
-from tests.unit.decorator.support import AlwaysMissing
+from tests.unit.decorator.support import AlwaysMissing, turns
 
 pytestmark = [
     pytest.mark.sockets,
@@ -624,6 +625,31 @@ async def test_a_load_that_is_given_up_is_taken_over_at_once(
 
     async with asyncio.timeout(5):  # half of a lease
         assert await later == "taken over"
+
+
+@pytest.mark.parametrize("step", ["_begin", "_renew"])
+async def test_a_load_that_is_cancelled_around_its_factory_releases_the_lease(
+    shared: tuple[RedisCache[Any], RedisServer], monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    """The caller leaves while the lease is on its way, or while the renewals stop."""
+    cache, _ = shared
+    real = getattr(Load, step)
+
+    async def leave_after_step(*arguments: object) -> None:
+        try:
+            await real(*arguments)
+        finally:
+            monkeypatch.undo()
+            first.cancel()
+            await asyncio.Event().wait()
+
+    monkeypatch.setattr(Load, step, leave_after_step)
+    monkeypatch.setattr("cache.adapters.loads.LEASE_MS", 600_000)
+    first = asyncio.ensure_future(cache.get_or_set(step, turns))
+    await asyncio.wait([first])
+
+    async with asyncio.timeout(10):
+        assert await cache.get_or_set(step, lambda: "taken over") == "taken over"
 
 
 @pytest.mark.parametrize("write", ["set", "delete", "clear", "delete_many", "invalidate_tags"])

@@ -300,6 +300,27 @@ async def test_a_cancelled_loader_hands_over_at_once(cluster: TestCluster) -> No
 
 
 @cluster_test("simulated", size=3, partition_count=8)
+async def test_a_loader_that_is_cancelled_as_its_factory_returns_releases_the_lease(
+    cluster: TestCluster,
+) -> None:
+    _, _, (first, second) = await _placed(cluster)
+    leaving = node_of(cluster, first).map("users")
+
+    async def leave() -> None:
+        def cancel() -> None:
+            caller.cancel()
+
+        caller = asyncio.ensure_future(leaving.get_or_set(KEY, cancel))
+        await asyncio.wait([caller])
+
+    await run_on(cluster, first, leave)
+    started = cluster.now()
+    await _get(cluster, second, Loads())
+
+    assert cluster.now() - started < LEASE_SECONDS / 2
+
+
+@cluster_test("simulated", size=3, partition_count=8)
 async def test_a_write_on_any_member_beats_a_load_on_any_other(cluster: TestCluster) -> None:
     """Also a delete of what is not there yet: nothing from before it is stored."""
     _, _, (first, second) = await _placed(cluster)
