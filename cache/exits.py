@@ -59,6 +59,11 @@ def call_before_pools_stop(finish: Callable[[], None]) -> None:
         threading._register_atexit(finish_if_last)  # type: ignore[attr-defined]  # It is private.
 
 
+def are_pools_stopping() -> bool:
+    """Return whether the main thread has ended, and Python waits for the work in its thread pools."""
+    return getattr(sys.modules.get("concurrent.futures.thread"), "_shutdown", False)
+
+
 def is_child_exiting() -> bool:
     """Return whether this is a child of `multiprocessing` that has run its finalizers."""
     return (util := _child_utilities()) is not None and bool(util.is_exiting())

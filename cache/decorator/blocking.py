@@ -18,6 +18,7 @@ from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan,
 from cache.decorator.policy import FAULTS, MISSING, REFRESHES_MAX, Freshness
 from cache.durations import DEFAULT
 from cache.entries import CacheEntry
+from cache.exits import are_pools_stopping
 from cache.flights import Loaded
 from cache.forks import watch
 from cache.keys import Key, Ttl
@@ -159,7 +160,7 @@ class BlockingCalls(Decisions[Future[Any]]):
             if self._threads is None:
                 self._threads = ThreadPoolExecutor(REFRESH_THREADS, "cache.refresh")
             with suppress(RuntimeError):
-                refresh = self._threads.submit(detached_context().run, lambda: run_at_once(work()))
+                refresh = self._threads.submit(detached_context().run, _run_unless_exiting, work)
                 self._refreshes[key] = refresh
                 refresh.add_done_callback(partial(self._forget, key))
                 return refresh
@@ -200,3 +201,8 @@ class BlockingCalls(Decisions[Future[Any]]):
         """Reload the value of a call and return it."""
         call = self.plan.call(args, kwargs)
         return self.plan.for_caller(run_at_once(self._reload(call, float("inf"))))
+
+
+def _run_unless_exiting(work: Work) -> Any:
+    """Run queued work, or drop it at exit, because Python waits for the whole queue."""
+    return MISSING if are_pools_stopping() else run_at_once(work())

@@ -13,6 +13,7 @@ import pytest
 
 from cache import LocalCache, SyncCache
 from cache.decorator import BlockingCache, BlockingCached, cached
+from cache.decorator.blocking import REFRESH_THREADS
 from cache.durations import DEFAULT, Default, parse_ttl
 from cache.engines import LoopEngine
 from cache.errors import ConfigError
@@ -288,3 +289,22 @@ def test_the_caller_reloads_while_the_interpreter_exits(
     monkeypatch.setattr("concurrent.futures.thread._shutdown", True)
 
     assert ["it#1", "it#2"] == [read(), read()]
+
+
+def test_queued_reloads_do_not_delay_the_exit(here: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python runs all queued work of a thread pool before it exits."""
+    read, names = here.reading(ttl=10, stale=100), range(3 * REFRESH_THREADS)
+    for name in names:
+        read(name)
+    here.cache.clock.now += 11
+    here.gate.clear()
+    for name in names:
+        read(name)
+    for _ in range(len(names) + REFRESH_THREADS):
+        assert here.entered.acquire(timeout=WAIT)
+
+    monkeypatch.setattr("concurrent.futures.thread._shutdown", True)
+    here.gate.set()
+    read._calls._threads.shutdown()
+
+    assert len(names) + REFRESH_THREADS == read.cache_info().loads
