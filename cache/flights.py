@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import inspect
 import threading
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Generic, TypeVar, cast
+from typing import Any, Generic, TypeVar, cast
+from weakref import WeakKeyDictionary
 
 from cache.asyncio_cleanup import cancel_and_wait
 from cache.durations import DEFAULT
@@ -230,6 +232,19 @@ class SingleFlight(Generic[V]):
     def invalidate(self, tags: Iterable[str]) -> None:
         """Record an invalidation of `tags`. Running loads of values with one of them are not stored."""
         gone = dict.fromkeys(tags)
+        self._invalidate(gone)
+        for reference in _followers().keyrefs():  # `keyrefs` is atomic; other threads run.
+            if (follower := reference()) is not None:
+                follower._invalidate(gone)
+
+    def follow_invalidations(self) -> None:
+        """Apply the tag invalidations of every cache in this process, too. Idempotent.
+
+        This is for loads that bypass a failing cache. Another cache's tag costs them one more load at most.
+        """
+        _followers()[self] = None
+
+    def _invalidate(self, gone: dict[str, None]) -> None:
         for key, flight in tuple(self.loading.items()):
             if gone.keys() & flight.tags.keys():
                 self.outdate(key)  # New callers must not get the old value.
@@ -246,6 +261,12 @@ class SingleFlight(Generic[V]):
                     loop.call_soon_threadsafe(task.cancel)
         if self._tasks:  # Without a load to wait for, no loop is needed either.
             await cancel_and_wait(self._tasks)
+
+
+@functools.cache
+def _followers() -> WeakKeyDictionary[SingleFlight[Any], None]:  # Any: values of every type
+    # The process has one registry, because a cache that has never connected has no flights to register with.
+    return WeakKeyDictionary()
 
 
 def check_factory(factory: F) -> F:

@@ -181,7 +181,9 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
 
     async def _call_without_cache(self, call: Call) -> Any:
         """Call the function once for all callers in this process that wait for the key."""
-        return await self._flights.run(call.key, partial(self._load, Load(call)))
+        self._flights.follow_invalidations()
+        load = partial(self._load, Load(call))
+        return await self._flights.run(call.key, load, tags=self.plan.tags(call))
 
     # -- in the background -------------------------------------------------------------------
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from cache import SyncCache
 from cache.clock import FrozenClock
 from tests.unit.decorator.support import UNAVAILABLE, FlakyCache, reading, turns, world
@@ -70,3 +72,19 @@ def test_blocking_calls_skip_the_cache_until_it_is_back() -> None:
         probe.result()
     assert read() is stored
     read.close()
+
+
+async def test_a_call_does_not_join_an_uncached_load_whose_tag_was_invalidated() -> None:
+    async with world() as here:
+        read = reading(here, tags=["name:{name}"])
+        here.cache.read_error = UNAVAILABLE
+        here.source.open.clear()
+        early = asyncio.gather(read("a"), read("b"))
+        await turns()
+
+        await here.cache.invalidate_tags("name:a")
+        late = asyncio.gather(read("a"), read("b"))
+        await turns()
+        here.source.open.set()
+
+        assert [*await early, *await late] == ["a#1", "b#2", "a#3", "b#2"]
