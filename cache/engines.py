@@ -12,8 +12,8 @@ import inspect
 import logging
 import math
 import queue
-import threading
 from collections.abc import AsyncIterator, Callable, Coroutine
+from functools import partial
 from typing import Any, Final, Protocol, TypeVar, runtime_checkable
 
 from cache.background import check_may_wait, delay_exit, loop_thread, submit, wait_for
@@ -21,12 +21,11 @@ from cache.coroutines import run_at_once
 from cache.durations import Default
 from cache.errors import CacheError, ClosedError, WrongLoopError
 from cache.exits import call_at_sigterm
-from cache.flights import Flight, Loaded, check_factory
+from cache.flights import Flight, Loaded, ThreadFlight, check_factory
 from cache.forks import watch
 from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache
 from cache.keys import Key, Ttl, check_tags
 from cache.local import LocalCache, NullCache
-from cache.sharing import private_error
 from cache.threads import running_loop
 from cache.waits import CURRENT, Waits
 
@@ -125,20 +124,6 @@ def run_factory(factory: SyncFactory) -> Loaded[Any]:  # Any: values of every ty
 # -- in the calling thread -----------------------------------------------------------------------
 
 
-class ThreadFlight(Flight[Any]):
-    """A load that one thread runs and other threads wait for."""
-
-    __slots__ = ("done", "error", "value")
-
-    def __init__(self, key: Key, tags: tuple[str, ...]) -> None:
-        super().__init__(key, tags, None)
-        self.waiter_count = 1
-        self.done = threading.Event()
-        self.value: Any = MISSING
-        self.error: Exception | None = None
-        """With neither a value nor an error, the thread was interrupted and another one has to load."""
-
-
 class LocalEngine:
     """Calls an in-process cache under a lock, in the calling thread.
 
@@ -187,39 +172,16 @@ class LocalEngine:
         min_ttl: float,
     ) -> Any:
         """Return the value of `key`. If it is absent, one of the calling threads loads it."""
+
+        def read() -> CacheEntry[Any] | None:
+            entry: CacheEntry[Any] | None = self.run(cache.get_entry, key)
+            is_usable = entry is not None and (min_ttl <= 0 or entry.ttl >= min_ttl < math.inf)
+            return entry if is_usable else None
+
         _, outer = cache._locate(key)
-        while True:
-            with self.lock:
-                entry: CacheEntry[Any] | None = self.run(cache.get_entry, key)
-                if entry is not None and (min_ttl <= 0 or entry.ttl >= min_ttl < math.inf):
-                    return entry.value
-                flight = self._flights.loading.get(outer)
-                if isinstance(flight, ThreadFlight):
-                    flight.waiter_count += 1
-                else:
-                    self._flights.outdate(outer)  # Later writes would not find a loop's load.
-                    own = self._flights.loading[outer] = ThreadFlight(outer, tags)
-                    break
-            with flight.waits.awaited():
-                flight.done.wait()
-            if flight.error is not None:
-                raise private_error(flight.error)
-            if flight.value is not MISSING:
-                return self._out(flight.value)
-        try:
-            with own.waits.awaited(), own.waits.running():
-                loaded = run_factory(factory)
-            with self.lock:
-                self._flights.detach(outer, own)
-                self._keep(cache, key, loaded, own, ttl=ttl, tags=tags)
-            own.value = loaded.value
-        except Exception as error:
-            own.error = private_error(error)  # This thread's caller may change the original.
-            raise
-        finally:
-            self._flights.detach(outer, own)
-            own.done.set()
-        return self._out(loaded.value)
+        keep = partial(self._keep, cache, key, ttl=ttl, tags=tags)
+        found = self._flights.run_blocking(outer, partial(run_factory, factory), keep, tags, read)
+        return self._out(found.value) if isinstance(found, Loaded) else found.value
 
     def _keep(
         self,

@@ -14,6 +14,7 @@ from weakref import WeakKeyDictionary
 
 from cache.asyncio_cleanup import cancel_and_wait
 from cache.durations import DEFAULT
+from cache.entries import CacheEntry
 from cache.errors import CacheError, ClosedError
 from cache.forks import watch
 from cache.keys import Key, Ttl, has_prefix
@@ -74,6 +75,20 @@ class Flight(Generic[V]):
     def may_keep(self, tags: Iterable[str]) -> bool:
         """Return whether the value may be stored: its key was not written, nor one of `tags` invalidated."""
         return not self.is_outdated and not any(tag in self.invalidated for tag in tags)
+
+
+class ThreadFlight(Flight[V]):
+    """A load that one thread runs and other threads wait for."""
+
+    __slots__ = ("done", "error", "loaded")
+
+    def __init__(self, key: Key, tags: tuple[str, ...]) -> None:
+        super().__init__(key, tags, None)
+        self.waiter_count = 1
+        self.done = threading.Event()
+        self.loaded: Loaded[V] | None = None
+        self.error: Exception | None = None
+        """With neither a result nor an error, the thread was interrupted and another one has to load."""
 
 
 class SingleFlight(Generic[V]):
@@ -177,6 +192,50 @@ class SingleFlight(Generic[V]):
                 if not flight.task.get_loop().is_closed():
                     flight.task.cancel()
         raise own
+
+    def run_blocking(
+        self,
+        key: Key,
+        factory: Callable[[], Loaded[V]],
+        keep: Callable[[Loaded[V], Flight[V]], object] = lambda loaded, flight: None,
+        tags: tuple[str, ...] = (),
+        read: Callable[[], CacheEntry[V] | None] = lambda: None,
+    ) -> Loaded[V] | CacheEntry[V]:
+        """Load `key` in this thread or wait for another thread's load, like `run`.
+
+        `read` runs under the lock first. If it finds an entry, that is the result.
+        """
+        while True:
+            with self.lock:
+                if (entry := read()) is not None:
+                    return entry
+                flight = self.loading.get(key)
+                if not isinstance(flight, ThreadFlight):
+                    self.outdate(key)  # Later writes would not find a loop's load.
+                    own: ThreadFlight[V] = ThreadFlight(key, tags)
+                    self.loading[key] = own
+                    break
+                flight.waiter_count += 1
+            with flight.waits.awaited():
+                flight.done.wait()
+            if flight.error is not None:
+                raise private_error(flight.error)
+            if flight.loaded is not None:
+                return flight.loaded
+        try:
+            with own.waits.awaited(), own.waits.running():
+                loaded = factory()
+            with self.lock:
+                self.detach(key, own)
+                keep(loaded, own)
+            own.loaded = loaded
+        except Exception as error:
+            own.error = private_error(error)  # This thread's caller may change the original.
+            raise
+        finally:
+            self.detach(key, own)
+            own.done.set()
+        return loaded
 
     def _discard_dead(self) -> None:
         """Discard the loads of closed loops, because they never end."""

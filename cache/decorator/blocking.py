@@ -1,7 +1,6 @@
 """`BlockingCalls`: serves the calls of a sync function from a blocking cache, for any number of threads.
 
-Reloads run in a small thread pool. The cache applies its own timeouts. While the cache fails, each thread
-calls the function itself.
+Reloads run in a small thread pool. The cache applies its own timeouts.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from cache.decorator.policy import FAULTS, MISSING, REFRESHES_MAX, Freshness
 from cache.durations import DEFAULT
 from cache.entries import CacheEntry
 from cache.exits import are_pools_stopping
-from cache.flights import Loaded
+from cache.flights import Loaded, SingleFlight
 from cache.forks import watch
 from cache.keys import Key, Ttl
 from cache.sharing import IMMUTABLE, private_copy
@@ -71,11 +70,13 @@ class BlockingCalls(Decisions[Future[Any]]):
         self._peeks = hasattr(cache, "_peek")
         self._refreshes: dict[Key | None, Future[Any]] = {}
         self._threads: ThreadPoolExecutor | None = None
+        self._flights: SingleFlight[Any] = SingleFlight()
         watch(self, BlockingCalls._in_child)
 
     def _in_child(self) -> None:
         """Discard what belongs to the parent's threads. One of them may hold the lock."""
         self._lock, self._refreshes, self._threads = RLock(), {}, None
+        self._flights = SingleFlight()
 
     def value(self, args: Args, kwargs: Kwargs) -> Any:
         """Return the value of a call, from the cache or from the function."""
@@ -146,7 +147,10 @@ class BlockingCalls(Decisions[Future[Any]]):
         self.cache.delete(key)
 
     async def _call_without_cache(self, call: Call) -> Any:
-        return self._load(Load(call)).value
+        """Call the function once for all threads of this process that wait for the key."""
+        self._flights.follow_invalidations()
+        load, tags = partial(self._load, Load(call)), tuple(self.plan.tags(call))
+        return self._flights.run_blocking(call.key, load, tags=tags).value
 
     # -- in the background -------------------------------------------------------------------
 
@@ -191,11 +195,15 @@ class BlockingCalls(Decisions[Future[Any]]):
 
     def invalidate(self, args: Args, kwargs: Kwargs) -> bool:
         """Remove the value of a call; return whether it was there."""
-        return self.cache.delete(self.plan.key_for(args, kwargs))
+        key = self.plan.key_for(args, kwargs)
+        self._flights.outdate(key)
+        return self.cache.delete(key)
 
     def invalidate_all(self) -> int:
         """Remove the values of all calls; return how many."""
-        return self.cache.invalidate_tags(*self.plan.group_tags())
+        tags = self.plan.group_tags()
+        self._flights.outdate_all()
+        return self.cache.invalidate_tags(*tags)
 
     def refresh(self, args: Args, kwargs: Kwargs) -> Any:
         """Reload the value of a call and return it."""

@@ -364,7 +364,7 @@ def cached(
         processes that share the cache. Cancelling one caller does not affect the others. An error of the
         function reaches all waiting callers and is not stored.
         Under failure: if the cache rejects a request or does not respond within `timeout`, the function is
-        called without it. Async callers in one process share that call. Failures are counted, and logged
+        called without it. Callers in one process share that call. Failures are counted, and logged
         once a minute. After three reads in a row without a response, calls skip the cache until it is back.
         Tested by: tests/unit/decorator.
 

@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from typing import Any
 
@@ -16,10 +17,11 @@ from cache.decorator import BlockingCache, BlockingCached, cached
 from cache.decorator.blocking import REFRESH_THREADS
 from cache.durations import DEFAULT, Default, parse_ttl
 from cache.engines import LoopEngine
-from cache.errors import ConfigError
+from cache.errors import CacheError, ConfigError
 from cache.flights import Loaded
 from cache.interface import CacheEntry
 from cache.keys import Key, Ttl
+from cache.waits import Waits
 from tests.contract.conftest import ManualClock
 from tests.unit.decorator.support import UNAVAILABLE, counts
 
@@ -308,3 +310,60 @@ def test_queued_reloads_do_not_delay_the_exit(here: World, monkeypatch: pytest.M
     read._calls._threads.shutdown()
 
     assert len(names) + REFRESH_THREADS == read.cache_info().loads
+
+
+def test_threads_share_a_load_while_the_cache_fails(
+    here: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An unusable tag is a failure, too, and must not reach the callers."""
+    read = here.reading(tags=["long" * 100])
+    here.cache.error = UNAVAILABLE
+    here.gate.clear()
+    awaited, arrived = Waits.awaited, threading.Semaphore(0)
+
+    def arrive(waits: Waits) -> object:
+        arrived.release()
+        return awaited(waits)
+
+    monkeypatch.setattr(Waits, "awaited", arrive)
+    with ThreadPoolExecutor(3) as threads:
+        calls = [threads.submit(read) for _ in range(3)]
+        assert all(arrived.acquire(timeout=WAIT) for _ in calls)
+        here.gate.set()
+
+    assert ["it#1"] * 3 == [call.result() for call in calls]
+
+
+def test_a_load_that_needs_itself_raises_while_the_cache_fails(here: World) -> None:
+    @cached(here.cache, key="read:{name}")
+    def read(name: str) -> object:
+        return read(name)
+
+    here.cache.error = UNAVAILABLE
+
+    with pytest.raises(CacheError, match="wait for itself"):
+        read("it")
+
+
+@pytest.mark.parametrize("how", ["key", "all", "tag"])
+def test_a_thread_does_not_join_an_invalidated_load_while_the_cache_fails(
+    here: World, how: str
+) -> None:
+    read = here.reading(tags=["all"])
+    invalidate = {
+        "key": read.invalidate,
+        "all": read.invalidate_all,
+        "tag": lambda: SyncCache(LocalCache[Any]()).invalidate_tags("all"),
+    }
+    here.cache.error = UNAVAILABLE
+    here.gate.clear()
+    with ThreadPoolExecutor(2) as threads:
+        threads.submit(read)
+        assert here.entered.acquire(timeout=WAIT)
+
+        invalidate[how]()
+        late = threads.submit(read)
+        assert here.entered.acquire(timeout=WAIT)
+        here.gate.set()
+
+    assert late.result() == "it#2"
