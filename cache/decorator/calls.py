@@ -75,8 +75,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
         entry_nowait = getattr(cache, "get_entry_nowait", None)
         self._get_entry_nowait: Callable[[Key], CacheEntry[Any] | None] | None = entry_nowait
         self._timeout = plan.settings.timeout
-        # A sync function would block the loop, and other members consider a stalled member dead.
-        self._run: Callable[..., Any] = plan.function if is_async else self._run_in_thread
+        self._is_async = is_async
         self._refreshes: dict[asyncio.AbstractEventLoop, dict[Key | None, asyncio.Task[Any]]] = {}
         self._flights: SingleFlight[Any] = SingleFlight()
 
@@ -128,7 +127,10 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
         self.counts.loads += 1
         started_at = monotonic()
         try:
-            made = self._run(*load.args, **load.kwargs)
+            if self._is_async:
+                made = self.plan.function(*load.args, **load.kwargs)
+            else:  # It would block the loop, and other members consider a stalled member dead.
+                made = self._run_in_thread(load)
             while inspect.isawaitable(made):  # Twice for a sync function that returns an awaitable.
                 made = await made
             made = self.plan.for_cache(load.call, made)
@@ -138,12 +140,13 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
             raise
         return load.loaded
 
-    async def _run_in_thread(self, /, *args: Any, **kwargs: Any) -> Any:
-        run = partial(_run_blocking, self.plan.function, *args, **kwargs)
-        waits = Waits(self.plan.name)  # A custom cache may load without a flight.
+    async def _run_in_thread(self, load: Load) -> Any:
+        run = partial(_run_blocking, self.plan.function, *load.args, **load.kwargs)
+        pool = load_pool(self.plan.name, load.call.key)
+        waits = Waits(load.call.key)  # A custom cache may load without a flight.
         with waits.awaited():
             with waits.running():
-                result = in_thread(copy_context().run, run, pool=load_pool(self.plan.name))
+                result = in_thread(copy_context().run, run, pool=pool)
             return await result
 
     async def _get_or_set(self, call: Call, load: Load, min_ttl: float) -> Any:

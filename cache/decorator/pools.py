@@ -23,6 +23,7 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar
 from weakref import WeakValueDictionary
 
+from cache.keys import Key
 from cache.threads import THREADS_MAX
 from cache.waits import Waits, current_waits, reachable
 
@@ -34,10 +35,16 @@ WATCH_SECONDS: Final = 0.01
 STALL_SECONDS: Final = 0.1
 
 
-def load_pool(name: str) -> LoadPool:
-    """Return the pool of the function `name`."""
+def load_pool(name: str, key: Key) -> LoadPool:
+    """Return the pool for a load of the function `name`.
+
+    A thread runs on after its callers have left. Further loads of its key use a second pool, so that the
+    retries of a hanging key cannot take the threads of other keys.
+    """
     lock, pools = _pools(os.getpid())
     with lock:
+        if (first := pools.get(name)) and any(load.key == key for load in first._running):
+            name += ".retries"
         return pools.get(name) or pools.setdefault(name, LoadPool(name))
 
 

@@ -364,6 +364,29 @@ async def test_calls_that_wait_for_one_slow_load_get_more_threads_only_after_a_s
     assert len(threads) == expected
 
 
+async def test_retries_of_a_hanging_key_leave_threads_for_other_keys() -> None:
+    loop, began, end = asyncio.get_running_loop(), asyncio.Semaphore(0), threading.Event()
+
+    def report(number: int) -> int:
+        if number == 0:
+            loop.call_soon_threadsafe(began.release)
+            end.wait(60)
+        return number
+
+    async with LocalCache[Any]() as local:
+        cached_report = cached(local, key="{number}")(report)
+        try:
+            for _ in range(THREADS_MAX):
+                call = asyncio.ensure_future(cached_report(0))
+                await began.acquire()
+                call.cancel()
+                await asyncio.wait([call])
+
+            assert 1 == await asyncio.wait_for(cached_report(1), 10)
+        finally:
+            end.set()
+
+
 async def test_a_sync_function_sees_the_context_variables_of_its_caller() -> None:
     tenant = contextvars.ContextVar[str]("tenant")
     tenant.set("ada")
