@@ -17,7 +17,6 @@ from cache.durable.catalog import TaskSpec, backoff
 from cache.durable.errors import TooLargeError, UsageError
 from cache.durable.frames import CURRENT, Frame, Stepless
 from cache.durable.owner.execution import Changed, Execution, Outcome, Restarted, Wait
-from cache.durable.owner.gates import Slot
 from cache.durable.owner.threads import Threads
 from cache.durable.owner.timeouts import time_left
 from cache.durable.records import Attempt, StepKind, StepRecord, Why
@@ -93,7 +92,6 @@ class Branch(Frame):
         "_limits",
         "_origin",
         "_prefix",
-        "_spare",
         "_task",
         "_tasks",
         "execution",
@@ -109,7 +107,6 @@ class Branch(Frame):
         enclosing: Step | None = None,
         limits: tuple[asyncio.Timeout, ...] = (),
         tasks: Iterable[asyncio.Task[Any]] = (),
-        spare: Slot | None = None,
     ) -> None:
         self.execution = execution
         record = execution.run.record
@@ -117,8 +114,6 @@ class Branch(Frame):
         self._prefix = place and f"{place}/"
         self._depth = depth
         self._enclosing = enclosing
-        self._spare = spare
-        """The spare slot in which this body executes until its first step, which may need the same one."""
         self._origin = origin
         """The file and line of the `gather` that started this branch's task."""
         self._task = asyncio.current_task()
@@ -256,8 +251,6 @@ class Branch(Frame):
         execution.check()
         if not execution.is_cancelled:
             self._check_not_interrupted(name)
-        if self._spare is not None:
-            self._spare.release()
         place = self.next_place
         self._count += 1
         execution.next_places.discard(place)
@@ -358,7 +351,7 @@ class Branch(Frame):
         assert self._task is not None
         execution = self.execution
         was_cancelled, requests = execution.is_cancelled, self._task.cancelling()
-        spare = await execution.seat.admit(spec.name)
+        spare = await execution.admit(spec.name)
         try:
             execution.check()
             # Each attempt gets a copy. A change to the caller's objects would be missing in a replay.
@@ -371,7 +364,6 @@ class Branch(Frame):
                 enclosing=step,
                 limits=self._limits,
                 tasks=self._tasks,
-                spare=spare,
             )
             outcome: bytes | Failure = await body.invoke(spec, args, kwargs)
         except Exception as error:  # noqa: BLE001  # The root of the application's code.

@@ -6,6 +6,7 @@ its slot, and its shard may move. The next owner replays the body.
 After the wait, the body continues before it has a slot again. It may hold a lock, and the runs that wait
 for that lock may have all slots. Only the function of a step waits: for the slot, or else for the one *spare*
 slot of its task. Tasks do not share a spare, because the step that has it may wait for the lock too.
+A step keeps its spare, also for its inner steps, until it ends or waits.
 
 A *halted* execution gets `CancelledError` at every await of a step, and records nothing. To the body, this
 looks like the death of its process: an `except` or `finally` block can make no step.
@@ -17,6 +18,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeVar
 
@@ -35,6 +37,9 @@ SETTLING_TURNS: Final = 4
 """Turns of the event loop without a replayed step, after which a replay counts as complete. Entering or
 leaving a `gather` takes fewer.
 """
+
+_SPARE: Final[ContextVar[Slot | None]] = ContextVar("cache.durable.spare", default=None)
+"""The latest spare slot of this branch or of an enclosing one. It may have been released."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,6 +215,8 @@ class Execution:
 
         After a `CancelledError`, the execution may still be parked. Call `resume` before further work.
         """
+        if (spare := _SPARE.get()) is not None:
+            spare.release()
         self._waits[wait] = None
         self.add_active(-1)
         try:
@@ -219,6 +226,14 @@ class Execution:
             self._active_count += 1
         await self.resume()
         return result
+
+    async def admit(self, task: str) -> Slot | None:
+        """See `Seat.admit`. A step inside one that has a spare slot executes in that slot."""
+        if (enclosing := _SPARE.get()) is not None and enclosing.passed():
+            return None
+        if (spare := await self.seat.admit(task)) is not None:
+            _SPARE.set(spare)
+        return spare
 
     async def resume(self) -> None:
         """Continue the execution if it is parked."""

@@ -1600,3 +1600,54 @@ def test_a_clean_up_that_waits_for_a_slot_is_not_skipped() -> None:
     simulate(app, scenario)
 
     assert 6 == len(undone)
+
+
+@pytest.mark.parametrize("is_gathered", [False, True])
+def test_a_step_keeps_its_spare_slot_for_its_inner_steps(is_gathered: bool) -> None:
+    """Otherwise all woken runs would start their timeouts, and then wait for a slot."""
+    app, starts = App("local://", AppConfig(bodies_max=2)), Counter[int]()
+
+    @app.task
+    async def inner() -> None:
+        await wait(1)
+
+    @app.task(timeout=2, retries=0)
+    async def outer() -> None:
+        await now()
+        starts[round(elapsed())] += 1
+        await (gather(inner(), inner()) if is_gathered else inner())
+
+    @app.task(retries=0)
+    async def flow() -> None:
+        await sleep(10)
+        await outer()
+
+    async def scenario() -> None:
+        for run in [await flow.submit() for _ in range(12)]:
+            await run.result()
+
+    simulate(app, scenario)
+
+    assert (10, 3) == (min(starts), max(starts.values()))
+
+
+def test_a_step_that_waits_frees_its_spare_slot_while_another_branch_executes() -> None:
+    app, starts = App("local://", AppConfig(bodies_max=1)), list[int]()
+
+    @app.task
+    async def nap() -> None:
+        starts.append(round(elapsed()))
+        await gather(sleep(100), wait(100))
+
+    @app.task
+    async def flow() -> None:
+        await sleep(10)
+        await nap()
+
+    async def scenario() -> None:
+        for run in [await flow.submit() for _ in range(4)]:
+            await run.result()
+
+    simulate(app, scenario)
+
+    assert [10, 10, 10, 10] == starts
