@@ -33,6 +33,7 @@ class _Reservation:
         granted = partial(self.advance, Progress(Stage.RESERVED))
         self.slot = Slot(list(gates), granted, request.priority, gates)
         self.task: asyncio.Task[None] | None = None
+        self.is_cancelled = False
         self.lease: asyncio.TimerHandle | None = None
 
     def advance(self, progress: Progress) -> None:
@@ -57,7 +58,7 @@ class Computations:
 
     async def serve(self, request: WorkerRequest) -> Progress:
         """Apply a request. While the reservation is queued or running, wait a little for the next stage."""
-        if isinstance(request, Release):
+        if isinstance(request, Release) and not request.may_wait:
             self._drop(request.id)
         elif isinstance(request, Reserve) and request.id not in self._reservations:
             self._reserve(request)
@@ -72,6 +73,8 @@ class Computations:
             reservation.slot.reorder(request.priority)
             if not request.may_wait:
                 return reservation.progress
+        if isinstance(request, Release) and reservation.task and not reservation.is_cancelled:
+            reservation.is_cancelled = reservation.task.cancel()
         if isinstance(request, Compute) and reservation.progress.stage is Stage.RESERVED:
             self._start(reservation, request)
         if reservation.progress.stage in (Stage.QUEUED, Stage.RUNNING):
@@ -92,7 +95,7 @@ class Computations:
     def _reserve(self, request: Reserve) -> None:
         workplace = self._workplace
         spec = workplace.catalog.tasks.get(request.task)
-        if request.worker != workplace.member or spec is None or not workplace.bodies.limit:
+        if request.worker != workplace.member or spec is None or not workplace.is_worker:
             return
         # All slots take their resources in the order of the names, so none waits for another in a circle.
         gates = {workplace.suspects: 1} if request.is_suspect else {}
@@ -154,5 +157,5 @@ class Computations:
             reservation.slot.release()
         else:
             reservation.task.cancel()
-        if not self._workplace.bodies.limit:
+        if not self._workplace.is_worker:
             self._workplace.attention.set()

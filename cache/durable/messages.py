@@ -127,6 +127,9 @@ class Compute(_ToWorker, frozen=True, tag=8):
 class Release(_ToWorker, frozen=True, tag=9):
     """End a reservation, and cancel its call."""
 
+    may_wait: bool = False
+    """Whether the reservation stays, so that the owner can wait for the end of the cancelled call."""
+
 
 WorkerRequest = Reserve | Compute | Release
 

@@ -25,6 +25,7 @@ from cache.durable.owner.gates import Gate, Slot
 from cache.durable.owner.shard import Workplace
 from cache.durable.owner.stored_run import StoredRun
 from cache.durable.placement import Offer, Rank, Workers
+from cache.durable.records import RunState
 from cache.errors import CacheError
 
 RETRY_INTERVAL: Final = 0.1
@@ -127,8 +128,16 @@ class Dispatcher:
         record = run.record
         call_id = record.call_id or record.id
         request = Compute(reservation.id, call_id, run.shard.token, record.version, run.arguments)
-        while (progress := await self._ask(reservation, request)).stage is Stage.RUNNING:
-            request = replace(request, arguments=b"")
+        try:
+            while (progress := await self._ask(reservation, request)).stage is Stage.RUNNING:
+                request = replace(request, arguments=b"")
+        except asyncio.CancelledError:
+            # The run keeps its place in its queue while the call cleans up. A halt ends this wait.
+            if record.state is RunState.CANCELLED and not run.shard.is_lost:
+                cancel = Release(reservation.id, may_wait=True)
+                while (await self._ask(reservation, cancel)).stage is Stage.RUNNING:
+                    pass
+            raise
         if progress.stage is Stage.ENDED:
             return progress.failure or progress.value
         if progress.stage is Stage.CHANGED:
@@ -175,7 +184,7 @@ class Dispatcher:
     def _next(self, lane: Lane, worker: str) -> Slot | None:
         """Return the run that `worker` should get next, unless it or this member takes no work."""
         offer = self._members.get(worker)
-        is_open = offer is not None and offer.rank is Rank.WORKER and self._workplace.bodies.limit
+        is_open = offer is not None and offer.rank is Rank.WORKER and self._workplace.is_worker
         return lane.first() if is_open else None
 
     async def _feed(self, lane: Lane, worker: str) -> None:

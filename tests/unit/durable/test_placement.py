@@ -743,3 +743,30 @@ def test_the_next_owner_cancels_the_placed_run_of_a_failed_workflow() -> None:
         return all(one.state.has_ended for one in (await app.report()).runs())
 
     assert {True} == set(simulate_crashes(app, scenario))
+
+
+@pytest.mark.parametrize(("cleanup", "expected"), [(3, 4), (9, 10), (60, 11)])
+@pytest.mark.parametrize("options", [{}, {"on": ANY}])
+def test_a_cancelled_run_keeps_its_place_in_the_queue_while_it_cleans_up(
+    options: dict[str, Any], cleanup: int, expected: int
+) -> None:
+    """The clean-up may outlast a lease, but not `cleanup_timeout`."""
+    app, starts = App("local://"), list[int]()
+
+    @app.task(concurrency=1, **options)
+    async def work() -> None:
+        starts.append(round(elapsed()))
+        try:
+            await wait(20)
+        finally:
+            await wait(cleanup)
+
+    async def scenario() -> None:
+        first, second = await work.submit(), await work.submit()
+        await wait(1)
+        await first.cancel()
+        await second.result()
+
+    simulate(app, scenario)
+
+    assert [0, expected] == starts
