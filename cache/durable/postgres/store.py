@@ -40,7 +40,7 @@ class _Heartbeat(msgspec.Struct, frozen=True, array_like=True):
     server_started: float
     """Distinguishes the loss of one connection from a restart of the server, which all members survive."""
     writing_backend: int = 0
-    """That of its other connection, which shows that it lives while it replaces the first after a stall."""
+    """The server process of the writing connection. It shows that a member lives while `backend` changes."""
 
 
 _HEARTBEATS: Final = msgspec.msgpack.Decoder(_Heartbeat)
