@@ -41,7 +41,7 @@ READ_GRANTS: Final = "SELECT shard, token, member FROM cachegrid_shards WHERE ap
 
 READ_BACKENDS: Final = """
     SELECT pg_backend_pid(), extract(epoch FROM pg_postmaster_start_time())::float8,
-        array(SELECT pid FROM pg_stat_activity)
+        array(SELECT pid FROM pg_stat_activity WHERE datname = current_database())
 """
 
 CLAIM: Final = """

@@ -1,6 +1,8 @@
 """`PostgresStore`: grants and records in PostgreSQL, and the living members in a `Roster`.
 
 A member is gone when its roster no longer lists it, or as soon as the server has lost both its connections.
+A member counts only after it was seen connected to this database, because a copy of the database has the
+same secret, and so the same folder in etcd.
 """
 
 from __future__ import annotations
@@ -111,8 +113,11 @@ class PostgresStore(ClaimingStore):
         for member, encoded in listed.items():
             with suppress(msgspec.DecodeError):
                 beat = _HEARTBEATS.decode(encoded)
-                is_connected = beat.backend in backends or beat.writing_backend in backends
-                if is_connected or beat.server_started != started:
+                if beat.server_started == started:
+                    is_alive = beat.backend in backends or beat.writing_backend in backends
+                else:  # It has yet to reconnect after a restart, or it uses a copy of the database.
+                    is_alive = member in self.members()
+                if is_alive:
                     members[member] = beat.offer
         return View(grants, members)
 

@@ -9,7 +9,7 @@ import signal
 import socket
 import uuid
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -21,11 +21,11 @@ from cache.durable.placement import Offer, Rank
 from cache.durable.postgres import statements
 from cache.durable.postgres.connection import Database
 from cache.durable.postgres.store import PostgresStore
-from cache.durable.store import ShardWrite
+from cache.durable.store import SHARD_COUNT, ShardWrite
 from cache.errors import ConfigError, IndeterminateError, RejectedError, StorageFailedError
 from tests.integration.durable.test_stores import Counter
 from tests.integration.etcd_server import etcd_server
-from tests.integration.postgres_server import Postgres
+from tests.integration.postgres_server import Postgres, postgres_server
 from tests.integration.waiting import eventually
 from tests.ports import free_port
 
@@ -133,6 +133,50 @@ async def test_a_worker_lives_until_it_has_lost_both_connections(postgres: Postg
 
         assert await is_alive_without(stalled._ownership)
         assert not await is_alive_without(stalled._writing)
+
+
+async def test_a_worker_survives_a_restart_of_the_server(postgres: Postgres) -> None:
+    app, config = load(postgres.url)[0], AppConfig(session_ttl=600)
+    async with joined(app, config) as late, joined(app, config) as other:
+        await late._scope.close()
+        await other._scope.close()
+        await asyncio.to_thread(postgres.kill)
+        await asyncio.to_thread(postgres.start)
+        await other._ownership.close()
+
+        await other._look()
+
+        assert late._member in other.members()
+
+
+@pytest.mark.parametrize("server", ["same", "other"])
+async def test_workers_ignore_those_of_a_copy_of_their_database_in_the_same_etcd(
+    postgres: Postgres, tmp_path: Path, server: str
+) -> None:
+    """Otherwise they would pass runs to a staging system that was restored from their backup."""
+    name, config = f"copy_{uuid.uuid4().hex}", AppConfig(session_ttl=600)
+    async with AsyncExitStack() as stack:
+        keeper = (await stack.enter_async_context(etcd_server(tmp_path))).url.replace(
+            "http", "etcd"
+        )
+        app = App(postgres.url, name=name, keeper=keeper)
+        original = await stack.enter_async_context(joined(app, config))
+        if server == "same":
+            await original._writing.run(f"CREATE DATABASE {name}")
+            url = f"{postgres.url}?dbname={name}"
+        else:
+            url = stack.enter_context(postgres_server()).url
+        ((version, secret, _),) = await original._writing.run(statements.READ_APP, {"app": name})
+        row = {"app": name, "format": version, "secret": secret, "keeper": "etcd"}
+        stack.push_async_callback((database := Database(url, 60)).close)
+        await database.run(statements.CREATE_TABLES)
+        await database.run(statements.ADD_APP, row | {"shard_count": SHARD_COUNT})
+
+        copy = await stack.enter_async_context(joined(App(url, name=name, keeper=keeper), config))
+        await original._look()
+
+        assert [original._member] == list(original.members())
+        assert [copy._member] == list(copy.members())
 
 
 async def test_a_read_may_exceed_the_timeout_while_rows_arrive(
