@@ -216,11 +216,28 @@ class PartitionService:
             table = mine.with_changes(message)
         else:
             return TableAnswer(message.table.id == self._table_id(), self._table_id(), None)
-        if table.id != mine.id and table.descends_from(mine.id):
+        if table.id != mine.id and table.descends_from(mine.id) and not self._is_dubious(table):
             self._adopt(table)
         accepted = self.table.id == table.id
         mine_told = None if accepted else self.table.to_record()
         return TableAnswer(accepted, self._table_id(), mine_told)
+
+    def _is_dubious(self, table: Table) -> bool:
+        """Return whether a coordinator that is suspect or dead here has removed a live member.
+
+        Adopting such a table could lose acknowledged writes through a single failure:
+
+        1. The coordinator can send but not receive, so it declares a healthy backup dead.
+        2. The others declare the coordinator dead. Its partitions now have no listed replica.
+        3. Their new owners serve them empty, and a counter restarts.
+
+        A healthy coordinator refutes the suspicion, and repeats its push.
+        """
+        sender = self._membership.member(table.id.coordinator)
+        if sender is None or sender.state in (MemberState.ALIVE, MemberState.LEFT):
+            return False
+        removed = self.table.addresses.keys() - table.addresses.keys()
+        return any(member.id in removed for member in self._membership.members())
 
     def _on_fetch(self, message: FetchTable, peer: Peer) -> Reply:
         return TableAnswer(accepted=True, id=self._table_id(), table=self.table.to_record())

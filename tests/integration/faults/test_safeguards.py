@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 
 from cache.cluster.maps.messages import Modification, Modify, Outcomes, Set, SetMany, Value
+from cache.cluster.membership.members import MemberState
+from cache.cluster.partitions.messages import PushTable
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.handover import THAW_TIMEOUT
 from cache.cluster.replication.messages import EntryRecord, FetchDigests, Offer, Replicate
@@ -64,6 +66,32 @@ async def test_a_holder_refuses_an_owner_of_an_older_epoch(cluster: TestCluster)
         await run_on(cluster, holder, lambda: handler(message, peer))
 
     assert 1 == await cluster.member(owner).map("users").get(KEY)
+
+
+@cluster_test("simulated", size=3, partition_count=8)
+async def test_a_coordinator_that_receives_nothing_removes_no_healthy_backup(
+    cluster: TestCluster,
+) -> None:
+    """Its last table arrives after the others have begun to suspect it."""
+    deaf, backup, other = (node_of(cluster, index) for index in range(3))
+    for index in (1, 2):
+        cluster.cut(index, 0)
+    while not any(
+        one.id == deaf.id and one.state is MemberState.SUSPECT for one in other.members()
+    ):
+        await cluster.sleep(0.05)
+    await cluster.pause(0)
+    rest = [one for one in other.members() if one.id != backup.id]
+    table = deaf._services.partitions._coordinator.advance(rest).table
+    assert table is not None
+    assert (deaf.id,) in [row.replicas for row in table.rows]
+    push = other._rpc._handlers[PushTable]
+
+    await run_on(cluster, 2, lambda: push(PushTable(table.to_record()), Peer(deaf.id, None)))
+    await cluster.kill(0)
+    await cluster.wait_for_convergence()
+
+    assert not any(row.lost for row in other.partition_table().rows)
 
 
 @cluster_test("simulated", size=3, partition_count=8)
