@@ -89,17 +89,22 @@ class LogFile:
         self._file = os.open(path, os.O_RDWR | os.O_APPEND)
         try:
             self._mark = os.pread(self._file, MARK_BYTES, 0).ljust(MARK_BYTES, b"\0")
-            self._frames = Frames(self._mark, bytes_max=ENTRY_BYTES_MAX)
             self._check_format()
+            self._frames = Frames(self._mark, bytes_max=ENTRY_BYTES_MAX)
         except BaseException:
             self.close()
             raise
 
     def _check_format(self) -> None:
         self.size = MARK_BYTES + len(frame(self._mark, FORMAT))
-        found = Frames(self._mark).cut(os.pread(self._file, self.size - MARK_BYTES, MARK_BYTES))
+        first = os.pread(self._file, self.size - MARK_BYTES, MARK_BYTES)
+        found = Frames(self._mark).cut(first)
         if not found or found[0] is None:
             self._on_damage(self.path, "its beginning cannot be read")
+            # No entry is found without the mark. The first two frames begin with copies of it.
+            copy = os.pread(self._file, MARK_BYTES, self.size)
+            if any(copy) and copy == first[:MARK_BYTES]:
+                self._mark = copy
         elif found[0] != FORMAT:
             raise StorageMismatchError(f"{self.path} needs a newer version of this library")
 
@@ -147,14 +152,20 @@ class LogFile:
 
 
 class BaseFile:
-    """One base, whose shards are read separately. Without a path it is empty."""
+    """One base, whose shards are read separately. Without a path it is empty.
 
-    def __init__(self, path: Path | None, on_damage: OnDamage = refuse) -> None:
+    If `on_damage` returns, the base `older` stands in for the damaged part.
+    """
+
+    def __init__(
+        self, path: Path | None, on_damage: OnDamage = refuse, *, older: Path | None = None
+    ) -> None:
         self.grants: dict[int, Grant] = {}
         self.size = 0
         self._index: dict[int, tuple[int, int, int]] = {}
         """The position, length and checksum of each shard's section."""
         self._path = path
+        self._older = older
         self._on_damage = on_damage
         if path is not None:
             self._read_index(path)
@@ -167,6 +178,9 @@ class BaseFile:
             self.grants, self._index = _INDEXES.decode(index)
         else:
             self._on_damage(path, "its index cannot be read")
+            self._path, self._older = self._older, None
+            if self._path is not None:
+                self._read_index(self._path)
 
     def records(self, shard: int) -> dict[bytes, bytes]:
         """Return the records of a shard."""
@@ -176,7 +190,7 @@ class BaseFile:
         if crc32(section := _read(self._path, at, length)) == checksum:
             return _SECTIONS.decode(section)
         self._on_damage(self._path, f"shard {shard} cannot be read")
-        return {}
+        return BaseFile(self._older, self._on_damage).records(shard)
 
 
 def base_parts(

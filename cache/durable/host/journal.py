@@ -214,7 +214,10 @@ class _Replay:
     def __init__(
         self, folder: Path, base_number: int, last: int | None, on_damage: OnDamage = refuse
     ) -> None:
-        self._base = BaseFile(_base_path(folder, base_number), on_damage)
+        older = max((one for one in _numbers(folder, ".base") if one < base_number), default=0)
+        self._base = BaseFile(
+            _base_path(folder, base_number), on_damage, older=_base_path(folder, older)
+        )
         self.grants = self._base.grants
         self._changes: dict[int, list[msgspec.Raw]] = defaultdict(list)
         newest = max(_numbers(folder, ".log"), default=0) if last is None else last

@@ -254,3 +254,40 @@ def test_salvage_skips_only_the_damaged_entry_even_if_that_is_a_claim(
     claim(b, 1, 100)
     assert ([], [b"first", b"second", b"third"]) == (put(b, 100, b"third"), keys(tmp_path))
     assert (tmp_path / "before-salvage-2" / "1.log").exists()
+
+
+def flip(path: Path, at: int) -> None:
+    data = bytearray(path.read_bytes())
+    data[at] ^= 0x10
+    path.write_bytes(data)
+
+
+@pytest.mark.parametrize("at", [0, -1, -12], ids=["section", "trailer", "index"])
+def test_salvage_takes_from_the_previous_base_what_the_latest_has_lost(
+    opened: Open, tmp_path: Path, at: int
+) -> None:
+    a = opened("a")
+    claim(a, 0, 1)
+    put(a, 1, b"old")
+    compact(tmp_path, rotate(a))
+    compact(tmp_path, rotate(a))
+    put(a, 1, b"recent")
+    flip(tmp_path / "2.base", at)
+
+    assert 1 == len(salvage(tmp_path))
+
+    assert [b"old", b"recent"] == keys(tmp_path)
+
+
+@pytest.mark.parametrize("at", [0, 8, 16], ids=["mark", "repeated mark", "format"])
+def test_salvage_keeps_a_log_with_a_wrong_byte_in_its_beginning(
+    opened: Open, tmp_path: Path, at: int
+) -> None:
+    a = opened("a")
+    claim(a, 0, 1)
+    put(a, 1, b"k")
+    flip(tmp_path / "1.log", at)
+
+    assert 1 == len(salvage(tmp_path))
+
+    assert [b"k"] == keys(tmp_path)
