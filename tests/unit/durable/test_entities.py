@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -18,6 +19,7 @@ from cache.durable import (
     restart,
     task,
 )
+from cache.durable.store import MemoryStore, ShardWrite
 from cache.errors import CodecError, ConfigError
 from tests.unit.durable.worlds import crash, elapsed, simulate, simulate_crashes, wait
 
@@ -326,3 +328,34 @@ def test_a_turn_that_raises_no_ordinary_exception_fails_its_call(kind: type[Base
         return await fragile.increment()
 
     assert 1 == simulate(app, scenario)
+
+
+def test_a_turn_that_only_submits_takes_effect_once_in_a_crash(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    app, numbers = App("local://"), iter(range(1000))
+
+    @app.task
+    async def ring() -> None: ...
+
+    class Bell(Entity):
+        async def press(self) -> None:
+            await ring.options(key=str(next(numbers)), delay=60).submit()
+
+    bell = app.entity(Bell)["a"]
+
+    async def scenario() -> object:
+        await bell.press()  # The first turn also stores the initial state.
+        write = MemoryStore.write
+
+        async def write_and_crash(store: MemoryStore, writes: Sequence[ShardWrite]) -> None:
+            await write(store, writes)
+            monkeypatch.undo()
+            store.renew()
+            raise OSError("the confirmation is lost")
+
+        monkeypatch.setattr(MemoryStore, "write", write_and_crash)
+        await bell.press()
+        return (await app.report()).counts()
+
+    assert {"ring": {"waiting": 2}} == simulate(app, scenario)

@@ -291,3 +291,33 @@ def test_salvage_keeps_a_log_with_a_wrong_byte_in_its_beginning(
     assert 1 == len(salvage(tmp_path))
 
     assert [b"k"] == keys(tmp_path)
+
+
+def test_an_ended_log_is_flushed_before_the_next_is_created(opened: Open, tmp_path: Path) -> None:
+    a = opened("a")
+    claim(a, 0, 1)
+    with mock.patch.object(LogFile, "flush"):  # As if the writer of the end died before its flush.
+        rotate(a)
+    flushed: list[int] = []
+
+    with mock.patch.object(files, "sync_data", lambda file: flushed.append(os.fstat(file).st_ino)):
+        opened("b").grants()
+
+    assert [(tmp_path / name).stat().st_ino for name in ("1.log", "2.log")] == flushed
+
+
+def test_the_name_of_a_base_is_flushed_before_its_log_is_removed(
+    opened: Open, tmp_path: Path
+) -> None:
+    a = opened("a")
+    claim(a, 0, 1)
+    ended = rotate(a)
+    flushed: list[set[str]] = []
+
+    def flush(folder: Path) -> None:
+        flushed.append({path.name for path in folder.iterdir()})
+
+    with mock.patch.object(files, "sync_folder", flush):
+        compact(tmp_path, ended)
+
+    assert {"1.base", "1.log"} in flushed
