@@ -38,7 +38,10 @@ def load_app(_: object, __: object, name: str) -> App:
     try:
         app = getattr(importlib.import_module(module), attribute or "app", None)
     except (ImportError, ValueError) as error:
-        fail(f"cannot import {module}: {error}; run this in the application's folder", USAGE)
+        remedy = "run this in the application's folder"
+        if ":" not in name:  # The other commands take a bare name for the siblings.
+            remedy += f", or write a URL such as cluster://siblings/{name}"
+        fail(f"cannot import {module}: {error}; {remedy}", USAGE)
     finally:
         IS_INSPECTED.reset(previous)
     if isinstance(app, SyncApp):

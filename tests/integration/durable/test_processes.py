@@ -236,6 +236,8 @@ def test_the_commands_inspect_and_steer_runs_without_a_worker(tmp_path: Path) ->
         assert ("ada", "cancelled") == (jobs.run("a").result(), jobs.run("b").status().state)
     checked = CliRunner().invoke(cli, ["check", "tests.integration.durable.shop:Stock"])
     assert (2, True) == (checked.exit_code, "is not an App" in checked.stderr)
+    named = CliRunner().invoke(cli, ["runs", "list", "--app", "nothing"])
+    assert (2, True) == (named.exit_code, "cluster://siblings/nothing" in named.stderr)
 
 
 def test_the_error_of_a_run_cannot_steer_the_terminal(tmp_path: Path) -> None:
