@@ -371,17 +371,18 @@ class App:
 
     async def report(self) -> Report:
         """Read all stored work. The app need not be running. The cost grows with the number of records."""
-        async with self._reading() as read:
-            return await read()
+        async with self._inspecting() as (store, clock):
+            return await _read_report(store, clock)
 
     @asynccontextmanager
     async def _reading(self) -> AsyncIterator[Callable[[], Awaitable[Report]]]:
-        """Yield a function that reads a report, from a store that stays open."""
+        """Yield a function that reads a report and asks whether a worker lives. The store stays open."""
         async with self._inspecting() as (store, clock):
 
             async def read() -> Report:
-                shards = map(decode_shard, (await store.read_all()).values())
-                return await in_thread(Report, shards, clock.wall(), pool="reports")
+                report = await _read_report(store, clock)
+                report.is_abandoned = not await store.has_members()
+                return report
 
             yield read
 
@@ -418,6 +419,11 @@ class App:
         """
         async with self._inspecting() as (store, _):
             return await store.salvage() if isinstance(store, HostStore) else []
+
+
+async def _read_report(store: Store, clock: Clock) -> Report:
+    shards = map(decode_shard, (await store.read_all()).values())
+    return await in_thread(Report, shards, clock.wall(), pool="reports")
 
 
 def _schedule(when: str, tz: str) -> Schedule:

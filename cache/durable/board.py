@@ -165,10 +165,14 @@ class _Pages:
             if run.why is Why.QUEUE
             and (at := max(run.submitted, self._report.stored[run.id].record.due)) < since
         ]
-        problems = []
-        if due and not running and not any((run.ended or 0) > since for run in runs):
+        problems, todo = [], "Start a worker."
+        if self._report.is_abandoned:  # The runs of a killed worker are still stored as running.
+            running = []
+            title, detail = "No worker is running.", "Runs and schedules wait until one starts."
+            problems.append({"level": "act", "title": title, "detail": detail, "todo": todo})
+        elif due and not running and not any((run.ended or 0) > since for run in runs):
             detail = f"{many(len(due), 'run is', 'runs are')} due, for up to {span(self._now - min(due))}."
-            title, todo = "No worker starts the due runs.", "Start a worker."
+            title = "No worker starts the due runs."
             problems.append({"level": "act", "title": title, "detail": detail, "todo": todo})
         return {
             "now": self._now,

@@ -77,6 +77,10 @@ class ClaimingStore(ABC):
         """Publish that this member lives, and return a view that includes its earlier claims."""
 
     @abstractmethod
+    async def has_members(self) -> bool:
+        """See `Keeper.has_members`."""
+
+    @abstractmethod
     async def _claim(self, claims: Sequence[Claim]) -> None:
         """Durably replace each grant that still has the token which its claim has seen."""
 

@@ -132,6 +132,10 @@ class RaftStore(ClaimingStore):
         dead = await self._link.find_dead({nodes[name]: offers[name].address for name in offers})
         return [EvictOwner(self._name, name) for name in offers if nodes[name] in dead]
 
+    async def has_members(self) -> bool:
+        """See `Keeper.has_members`."""
+        return bool((await self._access.query(ReadOwners(self._name), ShardOwners)).members)
+
     async def _claim(self, claims: Sequence[Claim]) -> None:
         flat = [(shard, seen, grant.token, grant.member) for shard, seen, grant in claims]
         await self._access.apply(ClaimShards(self._name, flat), CommandResult)

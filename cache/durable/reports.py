@@ -125,6 +125,8 @@ class Report:
         self._shards = list(shards)
         self.now = now
         """The wall time at which the work was read."""
+        self.is_abandoned = False
+        """True if no worker lived, so that nothing ran. Only `cache dashboard` finds that out."""
         self.stored: dict[str, RunParts] = {
             run_id: run for shard in self._shards for run_id, run in shard.runs.items()
         }

@@ -78,6 +78,10 @@ class Keeper(Protocol):
         """Return the living members by name. This one may be missing."""
         ...
 
+    async def has_members(self) -> bool:
+        """Return whether any member lives, for reports. It needs no `join`, and may raise a `CacheError`."""
+        ...
+
     def unwanted(self) -> Collection[int]:
         """Return the shards of this member that another one should have."""
         ...
@@ -177,6 +181,10 @@ class MemoryStore:
     def members(self) -> Mapping[str, Offer]:
         """Return no other member."""
         return {}
+
+    async def has_members(self) -> bool:
+        """Return whether a member has ever joined."""
+        return self._address is not None
 
     def unwanted(self) -> Collection[int]:
         """Return no shard."""

@@ -133,6 +133,10 @@ class HostStore(ClaimingStore):
         finally:
             self._is_compacting = False
 
+    async def has_members(self) -> bool:
+        """See `Keeper.has_members`."""
+        return bool(await self._run(self._files.living))
+
     async def _claim(self, claims: Sequence[Claim]) -> None:
         await self._run(self._journal.commit, list(claims), [])
 

@@ -21,6 +21,10 @@ class Roster(Protocol):
         """Publish this member's heartbeat, and return those of the listed members."""
         ...
 
+    async def count(self) -> int:
+        """Return the number of listed members, without listing this one."""
+        ...
+
     async def withdraw(self) -> None:
         """Remove this member, and free all resources."""
         ...
@@ -42,6 +46,10 @@ class TableRoster:
         return dict(
             await self._database.run(statements.BEAT, self._values | {"heartbeat": heartbeat})
         )
+
+    async def count(self) -> int:
+        """See `Roster.count`."""
+        return len(await self._database.run(statements.READ_MEMBERS, self._values))
 
     async def withdraw(self) -> None:
         """See `Roster.withdraw`."""
@@ -78,6 +86,14 @@ class EtcdRoster:
         return {
             key.removeprefix(self._folder).decode(errors="replace"): found[key] for key in found
         }
+
+    async def count(self) -> int:
+        """See `Roster.count`."""
+        try:
+            async with self._gateway.session() as ask:
+                return len(await self._read(ask))
+        except (OSError, KeyError, ValueError) as error:
+            raise StorageFailedError(f"etcd: {error}") from error
 
     async def _renew(self, ask: Ask) -> str:
         if self._lease is not None:

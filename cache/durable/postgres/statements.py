@@ -99,6 +99,8 @@ BEAT: Final = """
     SELECT member, heartbeat FROM cachegrid_members WHERE app = %(app)s AND expires > now()
 """
 
+READ_MEMBERS: Final = "SELECT member FROM cachegrid_members WHERE app = %(app)s AND expires > now()"
+
 WITHDRAW: Final = """
     DELETE FROM cachegrid_members WHERE (app, member) IN (
         SELECT app, member FROM cachegrid_members

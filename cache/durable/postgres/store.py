@@ -125,6 +125,10 @@ class PostgresStore(ClaimingStore):
         rows = await database.run(statements.READ_GRANTS, self._app)
         return {shard: Grant(token, member) for shard, token, member in rows}
 
+    async def has_members(self) -> bool:
+        """See `Keeper.has_members`."""
+        return bool(await self._roster.count())
+
     async def _claim(self, claims: Sequence[Claim]) -> None:
         values = {
             "shards": [shard for shard, _, _ in claims],

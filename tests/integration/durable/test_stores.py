@@ -12,6 +12,7 @@ from random import Random
 from typing import Any
 
 import pytest
+from msgspec.msgpack import encode
 
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.config import ConsistentConfig, RaftConfig
@@ -19,7 +20,8 @@ from cache.cluster.ids import Address
 from cache.durable import App, AppConfig, Entity, Workers, signal
 from cache.durable.errors import FencedError
 from cache.durable.placement import Offer, Rank
-from cache.durable.store import SHARD_COUNT, ShardWrite, Store
+from cache.durable.records import RUN, RunRecord, RunState, key_of
+from cache.durable.store import SHARD_COUNT, ShardWrite, Store, shard_of
 from tests.integration.etcd_server import etcd_server
 from tests.integration.waiting import eventually
 
@@ -109,6 +111,24 @@ async def give_unwanted(giver: Store, taker: Store) -> dict[int, int]:
 
     await eventually(has_them, within=60, what="the given shards at their new owner")
     return tokens
+
+
+@shared_only
+async def test_the_dashboard_sees_that_a_running_run_has_no_worker(place: Place) -> None:
+    store, shard = await place.first(), shard_of("a")
+    record = RunRecord("a", "order", 1, 0, None, False, 0.0, 0, 0.0, state=RunState.RUNNING)
+    await store.write([ShardWrite(shard, store.owned()[shard], {key_of(RUN, "a"): encode(record)})])
+    app = place.create()
+
+    async with app._reading() as read:
+
+        async def shows(running: int, *titles: str) -> bool:
+            work = await app._board(read).read("work", {})
+            return (running, *titles) == (work["running"], *(p["title"] for p in work["problems"]))
+
+        assert await shows(1)
+        await store.close()
+        await eventually(lambda: shows(0, "No worker is running."), within=60, what="the problem")
 
 
 async def test_records_are_stored_replaced_and_deleted(place: Place) -> None:
