@@ -23,6 +23,9 @@ Row = tuple[Any, ...]  # Any: the columns of a statement
 BYTES_PER_SECOND_MIN: Final = 500_000
 """The slowest rate at which a large statement may reach the server. Below it, each repetition would fail."""
 
+IDLE_TIMEOUT_VERSION: Final = 140_000
+"""The first version of PostgreSQL that can close idle sessions."""
+
 HOST_TIMEOUT: Final = 2
 """Default seconds for connecting to each of several hosts. It is the least that psycopg accepts."""
 
@@ -121,7 +124,10 @@ class Database:
             isolation = "SET default_transaction_isolation = 'read committed'"
             # A server process that waits for a lock outlives its connection, and each retry would add one.
             patience = f"SET lock_timeout = '{math.ceil(0.9 * self._timeout * 1000)}ms'"
-            await self._run(connection, f"{isolation}; {patience}", None, self._timeout)
+            settings = [isolation, patience]
+            if connection.info.server_version >= IDLE_TIMEOUT_VERSION:
+                settings.append("SET idle_session_timeout = 0")  # An idle connection shows life.
+            await self._run(connection, "; ".join(settings), None, self._timeout)
         except BaseException:
             await connection.close()
             raise

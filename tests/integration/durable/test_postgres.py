@@ -286,11 +286,19 @@ async def test_a_database_without_an_encoding_works(postgres: Postgres) -> None:
         assert 1 == await add_once(counters, "key")
 
 
-async def test_the_default_isolation_of_the_server_does_not_apply(postgres: Postgres) -> None:
-    url = f"{postgres.url}?options=-c%20default_transaction_isolation%3Dserializable"
-    database = Database(url, 60)
+@pytest.mark.parametrize(
+    ("setting", "default", "used"),
+    [
+        ("default_transaction_isolation", "serializable", "read committed"),
+        ("idle_session_timeout", "10min", "0"),
+    ],
+)
+async def test_a_harmful_default_of_the_server_does_not_apply(
+    postgres: Postgres, setting: str, default: str, used: str
+) -> None:
+    database = Database(f"{postgres.url}?options=-c%20{setting}%3D{default}", 60)
     try:
-        assert [("read committed",)] == await database.run("SHOW transaction_isolation")
+        assert [(used,)] == await database.run(f"SHOW {setting}")
     finally:
         await database.close()
 
