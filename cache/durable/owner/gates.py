@@ -149,12 +149,14 @@ class Slot:
         if self._held < len(self._gates):
             self._gates[self._held].withdraw(self)
 
-    def release(self) -> None:
-        """Stop waiting, and free the units. Idempotent."""
+    def release(self, *, kept_count: int = 0) -> None:
+        """Stop waiting, and free the units, except at the first `kept_count` gates. Idempotent."""
         self.withdraw()
-        held, self._gates, self._held = self.passed(), (), 0
+        held = self.passed()
+        self._gates = held[:kept_count]
+        self._held = len(self._gates)
         # In order, so that a slot from an earlier gate competes for the later ones.
-        for gate in held:
+        for gate in held[kept_count:]:
             gate.leave(self)
 
 

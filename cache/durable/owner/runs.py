@@ -109,8 +109,15 @@ class _Seat:
                 slot.release()
 
     def park(self, waits: Collection[Wait], latest: float) -> None:
-        """See `Seat.park`. A cancelled run does not park, because no later owner would resume it."""
+        """See `Seat.park`. A cancelled run keeps its shard, its place in its queue and its time limit."""
         if self.is_detached:
+            # A run that the clean-up waits for may need this slot.
+            if self._is_taken and any(wait.why is Why.RUN for wait in waits):
+                assert self.slot is not None
+                self.slot.release(kept_count=len(self._gates()[0]))
+                if self._pending is not None:
+                    self._pending.release()
+                self._has_slot, self._pending = False, None
             return
         first, record = min(waits, key=lambda wait: wait.until), self._run.record
         record.state, record.why, record.due = RunState.WAITING, first.why, min(first.until, latest)
@@ -120,18 +127,22 @@ class _Seat:
 
     async def resume(self) -> None:
         """See `Seat.resume`."""
-        if self._is_taken:
-            return
         granted, (queue, worker) = asyncio.Event(), self._gates()
-        self._enter(queue, partial(self._take_and_wake, granted, worker))
-        await granted.wait()
+        if not self._is_taken:
+            self._enter(queue, partial(self._take_and_wake, granted, worker))
+            await granted.wait()
+        elif not self._has_slot and self._pending is None:
+            self._request_pending(worker)
 
     def _take_and_wake(self, granted: asyncio.Event, gates: list[Gate]) -> None:
         if self._run.shard.workplace.is_worker:  # One that leaves continues no run.
             self.take()
-            self._has_slot, self._pending = False, Slot(gates, self._wake_steps, self._priority)
-            self._pending.request()
+            self._request_pending(gates)
             granted.set()
+
+    def _request_pending(self, gates: list[Gate]) -> None:
+        self._has_slot, self._pending = False, Slot(gates, self._wake_steps, self._priority)
+        self._pending.request()
 
     def _wake_steps(self) -> None:
         self._has_slot = True

@@ -770,3 +770,37 @@ def test_a_cancelled_run_keeps_its_place_in_the_queue_while_it_cleans_up(
     simulate(app, scenario)
 
     assert [0, expected] == starts
+
+
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_a_clean_up_waits_for_its_placed_step_without_a_slot(has_crashed: bool) -> None:
+    """Its next step needs a slot again, or the spare one."""
+    app, ends = App("local://", AppConfig(bodies_max=2)), list[int]()
+
+    @app.task(on=ANY)
+    async def refund() -> None: ...
+
+    @app.task
+    async def notify() -> None:
+        await wait(1)
+        ends.append(round(elapsed()))
+
+    @app.task
+    async def order() -> None:
+        try:
+            await sleep("1d")
+        finally:
+            await refund()
+            await notify()
+
+    async def scenario() -> None:
+        runs = [await order.submit() for _ in range(6)]
+        await wait(1)
+        if has_crashed:
+            await crash(app)
+        await asyncio.gather(*(run.cancel() for run in runs))
+        await wait(100)
+
+    simulate(app, scenario)
+
+    assert [2, 2, 3, 3, 4, 4] == ends
