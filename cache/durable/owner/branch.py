@@ -351,7 +351,7 @@ class Branch(Frame):
         assert self._task is not None
         execution = self.execution
         was_cancelled, requests = execution.is_cancelled, self._task.cancelling()
-        spare = await execution.admit(spec.name)
+        share = await execution.admit(spec.name)
         try:
             execution.check()
             # Each attempt gets a copy. A change to the caller's objects would be missing in a replay.
@@ -369,8 +369,8 @@ class Branch(Frame):
         except Exception as error:  # noqa: BLE001  # The root of the application's code.
             outcome = Failure.of(error)
         finally:
-            if spare is not None:
-                spare.release()
+            if share is not None:
+                share.release()
         # A branch is cancelled one turn of the event loop after its run, and must not be cancelled twice.
         if execution.is_cancelled and not was_cancelled and self._task.cancelling() > requests:
             raise asyncio.CancelledError

@@ -6,7 +6,7 @@ its slot, and its shard may move. The next owner replays the body.
 After the wait, the body continues before it has a slot again. It may hold a lock, and the runs that wait
 for that lock may have all slots. Only the function of a step waits: for the slot, or else for the one *spare*
 slot of its task. Tasks do not share a spare, because the step that has it may wait for the lock too.
-A step keeps its spare, also for its inner steps, until it ends or waits.
+A step shares its spare with its inner steps. The spare is free when each of them has ended or waited.
 
 A *halted* execution gets `CancelledError` at every await of a step, and records nothing. To the body, this
 looks like the death of its process: an `except` or `finally` block can make no step.
@@ -38,8 +38,8 @@ SETTLING_TURNS: Final = 4
 leaving a `gather` takes fewer.
 """
 
-_SPARE: Final[ContextVar[Slot | None]] = ContextVar("cache.durable.spare", default=None)
-"""The latest spare slot of this branch or of an enclosing one. It may have been released."""
+_SHARES: Final[ContextVar[tuple[Share, ...]]] = ContextVar("cache.durable.shares", default=())
+"""The shares of the steps that enclose the current code. Some may have been released."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +75,21 @@ class Wait:
     until: float
     """The instant at which a new owner has to replay the run."""
     signal: str | None = None
+
+
+@dataclass(eq=False, slots=True)
+class Share:
+    """One step's use of a spare slot."""
+
+    spare: Slot
+    holders: set[Share]
+    """The shares of this slot that are not released. They all have the same set."""
+
+    def release(self) -> None:
+        """End this use, and free the slot if it was the last one. Idempotent."""
+        self.holders.discard(self)
+        if not self.holders:
+            self.spare.release()
 
 
 class Seat(Protocol):
@@ -215,8 +230,8 @@ class Execution:
 
         After a `CancelledError`, the execution may still be parked. Call `resume` before further work.
         """
-        if (spare := _SPARE.get()) is not None:
-            spare.release()
+        for share in _SHARES.get():
+            share.release()
         self._waits[wait] = None
         self.add_active(-1)
         try:
@@ -227,13 +242,17 @@ class Execution:
         await self.resume()
         return result
 
-    async def admit(self, task: str) -> Slot | None:
+    async def admit(self, task: str) -> Share | None:
         """See `Seat.admit`. A step inside one that has a spare slot executes in that slot."""
-        if (enclosing := _SPARE.get()) is not None and enclosing.passed():
+        if enclosing := [share for share in _SHARES.get() if share in share.holders]:
+            own = Share(enclosing[-1].spare, enclosing[-1].holders)
+        elif (spare := await self.seat.admit(task)) is not None:
+            own = Share(spare, set())
+        else:
             return None
-        if (spare := await self.seat.admit(task)) is not None:
-            _SPARE.set(spare)
-        return spare
+        own.holders.add(own)
+        _SHARES.set((*enclosing, own))
+        return own
 
     async def resume(self) -> None:
         """Continue the execution if it is parked."""

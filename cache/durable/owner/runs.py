@@ -170,7 +170,7 @@ class _Seat:
             if not self._steps:
                 self.limit_cleanup(self._on_late)
         spare.withdraw()
-        return spare
+        return spare if spare.passed() else None
 
 
 class _Run(StoredRun):

@@ -1651,3 +1651,31 @@ def test_a_step_that_waits_frees_its_spare_slot_while_another_branch_executes() 
     simulate(app, scenario)
 
     assert [10, 10, 10, 10] == starts
+
+
+def test_a_call_keeps_its_spare_slot_while_another_branch_waits() -> None:
+    """The slot is free when that call ends, although the other branch still waits."""
+    app, starts = App("local://", AppConfig(bodies_max=1)), Counter[int]()
+
+    @app.task
+    async def inner() -> None:
+        starts[round(elapsed())] += 1
+        await wait(1)
+
+    @app.task
+    async def outer() -> None:
+        await gather(inner(), sleep(100))
+
+    @app.task
+    async def flow() -> None:
+        await sleep(10)
+        await outer()
+
+    async def scenario() -> None:
+        for run in [await flow.submit() for _ in range(6)]:
+            await run.result()
+
+    simulate(app, scenario)
+
+    assert 2 == max(starts.values())
+    assert max(starts) < 20
