@@ -10,12 +10,15 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 import cache
 from cache.cluster import ClusterConfig, ConsistentConfig, Node
 from cache.durable import App, TaskFailedError, Tick, signal
+from cache.durable.board import Board
+from cache.errors import OperationTimeoutError
 from cache.testing import TestCluster, cluster_test
 from tests.integration.browser import browser, needs_chromium
 from tests.integration.http_client import fetch
@@ -208,6 +211,33 @@ async def test_a_member_s_page_asks_for_the_token_and_approves_a_join() -> None:
             await page.shows("#log", "newcomer may join", "newcomer joined")
         finally:
             await newcomer.abort()
+
+
+@needs_chromium
+async def test_the_page_does_not_deny_a_change_that_may_have_been_applied(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The operator would repeat it, and a run would get a signal twice."""
+    errors = [ValueError("no such run"), OperationTimeoutError("too late")]
+    monkeypatch.setattr(Board, "change", AsyncMock(side_effect=errors))
+    is_disabled = "document.querySelector('#sure .go').disabled"
+    async with Node(config_with(http_bind="127.0.0.1:0", http_token=TOKEN)) as node:
+        app = App(node, memory=True)
+        order = declare(app, [True])
+        async with app, browser() as page:
+            await fail(order, 1)
+            await page.open(f"http://{node.http_address}/runs.html#token={TOKEN}")
+            await page.shows("#failed", "order")
+            await page.click("#failed [data-act=retry]")
+
+            await page.click("#sure .go")
+            await page.shows("#not", "Not done", "no such run")
+            assert not await page.evaluate(is_disabled)
+
+            await page.click("#sure .go")
+            await page.shows("#not", "too late")
+            assert "may have been done" in await page.text("#not")
+            assert await page.evaluate(is_disabled)
 
 
 async def test_a_change_needs_the_token_its_own_origin_and_json() -> None:
