@@ -22,6 +22,7 @@ from cache.durable.errors import UnknownRunError
 from cache.durable.records import RunState, StepKind, Why
 from cache.durable.reports import Report, RunStatus, StepStatus
 from cache.durable.tasks import Run
+from cache.flights import SingleFlight
 from cache.threads import in_thread
 
 Json = dict[str, Any]  # Any: JSON values, and the unread results of runs, in this whole module
@@ -65,8 +66,10 @@ class Board:
         self._tasks = tasks
         self._pages: _Pages | None = None
         self._fresh_until = -math.inf
+        self._reads: SingleFlight[_Pages] = SingleFlight()
+        """Concurrent requests share a read, also one that fails, so that they cannot pile up."""
         self._reading = asyncio.Lock()
-        """Guards the reading of a report, so that concurrent requests share it."""
+        """Guards the reading of a report, because a read that a change has outdated may still run."""
 
     async def read(self, name: str, query: Mapping[str, Any]) -> Any:
         """See `WorkSource.read`."""
@@ -91,7 +94,7 @@ class Board:
         except UnknownRunError as error:
             raise ValueError(str(error)) from error
         finally:
-            self._fresh_until = -math.inf
+            self._outdate()
         if not is_done:
             raise ValueError(
                 f"{run.id} has {'not failed' if action == 'retry' else 'already ended'}"
@@ -102,7 +105,7 @@ class Board:
         """Retry the runs that had failed by `until`, so that only those on the screen are affected."""
         if not isinstance(causes, list) or not isinstance(until, int | float):
             raise ValueError("retry needs a run, or a list of causes and the time `until`")
-        self._fresh_until = -math.inf
+        self._outdate()
         failed = (await self._current()).failed.items()
         ids = [
             r.id
@@ -122,7 +125,14 @@ class Board:
             count += sum(await asyncio.gather(*map(retry, ids[start : start + RETRIES_AT_ONCE])))
         return f"{many(count, 'run begins', 'runs begin')} again."
 
+    def _outdate(self) -> None:
+        self._fresh_until = -math.inf
+        self._reads.outdate("pages")
+
     async def _current(self) -> _Pages:
+        return await self._reads.run("pages", self._read_if_stale)
+
+    async def _read_if_stale(self) -> _Pages:
         now = asyncio.get_running_loop().time
         async with self._reading:
             if self._pages is None or now() > self._fresh_until:

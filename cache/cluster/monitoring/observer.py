@@ -19,6 +19,7 @@ from cache.cluster.monitoring.prometheus import exposition
 from cache.cluster.monitoring.views import Json, Picture
 from cache.codec import encode_key
 from cache.errors import CacheError, UnavailableError
+from cache.flights import SingleFlight
 
 # Any: MessagePack values, in this whole module.
 
@@ -51,8 +52,8 @@ class Observer:
         self._picture: Picture | None = None
         self._steps: list[list[Any]] = []
         self._pictured_at = self._steps_at = -math.inf
-        self._asking = asyncio.Lock()
-        """Guards a round of questions, so that concurrent readers share it."""
+        self._rounds: SingleFlight[None] = SingleFlight()
+        """Concurrent readers share a round of questions, also one that fails, so that they cannot pile up."""
 
     def endpoints(self) -> dict[str, Callable[[Mapping[str, Any]], Awaitable[object]]]:
         """Return the methods by name, each as a function of an HTTP query."""
@@ -129,16 +130,10 @@ class Observer:
 
     async def picture(self) -> Picture:
         """Return the reports of the members, from the last second."""
-        async with self._asking:
-            if self._picture is None or _now() > self._pictured_at + FRESH:
-                view = await self.view()
-                samples = await self._ask_all(view["members"], "sample")
-                events = await self._events(
-                    [one for one in view["members"] if one["id"] in samples]
-                )
-                self._picture = Picture(view=view, samples=samples, events=events)
-                self._pictured_at = _now()
-            return self._picture
+        if self._picture is None or _now() > self._pictured_at + FRESH:
+            await self._rounds.run("picture", self._ask_picture)
+        assert self._picture is not None, "a round sets the picture or raises"
+        return self._picture
 
     async def view(self) -> Json:
         """Return the members and the counts of copies, as the first member that answers sees them."""
@@ -157,6 +152,13 @@ class Observer:
                 return view
         raise UnavailableError(f"no member answers: {problem}")
 
+    async def _ask_picture(self) -> None:
+        view = await self.view()
+        samples = await self._ask_all(view["members"], "sample")
+        events = await self._events([one for one in view["members"] if one["id"] in samples])
+        self._picture = Picture(view=view, samples=samples, events=events)
+        self._pictured_at = _now()
+
     async def _events(self, members: list[Json]) -> list[Json]:
         witness = [one for one in members if one["holds_data"]][:1] or members[:1]
         history = [
@@ -168,13 +170,16 @@ class Observer:
 
     async def _trends(self) -> list[list[Any]]:
         picture = await self.picture()
-        async with self._asking:
-            if _now() > self._steps_at + STEP - 1:
-                members = [one for one in picture.view["members"] if one["id"] in picture.samples]
-                answers = await self._ask_all(members, "trends")
-                self._steps = [step for steps in answers.values() for step in steps]
-                self._steps_at = _now()
-            return self._steps
+
+        async def ask_steps() -> None:
+            members = [one for one in picture.view["members"] if one["id"] in picture.samples]
+            answers = await self._ask_all(members, "trends")
+            self._steps = [step for steps in answers.values() for step in steps]
+            self._steps_at = _now()
+
+        if _now() > self._steps_at + STEP - 1:
+            await self._rounds.run("trends", ask_steps)
+        return self._steps
 
     async def _ask_all(self, members: list[Json], what: str) -> dict[str, Any]:
         """Return the reports of the members that answer, by id."""

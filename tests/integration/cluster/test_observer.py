@@ -11,7 +11,9 @@ from typing import Any
 import pytest
 
 from cache.cluster import LimitsConfig
+from cache.cluster.ids import Address
 from cache.cluster.monitoring import history, meter
+from cache.cluster.monitoring.observer import Observer
 from cache.errors import ConfigError, UnavailableError
 from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, run_on
@@ -175,6 +177,22 @@ async def test_concurrent_readers_get_the_same_trends(cluster: TestCluster) -> N
     )
 
     assert [] != one["p50"] == other["p50"]
+
+
+async def test_concurrent_readers_share_a_round_that_fails() -> None:
+    """Otherwise each would wait for its own timeout in turn, and the requests of a page would pile up."""
+    asked: list[str] = []
+
+    async def ask(_: Address, what: str) -> None:
+        asked.append(what)
+        await asyncio.sleep(0)
+        raise UnavailableError("frozen")
+
+    observer = Observer(ask, lambda: [Address("127.0.0.1:1")])
+
+    errors = await asyncio.gather(observer.overview(), observer.maps(), return_exceptions=True)
+
+    assert (["view"], {UnavailableError}) == (asked, set(map(type, errors)))
 
 
 def test_a_death_is_a_warning_with_its_cause_and_consequences(

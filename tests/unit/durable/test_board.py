@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -20,6 +22,7 @@ from cache.durable.records import (
 )
 from cache.durable.reports import Report
 from cache.durable.values import Failure
+from cache.errors import NoQuorumError
 
 # Any: fields of records, and JSON values, in this whole module.
 
@@ -122,3 +125,39 @@ async def test_a_change_during_a_read_makes_its_pages_stale() -> None:
 
     assert await board.read("run", {"id": "a"}) is None
     assert await board.read("run", {"id": "a"}) is not None
+
+
+async def test_a_request_after_a_change_does_not_share_an_earlier_read() -> None:
+    runs: dict[str, RunParts] = {}
+    has_begun, may_end = asyncio.Event(), asyncio.Event()
+
+    async def report() -> Report:
+        before = Report([ShardRecords(dict(runs))], NOW)
+        has_begun.set()
+        await may_end.wait()
+        return before
+
+    no_runs: Any = None
+    board = Board(report, no_runs, {})
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(board.read("work", {}))
+        await has_begun.wait()
+        runs["a"] = stored("a")
+        with pytest.raises(ValueError, match="run"):
+            await board.change("cancel", {})
+        may_end.set()
+
+        assert await board.read("run", {"id": "a"}) is not None
+
+
+async def test_concurrent_requests_share_a_read_that_fails() -> None:
+    """Otherwise each would wait for its own timeout in turn, and the requests of a page would pile up."""
+    report = AsyncMock(side_effect=NoQuorumError("most voters are gone"))
+    no_runs: Any = None
+    board = Board(report, no_runs, {})
+
+    reads = [board.read(name, {}) for name in ("work", "failed", "tasks")]
+    errors = await asyncio.gather(*reads, return_exceptions=True)
+
+    assert (1, {NoQuorumError}) == (report.await_count, set(map(type, errors)))
