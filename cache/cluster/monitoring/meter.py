@@ -199,9 +199,14 @@ class Meter:
         totals = dict.fromkeys((name for name, _ in self._durations), _Totals())
         for name, one in self._maps.counts().items():
             totals[name] = _Totals(one.hits, one.misses, one.sets, one.deletes)
+        # An owner also evicts from maps that only others use, and before the meter starts.
+        evictions = self._replication.budget.usage.evictions()
+        for name in evictions:
+            if not name.startswith(HIDDEN):
+                totals.setdefault(name, _Totals())
         return {
             name: one._replace(
-                evicted=self._replication.usage_of(name).evicted,
+                evicted=evictions.get(name, 0),
                 asked=sum(self._durations.get((name, True), _Durations()).counts),
                 client_reads=self._durations.get((name, True), _Durations()).of_clients,
                 client_writes=self._durations.get((name, False), _Durations()).of_clients,

@@ -58,6 +58,10 @@ class Usage:
         self.policies = policies or Policies()
         self._maps: OrderedDict[str, MapUsage] = OrderedDict()
 
+    def evictions(self) -> dict[str, int]:
+        """Return the number of evicted entries of each map that has any."""
+        return {name: one.evicted for name, one in self._maps.items() if one.evicted}
+
     def of(self, map_name: str) -> MapUsage:
         """Return the counts of a map."""
         counts = self._maps.get(map_name)

@@ -89,6 +89,26 @@ async def test_the_calls_of_clients_count_as_reads_and_writes(cluster: TestClust
     assert point * 2 * meter.STEP == pytest.approx(90)
 
 
+@cluster_test(
+    "simulated", size=1, partition_count=16, limits=LimitsConfig(memory_bytes_max=150_000)
+)
+async def test_evictions_are_counted_before_the_first_look_and_are_not_recent(
+    cluster: TestCluster,
+) -> None:
+    """The member has no handle of the map, because only a client uses it."""
+    users, node = (await cluster.client()).map("users"), node_of(cluster, 0)
+    for number in range(200):
+        await users.set(number, b"x" * 1000)
+    await cluster.sleep(5)
+
+    report = await run_on(cluster, 0, lambda: node.inspect("metrics"))
+    await users.get(0)
+    await cluster.sleep(1)
+
+    assert 0 < report["counters"]["replication.evicted"] == report["maps"]["users"]["evicted"]
+    assert [0] == [one["evicted"] for one in await look(cluster, "maps")]
+
+
 @cluster_test("simulated", size=2)
 async def test_a_write_that_waits_for_its_backup_is_a_slow_key(cluster: TestCluster) -> None:
     await look(cluster, "keys")
