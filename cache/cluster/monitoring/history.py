@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import math
 from collections import deque
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -71,6 +72,8 @@ class History:
         self._refused: MemberId | None = None
         self._absent_since: dict[MemberId, float] = {}
         """Members that were declared dead, even if they are back, and when they fell silent."""
+        self._back_at: dict[MemberId, float] = {}
+        """When the latest absence of a member ended, if it has."""
         self._last_listed: dict[MemberId, tuple[int, int]] = {}
         """The partitions owned and held by members that the table dropped before they were missed."""
         self._dropped: dict[tuple[str, bytes], dict[str, Any]] = {}
@@ -94,7 +97,7 @@ class History:
         ]
 
     def dropped(self) -> list[dict[str, Any]]:
-        """Return the writes that lost to a later one from the other side of a split, in owned partitions."""
+        """Return the writes that lost to a later one from the other side of a split, as seen here."""
         return list(self._dropped.values())
 
     def _add(self, kind: str, level: str, title: str, because: str) -> _Event:
@@ -141,6 +144,7 @@ class History:
             event = self._add("left", "note", f"{member.name} left", "It stopped gracefully.")
         else:
             _remember(self._absent_since, member.id, since or self._wall(), MEMBERS_MAX)
+            self._back_at.pop(member.id, None)
             level = "wait" if copies else "note"
             event = self._add("died", level, f"{member.name} died", self._cause(member, since))
         event.members, event.owned, event.copies = [member], owned, copies
@@ -160,6 +164,7 @@ class History:
         )
 
     def _on_back(self, member: Member) -> None:
+        _remember(self._back_at, member.id, self._wall(), MEMBERS_MAX)
         event = next((e for e in self._events if e.kind == "healed" and not e.ended_at), None)
         if event is None:
             silence = span(self._wall() - self._absent_since[member.id])
@@ -271,8 +276,14 @@ class History:
             return
         lost, kept = sorted((one, other))
         writers = [self._writer(lost[1]), self._writer(kept[1])]
-        since = [self._absent_since[writer] for writer in writers if writer in self._absent_since]
-        if None in writers or len(since) != 1 or made_at(*lost) < since[0]:
+        absent = [
+            writer
+            for writer in writers
+            if writer in self._absent_since
+            and self._absent_since[writer] <= made_at(*lost)
+            and made_at(*kept) <= self._back_at.get(writer, math.inf)
+        ]
+        if None in writers or len(absent) != 1:
             return
         lost_by, kept_by = (member_name(writer) for writer in writers if writer)
         write = {"at": self._wall(), "map": map_name, "key": key}

@@ -290,7 +290,9 @@ def partitions(picture: Picture, table: Json) -> Json:
 
 def events(history: list[Json], dropped: Iterable[Json]) -> list[Json]:
     """Return a member's history, newest first. Each healed split gets the writes that it dropped."""
-    rest = sorted(dropped, key=lambda write: write["at"])
+    # Several holders may report one write.
+    distinct = {(write["map"], write["key"], write["lost_at"]): write for write in dropped}
+    rest = sorted(distinct.values(), key=lambda write: write["at"])
     found = []
     for event in history:
         if event["kind"] != "healed":

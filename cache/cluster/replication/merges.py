@@ -41,7 +41,7 @@ class Merges:
         self.latest: MergeReport | None = None
         """The report that was opened last, even if it had nothing to merge."""
         self.on_difference: Callable[[str, bytes, Version, Version], None] = lambda *_: None
-        """Receives the map, the key and both versions of an entry in which replicas differ in a merge."""
+        """Receives the map, the key and both versions of an entry that differs in a merge or an offer."""
 
     @property
     def is_merging(self) -> bool:

@@ -520,7 +520,9 @@ class Repair:
         round_trip = self._clock.monotonic() - asked_at
         for batch in buckets:
             theirs = await self._versions(partition, batch, address)
-            send, _ = difference(replica.versions(batch), theirs)
+            mine = replica.versions(batch)
+            send, _ = difference(mine, theirs)
+            self.merges.compare(mine, theirs)  # The owner never sees the versions that lose.
             chunk_bytes = self._config.chunk_bytes
             for records in chunks(
                 replica, send, chunk_bytes, lambda: self._clock.monotonic() + round_trip

@@ -424,6 +424,28 @@ def test_a_healed_split_lists_the_writes_that_it_dropped(
     run_cluster(scenario, size=4)
 
 
+def test_dropped_writes_are_listed_once_whoever_held_them_and_in_every_split() -> None:
+    """With six members, the merged table omits holders, which then offer their entries to the owner."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        for number, sides in enumerate((([0, 1, 2], [3, 4, 5]), ([0, 2, 4], [1, 3, 5]))):
+            both, old = ({f"{name}{number}-{n}": 1 for n in range(60)} for name in ("both", "old"))
+            await cluster.member(0).map("m").set_many(old)
+            await cluster.sleep(5)
+            cluster.partition(*sides)
+            await cluster.sleep(30)
+            await cluster.member(sides[0][0]).map("m").set_many(both)
+            await cluster.sleep(1)
+            await cluster.member(sides[1][0]).map("m").set_many(both | old)
+            cluster.heal()
+            await cluster.wait_for_convergence()
+
+            event = next(one for one in await look(cluster, "events") if one["kind"] == "healed")
+            assert sorted(both) == sorted(write["key"] for write in event["dropped"])
+
+    run_cluster(scenario, world="simulated", size=6, partition_count=32, seed=0)
+
+
 @cluster_test("simulated", partition_count=16)
 async def test_a_leaving_member_reports_its_own_metrics_or_is_unavailable(
     cluster: TestCluster,
