@@ -151,7 +151,7 @@ COUNTERS: Final[Mapping[str, tuple[str, str]]] = {
         "Outside failovers, look for paused processes."),
     "replication.overdue": ("Writes that the backups did not confirm in time.",
         "Find the slow member with `cache top`."),
-    "replication.recent_forgotten": ("Times that those decoded values reached their limit.",
+    "replication.recent_forgotten": ("Times that the cache of decoded values reached its limit.",
         "Raise `limits.recent_bytes_max`."),
     "replication.resent": ("Writes that were sent to a backup again.",
         "Check the network and the backups' load."),
