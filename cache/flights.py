@@ -68,7 +68,7 @@ class Flight(Generic[V]):
         self.task: asyncio.Task[V]  # The creator sets it before sharing the flight.
         self.waiter_count = 0
         self.is_outdated = False
-        """Whether the key was written during the load."""
+        """Whether the key was, or may have been, written during the load."""
         self.invalidated: dict[str, None] = {}
         """Tags that were invalidated since the load began."""
 
@@ -189,6 +189,7 @@ class SingleFlight(Generic[V]):
             flight.waiter_count -= 1
             if flight.waiter_count == 0 and not flight.task.done():
                 self.detach(key, flight)  # New callers must not join a cancelled load.
+                flight.is_outdated = True  # It may ignore its cancellation, and writes now miss it.
                 if not flight.task.get_loop().is_closed():
                     flight.task.cancel()
         raise own

@@ -229,6 +229,35 @@ async def test_closing_ends_loads(make: Any) -> None:  # Any: as above
         await caller
 
 
+@pytest.mark.parametrize("change", ["delete", "invalidate_tags", "set"])
+async def test_a_load_that_outlives_its_cancellation_is_not_stored(change: str) -> None:
+    """`asyncio.wait_for` of Python 3.11 drops a cancellation that arrives with the result."""
+    began, cancelled, release = asyncio.Event(), asyncio.Event(), asyncio.Event()
+    loads = []
+
+    async def load() -> str:
+        loads.append(asyncio.current_task())
+        began.set()
+        try:
+            await release.wait()
+        except asyncio.CancelledError:
+            cancelled.set()
+            await release.wait()
+        return "old"
+
+    async with LocalCache[str]() as cache:
+        caller = asyncio.ensure_future(cache.get_or_set("k", load, tags=["k"]))
+        await began.wait()
+        caller.cancel()
+        await cancelled.wait()
+
+        await (cache.set("k", "new") if change == "set" else getattr(cache, change)("k"))
+        release.set()
+        await asyncio.wait(list(filter(None, loads)))
+
+        assert ("new" if change == "set" else None) == await cache.get("k")
+
+
 async def test_a_load_that_cancels_itself_is_an_error_not_a_cancellation() -> None:
     """The caller was not cancelled, so it must not look as if."""
 
