@@ -249,8 +249,19 @@ def wait_for(future: concurrent.futures.Future[R]) -> R:
     except concurrent.futures.CancelledError:
         raise ClosedError("the event loop of this cache ended") from None
     except BaseException:
-        future.cancel()
+        abandon(future)
         raise
+
+
+def abandon(future: concurrent.futures.Future[R]) -> None:
+    """Cancel a call whose thread was interrupted.
+
+    A signal handler that raises inside a method of `future` can leave its lock held (bpo-29988). The loop
+    would block on that lock for ever.
+    """
+    with contextlib.suppress(RuntimeError):  # This thread does not hold the lock.
+        future._condition.release()
+    future.cancel()
 
 
 def delay_exit(future: concurrent.futures.Future[None], timeout: float | None = None) -> None:

@@ -13,10 +13,11 @@ import logging
 import math
 import queue
 from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar, runtime_checkable
 
-from cache.background import check_may_wait, delay_exit, loop_thread, submit, wait_for
+from cache.background import abandon, check_may_wait, delay_exit, loop_thread, submit, wait_for
 from cache.coroutines import run_at_once
 from cache.durations import Default
 from cache.errors import CacheError, ClosedError, WrongLoopError
@@ -380,13 +381,16 @@ class LoopEngine:
         self._check_may_wait(loop)
         relay = FactoryRelay(loop, factory)
         options = {"ttl": ttl, "tags": tags, "min_ttl": min_ttl}
-        future = submit(loop, cache.get_or_set, key, relay.request, **options)
-        try:
+        future = None
+        try:  # A signal handler may raise as soon as the loop has the call.
+            future = submit(loop, cache.get_or_set, key, relay.request, **options)
             future.add_done_callback(relay.finished)
             relay.serve()
         except BaseException:
-            future.cancel()
-            loop.call_soon_threadsafe(relay.leave)
+            if future is not None:
+                abandon(future)
+            with suppress(RuntimeError):  # The loop is closed.
+                loop.call_soon_threadsafe(relay.leave)
             raise
         return wait_for(future)
 

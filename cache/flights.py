@@ -206,24 +206,25 @@ class SingleFlight(Generic[V]):
 
         `read` runs under the lock first. If it finds an entry, that is the result.
         """
-        while True:
-            with self.lock:
-                if (entry := read()) is not None:
-                    return entry
-                flight = self.loading.get(key)
-                if not isinstance(flight, ThreadFlight):
-                    self.outdate(key)  # Later writes would not find a loop's load.
-                    own: ThreadFlight[V] = ThreadFlight(key, tags)
-                    self.loading[key] = own
-                    break
-                flight.waiter_count += 1
-            with flight.waits.awaited():
-                flight.done.wait()
-            if flight.error is not None:
-                raise private_error(flight.error)
-            if flight.loaded is not None:
-                return flight.loaded
-        try:
+        own: ThreadFlight[V] | None = None
+        try:  # A signal handler may raise as soon as the load is registered.
+            while True:
+                with self.lock:
+                    if (entry := read()) is not None:
+                        return entry
+                    flight = self.loading.get(key)
+                    if not isinstance(flight, ThreadFlight):
+                        self.outdate(key)  # Later writes would not find a loop's load.
+                        own = ThreadFlight(key, tags)
+                        self.loading[key] = own
+                        break
+                    flight.waiter_count += 1
+                with flight.waits.awaited():
+                    flight.done.wait()
+                if flight.error is not None:
+                    raise private_error(flight.error)
+                if flight.loaded is not None:
+                    return flight.loaded
             with own.waits.awaited(), own.waits.running():
                 loaded = factory()
             with self.lock:
@@ -231,11 +232,13 @@ class SingleFlight(Generic[V]):
                 keep(loaded, own)
             own.loaded = loaded
         except Exception as error:
-            own.error = private_error(error)  # This thread's caller may change the original.
+            if own is not None:
+                own.error = private_error(error)  # This thread's caller may change the original.
             raise
         finally:
-            self.detach(key, own)
-            own.done.set()
+            if own is not None:
+                self.detach(key, own)
+                own.done.set()
         return loaded
 
     def _discard_dead(self) -> None:

@@ -7,7 +7,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, assert_type, cast
 from unittest.mock import Mock
@@ -184,6 +184,60 @@ def test_in_a_cluster_another_thread_repeats_an_interrupted_load(
         assert isinstance(leader.result(PATIENCE), KeyboardInterrupt)
         assert 2 == other.result(PATIENCE)
     assert 2 == cluster.get_or_set("k", lambda: 3)
+
+
+def test_an_interruption_as_a_local_load_starts_frees_the_key() -> None:
+    """A signal handler may raise between any two statements."""
+
+    class Interrupted(dict[Any, Any]):
+        def __setitem__(self, key: object, flight: object) -> None:
+            super().__setitem__(key, flight)
+            raise KeyboardInterrupt
+
+    root = LocalCache[int]()
+    root.flights.loading = Interrupted()
+
+    with SyncCache(root) as cache:
+        with pytest.raises(KeyboardInterrupt):
+            cache.get_or_set("k", lambda: 1)
+
+        assert not root.flights.loading
+
+
+def test_an_interruption_as_a_cluster_load_starts_frees_the_key(
+    cluster: SyncCache[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The loop already runs the call, and would wait for the interrupted thread for ever."""
+
+    def interrupted(*args: Any, **kwargs: Any) -> None:
+        submit(*args, **kwargs)
+        wait_until(lambda: waiting(cluster, "k") == 1)
+        raise KeyboardInterrupt
+
+    cluster.get("k")
+    with monkeypatch.context() as patch:
+        patch.setattr("cache.engines.submit", interrupted)
+        with pytest.raises(KeyboardInterrupt):
+            cluster.get_or_set("k", lambda: 1)
+
+    wait_until(lambda: waiting(cluster, "k") == 0)
+    assert 2 == cluster.get_or_set("k", lambda: 2)
+
+
+def test_an_interruption_does_not_leave_a_future_locked(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The loop would block on that lock, and with it every later call of the process."""
+    future: Future[None] = Future()
+
+    def interrupted() -> None:
+        future._condition.acquire()  # `Condition.__exit__` is Python code, so a signal can skip it.
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(future, "result", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        wait_for(future)
+
+    assert future.cancelled()
+    assert [True] == together(lambda: future._condition.acquire(blocking=False), 1)
 
 
 def test_a_factory_may_use_the_cache(cache: SyncCache[Any]) -> None:
