@@ -314,6 +314,30 @@ def test_nodes_that_began_alone_stop_serving_when_they_are_found(secret: str | N
 
 @pytest.mark.slow
 @cluster_test("simulated", **ASK)
+async def test_a_node_that_joins_an_approved_one_while_that_asks_stays_outside(
+    cluster: TestCluster,
+) -> None:
+    """The request names no companion, because there was none when it was sent."""
+    await founded(cluster)
+    start = await knock(cluster, "x")
+    await approve(cluster, "x")
+    await cluster.remove_member((await start).index)
+    alone = await cluster.add_member(name="x", peers=())
+    founder = cluster.member(0).address
+    cluster.link(0, alone.index, latency=0.3)
+
+    asking = asyncio.ensure_future(
+        alone.run(lambda node: node._services.membership._exchange(founder))
+    )
+    await cluster.add_member(name="y", peers=(alone.address,))
+    await asking
+
+    await until_pending(cluster, "y")
+    assert "y" not in names(cluster, 0)
+
+
+@pytest.mark.slow
+@cluster_test("simulated", **ASK)
 async def test_the_gossip_of_a_stranger_adds_no_member(cluster: TestCluster) -> None:
     """Without a secret, a member otherwise believes the packets of unknown senders."""
     await founded(cluster)
