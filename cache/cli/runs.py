@@ -161,7 +161,8 @@ def retry(run_ids: tuple[str, ...], *, task: str | None, app: App) -> None:
         fail("name either runs, or a task with --failed", USAGE)
     if task is not None:
         run_ids = tuple(one.id for one in run(app.report()).runs(state="failed", task=task))
-    _change(app, run_ids, lambda one: one.retry(), "retried", "has not failed")
+    refusal = "has not failed, or is a step, which only its workflow can retry"
+    _change(app, run_ids, lambda one: one.retry(), "retried", refusal)
 
 
 @runs.command()

@@ -96,9 +96,8 @@ class Board:
         finally:
             self._outdate()
         if not is_done:
-            raise ValueError(
-                f"{run.id} has {'not failed' if action == 'retry' else 'already ended'}"
-            )
+            refusal = "not failed, or is a step, which only its workflow can retry"
+            raise ValueError(f"{run.id} has {refusal if action == 'retry' else 'already ended'}")
         return f"{run.id} {said}."
 
     async def _retry_causes(self, causes: object, until: object) -> str:

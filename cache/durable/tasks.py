@@ -94,7 +94,10 @@ class Run(Generic[R]):
         return await self._change("cancel", b"", functools.partial(Cancel, self.id))
 
     async def retry(self) -> bool:
-        """Continue a failed or changed run, which keeps its successful steps; return False for other runs."""
+        """Continue a failed or changed run, which keeps its successful steps; return False for other runs.
+
+        It also returns False for the failed run of a step with `on=`. Retry that step's workflow instead.
+        """
         return await self._change("retry", b"", functools.partial(Retry, self.id))
 
     async def _change(self, name: str, value: bytes, make: MakeRequest) -> bool:

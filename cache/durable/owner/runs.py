@@ -357,10 +357,11 @@ class Runs:
         return True
 
     def retry(self, run_id: str) -> bool:
-        """Continue a failed or changed run; return False if it is neither."""
+        """Continue a failed or changed run; return False if it is neither, or is a failed step."""
         run = self._find(run_id)
         record = run.record
-        if record.state is RunState.FAILED:
+        # The retry of a workflow makes a new run for its failed step. Nobody awaits the old one.
+        if record.state is RunState.FAILED and not record.call_id:
             run.reopen("")
             self._workplace.unfinished[run.backlog] += 1
             record.failures, record.crashes, record.ended = 0, 0, None

@@ -421,6 +421,32 @@ def test_a_cancelled_workflow_cancels_its_placed_step_whichever_write_is_lost() 
     assert {RunState.CANCELLED} == set(simulate_crashes(app, scenario))
 
 
+def test_a_retry_of_all_failed_runs_executes_a_placed_step_once() -> None:
+    """The workflow's retry makes a new run for the step, and nobody awaits the old one."""
+    app, calls = App("local://"), list[str]()
+
+    @app.task(on=Workers())
+    async def charge() -> None:
+        calls.append(call_id())
+        if len(calls) == 1:
+            raise Fatal("declined")
+
+    @app.task
+    async def flow() -> None:
+        await charge()
+
+    async def scenario() -> dict[str, bool]:
+        await flow.submit()
+        await wait(1)
+        failed = (await app.report()).runs(state="failed")
+        retried = {one.task: await app.run(one.id).retry() for one in failed}
+        await wait(1)
+        return retried
+
+    assert {flow.name: True, charge.name: False} == simulate(app, scenario)
+    assert 2 == len(calls)
+
+
 def test_a_placed_step_raises_its_own_error_and_runs_anew_in_a_retry() -> None:
     app, errors = App("local://"), [KeyError("first"), Fatal("second")]
     seen: list[str] = []
