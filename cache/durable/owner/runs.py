@@ -51,12 +51,24 @@ class CrashLoopError(Fatal):
 
 
 class _Seat:
-    """Requests and frees the slots of one execution, and records whether its run executes or waits."""
+    """Requests and frees the slots of one execution, and records whether its run executes or waits.
+
+        state      passed gates   steps use   next state
+        queued     some or none   -           seated (`take`)
+        seated     all            the slot    parked or lent (`park`)
+        parked     none           -           resuming (`resume`)
+        resuming   none           -           standing (`_take_and_wake`)
+        standing   its queue's    a spare     seated (`_wake_steps`), parked or lent
+        lent       its queue's    -           standing (`resume`)
+
+    A cancelled run does not become parked. It becomes lent if it waits for another run, and otherwise
+    keeps its state. `free` ends any state. The seat is *taken* while it is seated, standing or lent.
+    """
 
     def __init__(self, run: StoredRun, gates: Callable[[], _Gates], priority: int) -> None:
         self.slot: Slot | None = None
         self.is_detached = False
-        """Whether the run's state no longer depends on this execution."""
+        """Whether the execution is halted. The run may have another seat by now."""
         self._run = run
         self._gates = gates
         self._priority = priority
@@ -93,8 +105,8 @@ class _Seat:
         self._is_taken = True
         self._run.shard.add_busy(1)
         self.limit_cleanup(self._on_late)
-        if not self.is_detached:
-            record = self._run.record
+        record = self._run.record
+        if not self.is_detached and record.state is not RunState.CANCELLED:
             record.state, record.member = RunState.RUNNING, self._run.shard.workplace.member
             record.why, record.due, record.signals = Why.QUEUE, 0.0, ()
             self._run.save()
@@ -110,7 +122,7 @@ class _Seat:
 
     def park(self, waits: Collection[Wait], latest: float) -> None:
         """See `Seat.park`. A cancelled run keeps its shard, its place in its queue and its time limit."""
-        if self.is_detached:
+        if self._run.record.state is RunState.CANCELLED:
             # A run that the clean-up waits for may need this slot.
             if self._is_taken and any(wait.why is Why.RUN for wait in waits):
                 assert self.slot is not None
@@ -415,7 +427,6 @@ class Runs:
             record.why = Why.WORKER
             run.save()
         run.seat = _Seat(run, partial(self._gates, record, spec, lane), self._priority(record))
-        run.seat.is_detached = record.needs_cleanup
         run.seat.request(partial(self._start, run, spec, run.seat, lane))
 
     def _is_suspect(self, record: RunRecord) -> bool:
@@ -480,7 +491,6 @@ class Runs:
         """Let the body of a cancelled run clean up, within `cleanup_timeout`."""
         assert run.execution is not None
         assert run.seat is not None
-        run.seat.is_detached = True
         run.execution.cancel()
         run.seat.limit_cleanup(partial(self._end_cleanup, run))
 
