@@ -192,12 +192,16 @@ class Branch(Frame):
         place, record = self._next(kind, name, digest)
         if not record.has_ended:
             try:
-                await self._hold_if_replaying(place)
+                if execution.on_replayed and not execution.run.steps_below(f"{place}/"):
+                    await self._hold()  # A step that has recorded steps of its own is replayed.
                 await execution.settle()
                 await execution.resume()
                 await self._keep_previous_failure()
                 step = Step(execution, place, record)
-                self._end(step, await work(step))
+                outcome = await work(step)
+                if execution.on_replayed:  # Otherwise the body could end without its clean-up.
+                    await self._hold()
+                self._end(step, outcome)
                 await execution.commit()
                 await execution.resume()  # A timeout may have ended the step while it was parked.
             except asyncio.CancelledError:
@@ -299,12 +303,9 @@ class Branch(Frame):
                 f"steps of run {run.record.id} nest over {DEPTH_MAX} deep; use a loop"
             )
 
-    async def _hold_if_replaying(self, place: str) -> None:
-        """Wait for a cancellation at a new step. A step that has recorded steps of its own is replayed."""
-        execution = self.execution
-        if execution.on_replayed is not None:
-            if not execution.run.steps_below(f"{place}/"):
-                await execution.wait(Wait(Why.QUEUE, 0.0), asyncio.Event().wait())
+    async def _hold(self) -> None:
+        """Wait for a cancellation, because a mere replay gives no step an outcome."""
+        await self.execution.wait(Wait(Why.QUEUE, 0.0), asyncio.Event().wait())
 
     def stop(self, outcome: Changed | Restarted) -> NoReturn:
         """End the execution with this outcome."""

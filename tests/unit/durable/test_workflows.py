@@ -1679,3 +1679,39 @@ def test_a_call_keeps_its_spare_slot_while_another_branch_waits() -> None:
 
     assert 2 == max(starts.values())
     assert max(starts) < 20
+
+
+def test_a_run_that_is_cancelled_in_the_retry_of_its_last_step_cleans_up() -> None:
+    """The attempt has yet to reach its recorded step, so the run is replayed, and could succeed."""
+    app, events = App("local://"), list[str]()
+
+    @app.task(retries=1)
+    async def book() -> None:
+        events.append("book")
+        await wait(5)
+        await now()
+        if events == ["book"]:
+            raise ConnectionError
+
+    @app.task
+    async def undo() -> None:
+        events.append("undo")
+
+    @app.task
+    async def flow() -> None:
+        try:
+            await book()
+        except asyncio.CancelledError:
+            await undo()
+            raise
+
+    async def scenario() -> None:
+        run = await flow.submit()
+        while len(events) < 2:
+            await wait(1)
+        await run.cancel()
+        await wait(100)
+
+    simulate(app, scenario)
+
+    assert 1 == events.count("undo")
