@@ -124,7 +124,12 @@ class Database:
             isolation = "SET default_transaction_isolation = 'read committed'"
             # A server process that waits for a lock outlives its connection, and each retry would add one.
             patience = f"SET lock_timeout = '{math.ceil(0.9 * self._timeout * 1000)}ms'"
-            settings = [isolation, patience]
+            # With "off", a crash of the server loses acknowledged writes. The other levels flush.
+            flush = (
+                "SELECT set_config('synchronous_commit', 'on', false)"
+                " WHERE current_setting('synchronous_commit') = 'off'"
+            )
+            settings = [isolation, patience, flush]
             if connection.info.server_version >= IDLE_TIMEOUT_VERSION:
                 settings.append("SET idle_session_timeout = 0")  # An idle connection shows life.
             await self._run(connection, "; ".join(settings), None, self._timeout)

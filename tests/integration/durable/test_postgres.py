@@ -303,6 +303,17 @@ async def test_a_harmful_default_of_the_server_does_not_apply(
         await database.close()
 
 
+@pytest.mark.parametrize(("default", "used"), [("off", "on"), ("remote_apply", "remote_apply")])
+async def test_a_commit_waits_for_the_disk_whatever_the_default_of_the_server(
+    postgres: Postgres, default: str, used: str
+) -> None:
+    database = Database(f"{postgres.url}?options=-c%20synchronous_commit%3D{default}", 60)
+    try:
+        assert [(used,)] == await database.run("SHOW synchronous_commit")
+    finally:
+        await database.close()
+
+
 async def test_a_worker_stops_serving_without_etcd_and_returns_with_it(
     postgres: Postgres, tmp_path: Path
 ) -> None:
