@@ -109,6 +109,16 @@ def test_compaction_leaves_two_bases(opened: Open, tmp_path: Path) -> None:
     assert ["3.base", "4.base"] == sorted(path.name for path in tmp_path.iterdir())
 
 
+def test_only_the_user_can_read_logs_and_bases(opened: Open, tmp_path: Path) -> None:
+    a = opened("a")
+    claim(a, 0, 1)
+    compact(tmp_path, rotate(a))
+    put(a, 1, b"k")
+
+    modes = {(path.suffix, path.stat().st_mode & 0o777) for path in tmp_path.iterdir()}
+    assert {(".base", 0o600), (".log", 0o600)} == modes
+
+
 def test_a_failed_compaction_removes_nothing(opened: Open, tmp_path: Path) -> None:
     a = opened("a")
     claim(a, 0, 1)
