@@ -64,7 +64,7 @@ class Target:
 
     @asynccontextmanager
     async def connect(self, *, may_retry: bool = False) -> AsyncIterator[RemoteMember]:
-        """Connect to the member, or exit with an error message.
+        """Connect to the first member that answers, or exit with an error message.
 
         Raises:
             UnavailableError: the member is unreachable, and the caller `may_retry`.
@@ -83,16 +83,20 @@ class Target:
             if may_retry:
                 raise UnavailableError(self.describe_failure("no worker has joined"))
             fail(self.describe_failure("no worker has joined"), NO_CONNECTION)
-        async with member_at(
-            found[0], cluster_name=self.cluster_name, secret=secret, **options
-        ) as client:
-            try:
-                await client.inspect("status")
-            except (UnavailableError, IndeterminateError, JoinRefusedError) as error:
-                if may_retry and isinstance(error, UnavailableError):
-                    raise
-                fail(self.describe_failure(str(error)), NO_CONNECTION)
-            yield client
+        for address in found:
+            async with member_at(
+                address, cluster_name=self.cluster_name, secret=secret, **options
+            ) as client:
+                try:
+                    await client.inspect("status")
+                except (UnavailableError, IndeterminateError, JoinRefusedError) as error:
+                    if address != found[-1]:
+                        continue
+                    if may_retry and isinstance(error, UnavailableError):
+                        raise
+                    fail(self.describe_failure(str(error)), NO_CONNECTION)
+                yield client
+                return
 
 
 def app_options(command: F) -> F:

@@ -11,6 +11,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from cache.cli.commands import cli
+from cache.cli.options import Target
 from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
 from cache.cluster.monitoring.meter import MAPS_MAX
 from cache.cluster.opened import ClusterCache
@@ -66,6 +67,17 @@ async def test_an_application_is_found_by_its_name(
     assert "private" not in explained.stdout
     absent = await cache(*app, "explain", "bob")
     assert (1, "cache: no key 'bob' in any map\n") == (absent.exit_code, absent.stderr)
+
+
+async def test_a_command_asks_the_next_worker_if_one_does_not_answer(
+    shop: tuple[Node, Node, tuple[str, ...]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one, _, app = shop
+    monkeypatch.setattr(
+        Target, "find", lambda self, find=Target.find: (["127.0.0.1:1", one.address], find(self)[1])
+    )
+
+    assert "private\n" == (await cache(*app, "get", "ada", "--map", "users")).stdout
 
 
 async def test_explain_says_when_it_has_not_searched_every_map() -> None:
@@ -150,3 +162,11 @@ async def test_an_application_that_does_not_run_is_named(tmp_path: Path, command
     result = await cache("--app", "shop", "--directory", str(tmp_path), command)
 
     assert (3, True) == (result.exit_code, "cluster://siblings/shop is running" in result.stderr)
+
+
+async def test_the_dashboard_refuses_a_short_token(tmp_path: Path) -> None:
+    app = ("--app", "shop", "--directory", str(tmp_path))
+
+    result = await cache(*app, "dashboard", "--http-token", "short")
+
+    assert (2, True) == (result.exit_code, "http_token" in result.stderr)
