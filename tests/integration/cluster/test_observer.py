@@ -294,6 +294,15 @@ async def test_no_restart_while_a_member_is_silent_or_a_voter_is_missing(
     assert "no voter to spare" in (await look(cluster, "overview"))["restart"]["why"]
 
 
+@cluster_test("simulated", partition_count=16, member_quorum=3)
+async def test_no_restart_that_would_break_the_member_quorum(cluster: TestCluster) -> None:
+    await cluster.sleep(2)
+
+    restart = (await look(cluster, "overview"))["restart"]
+
+    assert (False, True) == (restart["safe"], "member_quorum" in restart["why"])
+
+
 @pytest.mark.parametrize("quorum", ["write_quorum", "read_quorum"])
 def test_a_quorum_of_replicas_forbids_a_restart_and_is_a_problem_when_lost(quorum: str) -> None:
     async def scenario(cluster: TestCluster) -> None:

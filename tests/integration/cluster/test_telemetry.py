@@ -109,6 +109,7 @@ async def test_an_error_is_marked_without_keys_or_values(observed: Observed) -> 
 
     spans = observed.spans.get_finished_spans()
     assert "client cache.call" in [label(one) for one in spans if not one.status.is_ok]
+    assert [] == [event for one in spans for event in one.events]  # They would quote the error.
     text = "".join(one.to_json() for one in spans)
     assert ("WrongTypeError" in text, observed.key in text, "private" in text) == (
         True,

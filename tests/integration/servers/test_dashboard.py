@@ -7,7 +7,7 @@ import json
 import subprocess
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -15,10 +15,11 @@ from unittest.mock import AsyncMock
 import pytest
 
 import cache
+from cache.cli.dashboard_server import VisitedWork
 from cache.cluster import ClusterConfig, ConsistentConfig, Node
 from cache.durable import App, TaskFailedError, Tick, signal
 from cache.durable.board import Board
-from cache.errors import OperationTimeoutError
+from cache.errors import OperationTimeoutError, StorageError
 from cache.testing import TestCluster, cluster_test
 from tests.integration.browser import browser, needs_chromium
 from tests.integration.http_client import fetch
@@ -177,6 +178,18 @@ def test_the_command_says_when_the_application_does_not_run(tmp_path: Path) -> N
     )
 
     assert (3, True) == (done.returncode, b"start the application first" in done.stderr)
+
+
+async def test_the_command_joins_for_a_change_but_not_as_a_worker(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    app, start = App("local://"), AsyncMock(side_effect=StorageError("enough"))
+    monkeypatch.setattr(App, "start", start)
+
+    with pytest.raises(StorageError, match="enough"):
+        await VisitedWork(app, AsyncExitStack()).change("cancel", {"run": "order-1"})
+
+    start.assert_awaited_once_with(worker=False, create=False)
 
 
 def config_with(**settings: Any) -> ClusterConfig:

@@ -44,14 +44,14 @@ async def status_becomes(address: str | None, path: str, status: int) -> None:
 
 async def test_metrics_have_hits_by_map_and_a_histogram() -> None:
     async with node_with(name="a") as node:
-        users = node.map('us"ers')
+        users = node.map('us"e\\r\ns')
         await users.set_many({"ada": 1, "bob": 2})
         await users.set("cy", 3)
         await users.get_many(["ada", "bob", "nobody"])
 
         lines = (await fetch(node.http_address, "/metrics")).text.splitlines()
 
-    labels = r'member="a",map="us\"ers"'
+    labels = r'member="a",map="us\"e\\r\ns"'
     assert f"cache_map_hits_total{{{labels}}} 2" in lines
     assert f"cache_map_misses_total{{{labels}}} 1" in lines
     assert f"cache_map_entries{{{labels}}} 3" in lines
