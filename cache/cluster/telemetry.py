@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager
 from functools import partial
+from itertools import count
 from typing import Any, Final
 
 from cache.cluster.client.client import ClusterClient
@@ -54,6 +55,8 @@ OPERATIONS: Final = {"read": "get", "set": "set", "call_owner": "call", "to_memb
 """The name of the operation for each method of `Router` that gets a span and a duration."""
 
 _W3C: Final = TraceContextTextMapPropagator()
+_SCOPES: Final = count()
+"""Numbers the instrumented members of this process, because their names may repeat."""
 
 
 def instrument(
@@ -77,7 +80,8 @@ def instrument(
             raise ConfigError(f"{node!r} is instrumented already; call instrument only once")
         name = node.name if isinstance(node, Node) else "client"
         # A provider keeps only the first callback of an instrument, so each member needs its own scope.
-        meter = metrics.get_meter("cachegrid", "", meter_provider, None, {"cache.member": name})
+        scope = {"cache.member": name, "cache.scope": str(next(_SCOPES))}
+        meter = metrics.get_meter("cachegrid", "", meter_provider, None, scope)
         tracer = trace.get_tracer("cachegrid", tracer_provider=tracer_provider)
         _Spans(tracer, meter, router, name).wrap()
         if isinstance(node, Node):

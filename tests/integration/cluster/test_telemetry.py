@@ -160,3 +160,16 @@ async def test_each_member_exports_its_readings_until_it_closes(
         observed.instrument(observed.nodes[0])
     await observed.nodes[1].close()
     assert ["a"] == list(observed.points("cache.member.count"))
+
+
+async def test_a_member_exports_its_readings_after_another_of_the_same_name(
+    observed: Observed,
+) -> None:
+    async def is_exported() -> bool:
+        return "a" in observed.points("cache.member.count")
+
+    for _ in range(2):
+        node = Node(ClusterConfig.local(name="a", partition_count=8))
+        observed.instrument(node)
+        async with node:
+            await eventually(is_exported, within=30, what="exported")
