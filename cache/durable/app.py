@@ -376,8 +376,11 @@ class App:
 
     @asynccontextmanager
     async def _reading(self) -> AsyncIterator[Callable[[], Awaitable[Report]]]:
-        """Yield a function that reads a report and asks whether a worker lives. The store stays open."""
-        async with self._inspecting() as (store, clock):
+        """Yield a function that reads a report and asks whether a worker lives.
+
+        Its store stays open, even if the app starts or closes meanwhile.
+        """
+        async with self._own_store() as (store, clock):
 
             async def read() -> Report:
                 report = await _read_report(store, clock)
@@ -396,11 +399,16 @@ class App:
             member = self._caller.running()
             yield member.store, member.clock
         else:
-            opened = await self._place.open(self.config, is_worker=False, may_create=False)
-            try:
-                yield opened.store, opened.environment.clock
-            finally:
-                await opened.store.close()
+            async with self._own_store() as own:
+                yield own
+
+    @asynccontextmanager
+    async def _own_store(self) -> AsyncIterator[tuple[Store, Clock]]:
+        opened = await self._place.open(self.config, is_worker=False, may_create=False)
+        try:
+            yield opened.store, opened.environment.clock
+        finally:
+            await opened.store.close()
 
     async def check(self) -> list[Difference]:
         """Replay the unfinished runs against this code, and return those that it cannot continue.

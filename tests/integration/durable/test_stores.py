@@ -14,12 +14,14 @@ from typing import Any
 import pytest
 from msgspec.msgpack import encode
 
+from cache.cli.dashboard_server import VisitedWork
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.config import ConsistentConfig, RaftConfig
 from cache.cluster.ids import Address
 from cache.durable import App, AppConfig, Entity, Workers, signal
 from cache.durable.errors import FencedError
 from cache.durable.placement import Offer, Rank
+from cache.durable.places import OnCluster
 from cache.durable.records import RUN, RunRecord, RunState, key_of
 from cache.durable.store import SHARD_COUNT, ShardWrite, Store, shard_of
 from tests.integration.etcd_server import etcd_server
@@ -129,6 +131,24 @@ async def test_the_dashboard_sees_that_a_running_run_has_no_worker(place: Place)
         assert await shows(1)
         await store.close()
         await eventually(lambda: shows(0, "No worker is running."), within=60, what="the problem")
+
+
+async def test_the_dashboard_still_reads_after_a_change_that_came_first(tmp_path: Path) -> None:
+    """A change starts the app and closes it again. The reader must not keep that app's store."""
+    config = ClusterConfig.local(
+        data_dir=str(tmp_path),
+        partition_count=8,
+        leave_timeout=0.1,
+        consistent=ConsistentConfig.local(expected_size=1),
+    )
+    async with Node(config) as node, App(node, CONFIG, name="shop"), AsyncExitStack() as stack:
+        app = App("local://", CONFIG)
+        app._place = OnCluster(config.with_changes(peers=(node.address,)), "shop")
+        work = VisitedWork(app, stack)
+
+        await work.change("retry", {"causes": [], "until": 0})
+
+        assert [] == await work.read("failed", {})
 
 
 async def test_records_are_stored_replaced_and_deleted(place: Place) -> None:
