@@ -22,6 +22,8 @@ URL_NAMES: Final = {
 }
 """The options whose name in a URL differs from that of their parameter."""
 
+TLS_PARAMETERS: Final = {"tls.certificate": "tls_cert", "tls.key": "tls_key", "tls.ca": "tls_ca"}
+
 
 def _map_ttls(_: object, __: object, texts: tuple[str, ...]) -> dict[str, Any]:
     """Parse NAME=TTL options into the results of `ttl_value`, by map name."""
@@ -276,7 +278,7 @@ def _config(url: str, settings: dict[str, Any]) -> tuple[ClusterConfig, dict[str
     query = parse_qsl(parts.query, keep_blank_values=True)
     source_of = click.get_current_context().get_parameter_source
     for name in (_setting_of(name) for name, _ in query):
-        if source_of(name) is click.core.ParameterSource.ENVIRONMENT:
+        if source_of(TLS_PARAMETERS.get(name, name)) is click.core.ParameterSource.ENVIRONMENT:
             settings[name] = None
     given = _url_options(settings)
     kept = urlencode([pair for pair in query if _setting_of(pair[0]) not in given])
@@ -302,9 +304,5 @@ def _url_options(settings: dict[str, Any]) -> dict[str, Any]:
         settings["secret"] = (secret, further)
     files = {f"tls.{name}": path for name, path in (settings.pop("tls") or {}).items()}
     discovery: dict[str, str] = settings.pop("discovery")
-    given = {URL_NAMES.get(name, name): value for name, value in settings.items()}
-    return (
-        {name: value for name, value in given.items() if value not in (None, ())}
-        | files
-        | discovery
-    )
+    given = files | {URL_NAMES.get(name, name): value for name, value in settings.items()}
+    return {name: value for name, value in given.items() if value not in (None, ())} | discovery

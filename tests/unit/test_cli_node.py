@@ -73,6 +73,18 @@ def test_the_url_overrides_other_variables(tmp_path: Path) -> None:
     assert "from the file" == process._config.secret
 
 
+def test_the_url_overrides_the_variables_for_tls(tmp_path: Path) -> None:
+    for name in ("cert", "key", "ca", "other"):
+        (tmp_path / name).touch()
+    variables = {f"CACHE_TLS_{one.upper()}": str(tmp_path / one) for one in ("cert", "key", "ca")}
+    url = f"cluster://127.0.0.1:7400/shop?tls.ca={tmp_path / 'other'}"
+
+    tls = parsed(["--url", url, "--secret", "a long secret"], variables)._config.tls
+
+    assert tls is not None
+    assert (str(tmp_path / "other"), str(tmp_path / "key")) == (tls.ca, tls.key)
+
+
 def test_a_record_with_a_traceback_is_one_line_of_json() -> None:
     failure = (ValueError, ValueError("why"), None)
     record = logging.LogRecord("cache.x", 30, "", 0, "member.dead name=%s", ("a\nb",), failure)
