@@ -1,4 +1,4 @@
-"""`cache dashboard`: serves the dashboard of an application or a cluster, without joining it."""
+"""`cache dashboard`: serves the dashboard of an application or a cluster."""
 
 from __future__ import annotations
 
