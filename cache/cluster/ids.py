@@ -24,6 +24,9 @@ PROCESS_TAG: Final = "process"
 PROCESS_TAG_BYTES: Final = 32
 """Room for that tag, in addition to the room for the application's tags."""
 
+VISITOR_TAG: Final = "cache.visitor"
+"""Member tag of a script or a command that only calls durable work. It never counts towards the quorum."""
+
 GENERATION_SEPARATOR: Final = "#"
 
 STORE_DIGITS: Final = 8

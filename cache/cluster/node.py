@@ -39,7 +39,7 @@ from cache.cluster.inspection import NodeStats
 from cache.cluster.leaving import DrainReceipt
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.maps.map import DistributedMap
-from cache.cluster.membership.members import Member
+from cache.cluster.membership.members import Member, quorum_count
 from cache.cluster.near.settings import NearCache
 from cache.cluster.owner.builtin import BUILTIN
 from cache.cluster.owner.processors import Processor, Processors
@@ -480,7 +480,7 @@ class Node:
         """Return why this process should get no traffic, or None. Other members' troubles are no reason."""
         if self._state is not _State.SERVING:
             return f"not ready: the member is {self._state}"
-        count, quorum = len(self.members()), self.config.member_quorum
+        count, quorum = quorum_count(self.members()), self.config.member_quorum
         if count < quorum:
             return f"not ready: {count} of {quorum} members are in view (member_quorum)"
         inspection = self._services.inspection
@@ -503,7 +503,7 @@ class Node:
     def _on_members(self) -> None:
         """Fail the calls to members that are gone, and update the member quorum."""
         self._fail_calls_to_dead()
-        count = len(self._services.membership.members())
+        count = quorum_count(self._services.membership.members())
         is_waiting = self._services.gate is not None and self._services.gate.is_waiting
         self._services.replication.awaits_approval = is_waiting
         reached = count >= self.config.member_quorum and not is_waiting

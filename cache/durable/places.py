@@ -15,7 +15,7 @@ from cache.cluster.discovery.etcd import EtcdPeers
 from cache.cluster.discovery.hosts import settings_of_door, source_for
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.environment import Environment
-from cache.cluster.ids import format_address
+from cache.cluster.ids import VISITOR_TAG, format_address
 from cache.cluster.node import Node
 from cache.cluster.opened import ClusterCache, settings_beside
 from cache.cluster.system import system_environment
@@ -140,6 +140,7 @@ def _own_settings(config: ClusterConfig, *, is_worker: bool) -> ClusterConfig:
     visitor = config if config.bind.endswith(":0") else settings_beside(config)
     return settings_of_door(visitor).with_changes(
         name=VISITOR_NAME if config.admit == "ask" else None,
+        tags={VISITOR_TAG: "yes"},
         consistent=replace(config.consistent, votes=False),
     )
 

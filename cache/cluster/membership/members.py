@@ -10,14 +10,21 @@ Source: Das, Gupta, Motivala, SWIM, DSN 2002, §4.2.
 from __future__ import annotations
 
 import enum
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from cache.cluster.ids import PROCESS_TAG_BYTES, STORE_DIGITS, Address, MemberId, member_name
+from cache.cluster.ids import (
+    PROCESS_TAG_BYTES,
+    STORE_DIGITS,
+    VISITOR_TAG,
+    Address,
+    MemberId,
+    member_name,
+)
 from cache.cluster.membership.messages import MemberRecord
 
 SENIORITY_MAX: Final = 2**62
@@ -306,3 +313,8 @@ class MemberList:
         self.local = replace(self.local, **changes)  # type: ignore[arg-type]  # field names by caller
         self._members[self.local.id] = self.local
         return self.local
+
+
+def quorum_count(members: Iterable[Member]) -> int:
+    """Return how many of these members count towards `member_quorum`."""
+    return sum(VISITOR_TAG not in member.tags for member in members)

@@ -9,6 +9,7 @@ from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.hlc import made_at, origin_hash
 from cache.cluster.ids import member_name
 from cache.cluster.inspection import Inspection
+from cache.cluster.membership.members import quorum_count
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.monitoring.history import History
 from cache.cluster.monitoring.meter import Meter
@@ -86,6 +87,7 @@ class Monitoring:
             ],
             "admit": config.admit,
             "member_quorum": config.member_quorum,
+            "quorum_count": quorum_count(live.values()),
             "replica_quorum": max(
                 (config.read_quorum, "read_quorum"), (config.write_quorum or 1, "write_quorum")
             ),

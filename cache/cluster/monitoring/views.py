@@ -179,8 +179,8 @@ def _problems(picture: Picture, rows: list[Json]) -> Iterator[Json]:
             f"{_recent(picture, 'lost')[0]['because']} Their keys are gone, unless that is a split."
         )
         yield _problem("act", title, detail, "Load them again. A higher replica_count prevents it.")
-    if len(view["members"]) < view["member_quorum"]:
-        detail = f"{len(view['members'])} are here, and member_quorum is {view['member_quorum']}."
+    if view["quorum_count"] < view["member_quorum"]:
+        detail = f"{view['quorum_count']} are here, and member_quorum is {view['member_quorum']}."
         yield _problem("act", "Too few members to serve.", detail, "Start the missing ones.")
     elif (count := sum(bool(row["holds_data"]) for row in rows)) < needed and needed > 1:
         detail = f"{many(count, 'member holds', 'members hold')} data, and {setting} is {needed}."
@@ -243,7 +243,7 @@ def _restart(picture: Picture, rows: list[Json]) -> Json:
     elif moving := [one for one in picture.samples.values() if one["unfinished"]]:
         counts = ", ".join(f"{name}={count}" for name, count in moving[0]["unfinished"].items())
         why = f"Wait until no partition moves. {moving[0]['name']} reports {counts}."
-    elif len(live) <= picture.view["member_quorum"]:
+    elif picture.view["quorum_count"] <= picture.view["member_quorum"]:
         why = "With one member fewer, the cluster would be below its member_quorum."
     elif len(holders) <= needed:
         why = f"With one member fewer, the cluster would be below its {setting}."

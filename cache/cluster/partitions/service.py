@@ -15,8 +15,8 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, TypeVar
 
 from cache.cluster.config import ClusterConfig
-from cache.cluster.ids import MemberId
-from cache.cluster.membership.members import Member, MemberState
+from cache.cluster.ids import VISITOR_TAG, MemberId
+from cache.cluster.membership.members import Member, MemberState, quorum_count
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.coordinator import Coordinator, elect
 from cache.cluster.partitions.messages import (
@@ -160,7 +160,10 @@ class PartitionService:
                 async with asyncio.timeout(RETRY_INTERVAL):
                     await self._adopted.wait()
             except TimeoutError:
-                if now() >= warn_at and (count := len(self._membership.members())) < quorum:
+                count = quorum_count(self._membership.members())
+                if count < quorum and VISITOR_TAG in self._config.tags:
+                    return  # It uses no map, and may have come to examine the outage.
+                if count < quorum and now() >= warn_at:
                     warn_at = now() + QUORUM_WARNING_INTERVAL
                     logger.warning(
                         "node.awaits_quorum members=%d member_quorum=%d: a cluster that has lost members"
@@ -490,7 +493,7 @@ class PartitionService:
         """Return whether the cluster has lost members and is below its quorum. Nothing may move then."""
         live = {member.id: None for member in members}
         complete = all(member in live for member in self.table.addresses)
-        return len(members) < self._config.member_quorum and not complete
+        return quorum_count(members) < self._config.member_quorum and not complete
 
     async def _collect(self, members: list[Member]) -> None:
         """Fetch the tables of the members that this one has not queried since it became coordinator."""

@@ -24,6 +24,7 @@ from cache.durable.placement import Offer, Rank
 from cache.durable.places import OnCluster
 from cache.durable.records import RUN, RunRecord, RunState, key_of
 from cache.durable.store import SHARD_COUNT, ShardWrite, Store, shard_of
+from cache.errors import NoQuorumError
 from tests.integration.etcd_server import etcd_server
 from tests.integration.waiting import eventually
 
@@ -149,6 +150,36 @@ async def test_the_dashboard_still_reads_after_a_change_that_came_first(tmp_path
         await work.change("retry", {"causes": [], "until": 0})
 
         assert [] == await work.read("failed", {})
+
+
+async def test_a_visitor_neither_fills_the_member_quorum_nor_waits_for_it(tmp_path: Path) -> None:
+    consistent = ConsistentConfig.local(expected_size=1)
+    config = ClusterConfig.local(
+        partition_count=8, leave_timeout=0.1, member_quorum=2, consistent=consistent
+    )
+
+    async def is_alone() -> bool:
+        return len(node.members()) == 1
+
+    async with Node(config.with_changes(data_dir=str(tmp_path))) as node:
+        config = config.with_changes(peers=(node.address,))
+        async with App(node, CONFIG, name="shop"):
+            async with Node(
+                config.with_changes(consistent=replace(consistent, votes=False))
+            ) as lost:
+                await lost.abort()
+            await eventually(is_alone, within=60, what="the death")
+            visitor = App("local://", CONFIG)
+            visitor._place = OnCluster(config, "shop")
+
+            await visitor.start(worker=False)
+
+            try:
+                assert (2, []) == (len(node.members()), (await visitor.report()).runs())
+                with pytest.raises(NoQuorumError):
+                    await node.map("users").set("key", 1)
+            finally:
+                await visitor.close()
 
 
 async def test_records_are_stored_replaced_and_deleted(place: Place) -> None:
