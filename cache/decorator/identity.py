@@ -10,7 +10,7 @@ import weakref
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from types import CodeType
+from types import CodeType, FunctionType, MethodType
 from typing import Any, Final
 
 from cache.errors import CodecError
@@ -76,8 +76,12 @@ def state_of(value: object) -> dict[str, object] | None:
             isinstance(vars(base).get(name), functools.cached_property) for base in kind.__mro__
         ):
             state[name] = item
+    return _slots(value) | state
+
+
+def _slots(value: object) -> dict[str, object]:
     pickled = object.__getstate__(value)  # It is (attributes, slots) if any slot has a value.
-    return pickled[1] | state if isinstance(pickled, tuple) else state
+    return pickled[1] if isinstance(pickled, tuple) else {}
 
 
 class Definition:
@@ -94,17 +98,20 @@ class Definition:
         """Tells apart modules of one name, such as plugins. Equal code may read other globals."""
         parts: list[object] = [self._file]
         for layer in layers:
-            parts.append(getattr(layer, "__code__", type(layer)))
+            parts += (type(layer), getattr(layer, "__code__", None))
             if layer is not function:  # The outermost defaults are part of each key.
                 parts += getattr(layer, "__defaults__", None) or ()
                 parts += (getattr(layer, "__kwdefaults__", None) or {}).values()
             for cell in getattr(layer, "__closure__", None) or ():
                 with suppress(ValueError):  # The cell is still empty.
                     parts.append(cell.cell_contents)
-            if not hasattr(layer, "__code__") and not hasattr(type(layer), "cache_info"):
-                state = getattr(layer, "__dict__", {})
+            is_function = isinstance(layer, (FunctionType, MethodType))
+            if not is_function and not hasattr(type(layer), "cache_info"):
+                state = _slots(layer) | dict(getattr(layer, "__dict__", {}))
                 parts += [item for name, item in state.items() if not name.startswith("__")]
         self._parts = [part for part in parts if not any(part is layer for layer in layers)]
+        # A proxy, such as a wrapper from `wrapt`, hides its own state, so it equals only itself.
+        self._parts += [layer for layer in layers if layer.__class__ is not type(layer)]
 
     def is_same(self, other: Definition) -> bool:
         """Return whether both functions certainly do the same."""

@@ -224,6 +224,41 @@ def test_a_shared_cache_rejects_another_function_of_the_same_name() -> None:
             cached(SHARED)(other)
 
 
+class Forwarding:
+    """A wrapper that has all attributes of its function, including `__code__`."""
+
+    def __init__(self, factor: int) -> None:
+        functools.update_wrapper(self, square.__wrapped__)
+        self.factor = factor
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(square.__wrapped__, name)
+
+    def __call__(self, number: int) -> int:
+        return square.__wrapped__(number) * self.factor
+
+
+class Slotted(Forwarding):
+    __slots__ = ("factor",)
+
+
+def proxy(factor: int) -> Any:
+    wrapt = pytest.importorskip("wrapt")
+    return wrapt.FunctionWrapper(square.__wrapped__, lambda f, _, args, __: f(*args) * factor)
+
+
+@pytest.mark.parametrize("wrap", [Forwarding, Slotted, proxy])
+def test_wrappers_that_are_objects_share_no_keys(wrap: Any) -> None:
+    double, triple = wrap(2), wrap(3)
+    shared = cache.open("local://?strict=true")
+
+    with SyncCache.open("local://") as local:
+        assert [cached(local)(double)(2), cached(local)(triple)(2)] == [8, 12]
+    assert cached(shared)(double).key_for(2) == cached(shared)(double).key_for(2)
+    with pytest.raises(ConfigError, match="already has a function of this name"):
+        cached(shared)(triple)
+
+
 def test_a_notebook_and_a_reloaded_module_may_redefine_a_function() -> None:
     def key(module: str, result: int) -> object:
         names: Any = {"__name__": module, "__spec__": object(), "store": SHARED}
