@@ -9,6 +9,7 @@ import pickle
 import runpy
 import weakref
 from dataclasses import dataclass
+from datetime import time
 from pathlib import Path
 from typing import Any
 
@@ -222,6 +223,24 @@ def test_a_shared_cache_rejects_another_function_of_the_same_name() -> None:
     for other in (times(3), square.__wrapped__):
         with pytest.raises(ConfigError, match="already has a function of this name"):
             cached(SHARED)(other)
+
+
+def test_the_defaults_of_a_wrapped_function_tell_functions_apart() -> None:
+    def make(first: int, second: int) -> Any:
+        def pair(a: int = first, *, b: int = second) -> tuple[int, int]:
+            return a, b
+
+        return cached(STORE)(traced(pair))
+
+    assert [make(1, 1)(), make(2, 1)(), make(1, 2)()] == [(1, 1), (2, 1), (1, 2)]
+
+
+def test_a_key_has_the_fold_of_a_time_but_not_the_order_of_a_set() -> None:
+    key_for: Any = square.key_for
+    colliding, reverse = [0, 8], [8, 0]  # Their order in a set is the order of insertion.
+
+    assert key_for(time(2, 30)) != key_for(time(2, 30, fold=1))
+    assert key_for(set(colliding)) == key_for(set(reverse))
 
 
 class Forwarding:
