@@ -82,6 +82,7 @@ class RunRecord(msgspec.Struct, array_like=True):
     """The run continues at this instant: at once if it is 0, and only on a signal if it is infinite."""
     state: RunState = RunState.WAITING
     why: Why = Why.QUEUE
+    """The reason for its wait. While it is running, `WORKER` means that `member` is not its owner."""
     signals: tuple[str, ...] = ()
     """Names of the signals for which it waits."""
     difference: str = ""

@@ -122,6 +122,10 @@ class Dispatcher:
             self._ask_workers(lane)
         return gone
 
+    def is_alive(self, member: str) -> bool:
+        """Return whether the latest list of living members includes `member`."""
+        return member in self._members
+
     async def compute(self, reservation: Reservation, run: StoredRun) -> Outcome:
         """Let a worker execute one attempt of a run. The caller releases the reservation."""
         reservation.stop_renewal()

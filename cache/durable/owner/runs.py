@@ -246,7 +246,10 @@ class Runs:
             if record.state is not RunState.RUNNING:
                 self._schedule(run)
             elif self._workplace.is_worker:
-                self._count_crash(run)
+                if record.why is Why.WORKER and self._dispatcher.is_alive(record.member):
+                    self._wait(run, Why.QUEUE, 0.0)  # Only its owner is gone.
+                else:
+                    self._count_crash(run)
 
     def _order(self, parts: RunParts) -> tuple[int, float, int]:
         return -self._priority(parts.record), parts.record.due, parts.record.sequence
@@ -458,8 +461,8 @@ class Runs:
         run.record.difference = ""
         seat.take()
         reservation = None if lane is None else lane.take()
-        if reservation is not None:
-            run.record.member = reservation.worker
+        if reservation is not None and reservation.worker != self._workplace.member:
+            run.record.member, run.record.why = reservation.worker, Why.WORKER
             run.save()
         # A run that was cancelled in storage first replays its steps, to reach the place where it waited.
         on_replayed = partial(self._interrupt, run) if run.record.needs_cleanup else None

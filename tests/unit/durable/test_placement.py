@@ -264,6 +264,32 @@ async def test_a_run_that_kills_three_workers_fails(site: Site) -> None:
 
 
 @on_host
+async def test_the_death_of_its_owner_is_no_crash_of_a_run_in_another_worker(site: Site) -> None:
+    a = await site.start("a", crashes_max=1)
+    b = await site.start("b", tags=["gpu"], crashes_max=1)
+    run = await a.run(a.code.work.options(key=site.key_of(a), on=GPU).submit(100))
+    await wait(1)
+
+    a.kill()
+
+    assert "b" == await b.run(b.code.work.run(run.id).result())
+
+
+@on_host
+async def test_a_run_whose_owner_and_worker_die_together_has_crashed(site: Site) -> None:
+    a, b = await site.start("a"), await site.start("b", tags=["gpu"])
+    run = await a.run(a.code.work.options(key=site.key_of(a), on=GPU).submit(100))
+    await wait(1)
+
+    a.kill()
+    b.kill()
+    c = await site.start("c", tags=["gpu"], crashes_max=1)
+
+    with pytest.raises(TaskFailedError, match="died or hung"):
+        await c.run(c.code.work.run(run.id).result())
+
+
+@on_host
 async def test_runs_that_have_seen_two_crashes_execute_one_at_a_time(site: Site) -> None:
     a = await site.start("a")
     for one in "12":
