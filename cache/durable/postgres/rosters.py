@@ -75,12 +75,14 @@ class EtcdRoster:
             self._gateway.session()
         )
         try:
-            lease = self._lease = await self._renew(ask)
-            if (found := await self._read(ask)).get(self._key) != heartbeat:
+            lease = await self._renew(ask)
+            found = await self._read(ask)
+            if lease != self._lease or found.get(self._key) != heartbeat:
                 await ask(
                     "/v3/kv/put",
                     {"key": _text(self._key), "value": _text(heartbeat), "lease": lease},
                 )
+                self._lease = lease
         except (OSError, KeyError, ValueError) as error:
             raise StorageFailedError(f"etcd: {error}") from error
         return {

@@ -14,12 +14,14 @@ from pathlib import Path
 
 import pytest
 
+from cache.cluster.discovery.etcd import EtcdPeers
 from cache.cluster.ids import Address
 from cache.cluster.transport.inherited import let_go
 from cache.durable import App, AppConfig, Entities
 from cache.durable.placement import Offer, Rank
 from cache.durable.postgres import statements
 from cache.durable.postgres.connection import Database
+from cache.durable.postgres.rosters import EtcdRoster
 from cache.durable.postgres.store import PostgresStore
 from cache.durable.store import SHARD_COUNT, ShardWrite
 from cache.errors import ConfigError, IndeterminateError, RejectedError, StorageFailedError
@@ -325,6 +327,22 @@ async def test_a_worker_stops_serving_without_etcd_and_returns_with_it(
             await has_stopped_serving(app)
             await etcd.start()
             assert 2 == await add_once(counters, "after")
+
+
+async def test_a_heartbeat_moves_to_the_lease_that_replaces_an_unconfirmed_one(
+    tmp_path: Path,
+) -> None:
+    async with etcd_server(tmp_path) as etcd, AsyncExitStack() as stack:
+        roster = EtcdRoster(EtcdPeers(endpoints=(etcd.url,)), "work", "a", 600)
+        stack.push_async_callback(roster.withdraw)
+        await roster.beat(b"same")
+        old, roster._lease = roster._lease, "1"  # etcd confirms no renewal of this one.
+
+        await roster.beat(b"same")
+        assert roster._ask is not None
+        await roster._ask("/v3/lease/revoke", {"ID": old})
+
+        assert 1 == await roster.count()
 
 
 async def test_workers_with_different_keepers_are_refused(postgres: Postgres) -> None:
