@@ -22,7 +22,7 @@ from cache.coroutines import run_at_once
 from cache.durations import Default
 from cache.errors import CacheError, ClosedError, WrongLoopError
 from cache.exits import call_at_sigterm
-from cache.flights import Flight, Loaded, ThreadFlight, check_factory
+from cache.flights import Flight, Loaded, ThreadFlight, Uncounted, check_factory
 from cache.forks import watch
 from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache
 from cache.keys import Key, Ttl, check_tags
@@ -176,6 +176,8 @@ class LocalEngine:
 
         def read() -> CacheEntry[Any] | None:
             entry: CacheEntry[Any] | None = self.run(cache.get_entry, key)
+            if type(factory) is Uncounted:
+                self.root._uncount(is_hit=entry is not None)
             is_usable = entry is not None and (min_ttl <= 0 or entry.ttl >= min_ttl < math.inf)
             return entry if is_usable else None
 
@@ -373,17 +375,19 @@ class LoopEngine:
         min_ttl: float,
     ) -> Any:
         """Return the value of `key`; if this call is the one to load it, the factory runs in this thread."""
-        if min_ttl <= 0 and (read_here := self._read_here) is not None:
+        is_counted = type(factory) is not Uncounted
+        if is_counted and min_ttl <= 0 and (read_here := self._read_here) is not None:
             value = read_here(cache._locate(key)[1], MISSING)
             if value is not MISSING:
                 return value
         loop = self._loop()
         self._check_may_wait(loop)
         relay = FactoryRelay(loop, factory)
+        request = relay.request if is_counted else Uncounted(relay.request)
         options = {"ttl": ttl, "tags": tags, "min_ttl": min_ttl}
         future = None
         try:  # A signal handler may raise as soon as the loop has the call.
-            future = submit(loop, cache.get_or_set, key, relay.request, **options)
+            future = submit(loop, cache.get_or_set, key, request, **options)
             future.add_done_callback(relay.finished)
             relay.serve()
         except BaseException:

@@ -217,6 +217,15 @@ class Cache(ABC, Generic[V]):
         """Like `get`, but leave the load from a store to a `get_or_set`, which has a `ttl` and tags."""
         return await self.get(key, default)
 
+    async def _peek_again(self, key: Key, default: object) -> object:
+        """Like `_peek`, but count neither a hit nor a miss."""
+        found = await self._peek(key, default)
+        self._uncount(is_hit=found is not default)
+        return found
+
+    def _uncount(self, *, is_hit: bool) -> None:  # A custom cache keeps its counts.
+        """Subtract the read that has just returned from the hits or misses."""
+
     async def _peek_entry(self, key: Key) -> CacheEntry[V] | None:
         """Like `get_entry`, but load nothing from a store."""
         return await self.get_entry(key)
@@ -338,6 +347,9 @@ class NamespacedCache(Cache[V]):
 
     async def _peek(self, key: Key, default: object) -> object:
         return await self._cache._peek(self._outer(key), default)
+
+    async def _peek_again(self, key: Key, default: object) -> object:
+        return await self._cache._peek_again(self._outer(key), default)
 
     async def _peek_entry(self, key: Key) -> CacheEntry[V] | None:
         return await self._cache._peek_entry(self._outer(key))

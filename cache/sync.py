@@ -125,6 +125,7 @@ class SyncCache(Generic[V]):
         self._run = engine.run
         if type(self).get is SyncCache.get:
             self.get = engine.reader(cache)  # type: ignore[method-assign]  # the hot path
+            self._peek_again = lambda key, default: engine.run(cache._peek_again, key, default)
             if isinstance(engine, LoopEngine):  # `@cached` prefers these, see `Cache._peek`.
                 self._peek = engine.reader(cache, loads=False)
                 self._peek_entry = lambda key: engine.run(cache._peek_entry, key)

@@ -55,7 +55,7 @@ from cache.errors import (
     WrongLoopError,
     WrongTypeError,
 )
-from cache.flights import Factory, check_factory
+from cache.flights import Factory, Uncounted, check_factory
 from cache.forks import watch
 from cache.interface import CacheEntry, CacheStats, ConnectedCache
 from cache.keys import INT64_MAX, INT64_MIN, K, Key, Ttl, check_keys, check_tags, has_prefix
@@ -415,6 +415,10 @@ class RedisCache(ConnectedCache[V]):
         self._sets += 1
         return int(total)
 
+    def _uncount(self, *, is_hit: bool) -> None:
+        self._hits -= is_hit
+        self._misses -= not is_hit
+
     # -- loads -----------------------------------------------------------------------------------
 
     async def get_or_set(
@@ -440,7 +444,7 @@ class RedisCache(ConnectedCache[V]):
         limit = take_limit()
         raw = await limit(self._get(key)) if min_ttl <= 0 else None
         if (value := self._unusable.read(self._values.decode, raw)) is not ABSENT:
-            self._hits += 1
+            self._hits += type(factory) is not Uncounted
             return cast(V, value)
         checked_tags, state = check_tags(tags), self._here()
         milliseconds(ttl, self._ttl)  # Reject an invalid `ttl` before the factory runs.
@@ -466,10 +470,10 @@ class RedisCache(ConnectedCache[V]):
         found = await load.wait_for_value_or_lease(min_ttl, limit)
         while found is not None:
             if (value := self._unusable.read(self._values.decode, found)) is not ABSENT:
-                self._hits += 1
+                self._hits += type(factory) is not Uncounted
                 return LoadResult(value, found)
             found = await load.wait_for_value_or_lease(math.inf, limit)
-        self._misses += 1
+        self._misses += type(factory) is not Uncounted
         loaded = await load.run(factory, lambda: load.state.flights.outdate(key))
         try:
             checked_tags = check_tags((*load.tags, *loaded.tags))

@@ -52,6 +52,7 @@ BOUND: Final = (
     *sorted(Cache.__abstractmethods__ - {"close", "stats"}),
     "decr",
     "_peek",
+    "_peek_again",
     "_peek_entry",
 )
 """Methods that the map's bound methods replace while the cache is open."""
@@ -334,6 +335,7 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
     # -- operations before the map is open -----------------------------------------------------------
 
     _peek = _after_opening(Cache._peek)
+    _peek_again = _after_opening(Cache._peek_again)
     _peek_entry = _after_opening(Cache._peek_entry)
     add = _after_opening(Cache.add)
     clear = _after_opening(Cache.clear)

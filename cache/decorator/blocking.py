@@ -18,7 +18,7 @@ from cache.decorator.policy import FAULTS, MISSING, REFRESHES_MAX, Freshness
 from cache.durations import DEFAULT
 from cache.entries import CacheEntry
 from cache.exits import are_pools_stopping
-from cache.flights import Loaded, SingleFlight
+from cache.flights import Loaded, SingleFlight, Uncounted
 from cache.forks import watch
 from cache.keys import Key, Ttl
 from cache.sharing import IMMUTABLE, private_copy
@@ -137,11 +137,12 @@ class BlockingCalls(Decisions[Future[Any]]):
         return load.loaded
 
     async def _get_or_set(self, call: Call, load: Load, min_ttl: float) -> Any:
-        factory, ttl, tags = partial(self._load, load), self._policy.row_ttl(), self.plan.tags(call)
+        factory = Uncounted(self._load, load)
+        ttl, tags = self._policy.row_ttl(), self.plan.tags(call)
         return self.cache.get_or_set(call.key, factory, ttl=ttl, tags=tags, min_ttl=min_ttl)
 
     async def _read(self, key: Key) -> Any:
-        return getattr(self.cache, "_peek", self.cache.get)(key, MISSING)
+        return getattr(self.cache, "_peek_again", self.cache.get)(key, MISSING)
 
     async def _delete(self, key: Key) -> None:
         self.cache.delete(key)

@@ -16,7 +16,7 @@ from cache.decorator.pools import load_pool
 from cache.decorator.waiting import within
 from cache.entries import CacheEntry
 from cache.errors import NO_RESPONSE
-from cache.flights import Loaded, SingleFlight
+from cache.flights import Loaded, SingleFlight, Uncounted
 from cache.keys import Key, Ttl
 from cache.request_limits import REQUEST_LIMIT, take_limit
 from cache.sharing import IMMUTABLE, private_copy
@@ -150,7 +150,8 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
             return await result
 
     async def _get_or_set(self, call: Call, load: Load, min_ttl: float) -> Any:
-        factory, ttl, tags = partial(self._load, load), self._policy.row_ttl(), self.plan.tags(call)
+        factory = Uncounted(self._load, load)
+        ttl, tags = self._policy.row_ttl(), self.plan.tags(call)
         earlier_fault = call.fault
         REQUEST_LIMIT.set(partial(self._limited, call))
         try:
@@ -176,7 +177,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
 
     async def _read(self, key: Key) -> Any:
         return await within(
-            getattr(self.cache, "_peek", self.cache.get)(key, MISSING), self._timeout
+            getattr(self.cache, "_peek_again", self.cache.get)(key, MISSING), self._timeout
         )
 
     async def _delete(self, key: Key) -> None:

@@ -22,7 +22,7 @@ from cache.clock import Clock, SystemClock
 from cache.codec import check_key, check_value, encode_key, naming_key
 from cache.durations import DEFAULT, Default, parse_ttl
 from cache.errors import ClosedError, CodecError, ConfigError
-from cache.flights import Factory, Flight, Loaded, SingleFlight
+from cache.flights import Factory, Flight, Loaded, SingleFlight, Uncounted
 from cache.forks import watch
 from cache.interface import Cache, CacheEntry, CacheStats, V
 from cache.keys import (
@@ -394,6 +394,11 @@ class LocalCache(Cache[V]):
                 self._schedule_sweep(now)
             return verdict
 
+    def _uncount(self, *, is_hit: bool) -> None:
+        with self._lock:
+            self._store.hits -= is_hit
+            self._store.misses -= not is_hit
+
     async def get_or_set(
         self,
         key: Key,
@@ -410,7 +415,8 @@ class LocalCache(Cache[V]):
         with self._lock:
             now = self._now()
             if min_ttl <= 0 or self._lasts(key, min_ttl, now):
-                entry = self._store.get(key, now)
+                store = self._store
+                entry = store.peek(key, now) if type(factory) is Uncounted else store.get(key, now)
                 if entry is not None:
                     return self._out(entry)
 

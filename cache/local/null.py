@@ -7,7 +7,7 @@ from typing import TypeVar, overload
 
 from cache.durations import DEFAULT, Default, parse_ttl
 from cache.errors import ClosedError
-from cache.flights import Factory, Flight, Loaded, SingleFlight
+from cache.flights import Factory, Flight, Loaded, SingleFlight, Uncounted
 from cache.interface import Cache, CacheEntry, CacheStats, V
 from cache.keys import K, Key, Ttl, add_whole, check_keys, check_plain_key, check_tags
 
@@ -120,6 +120,9 @@ class NullCache(Cache[V]):
         self._sets += 1
         return add_whole(initial, delta)
 
+    def _uncount(self, *, is_hit: bool) -> None:
+        self._misses -= not is_hit
+
     async def get_or_set(
         self,
         key: Key,
@@ -131,7 +134,7 @@ class NullCache(Cache[V]):
     ) -> V:
         """Return the result of `factory`. Concurrent callers share one load."""
         self._check(key, ttl, tags)
-        self._misses += 1
+        self._misses += type(factory) is not Uncounted
         return await self.flights.run(check_plain_key(key), factory, self._discard)
 
     def _discard(self, loaded: Loaded[V], flight: Flight[V]) -> None:

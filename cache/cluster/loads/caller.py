@@ -32,7 +32,7 @@ from cache.cluster.routing.router import ATTEMPT_MIN, READ_PATIENCE, Router
 from cache.cluster.routing.state import MapState
 from cache.cluster.wire.messages import NEVER, Done
 from cache.errors import NO_RESPONSE, CacheError, LoaderError
-from cache.flights import Factory, Loaded, load_value
+from cache.flights import Factory, Loaded, Uncounted, load_value
 from cache.keys import Key, check_tags
 from cache.request_limits import RequestLimit, take_limit, unlimited
 from cache.unusable_values import ABSENT, LoadResult
@@ -76,7 +76,7 @@ class Loader:
                     min_ttl <= 0
                     and (value := self._unusable.read(self._access.decode, raw)) is not ABSENT
                 ):
-                    self._counts.hits += 1
+                    self._counts.hits += type(factory) is not Uncounted
                     return value
             if self._access.is_loaded:
                 until = self._patience_ends()  # The read may have waited for the store.
@@ -131,12 +131,12 @@ class Loader:
                 break
             if turn.turn == LOAD_PRESENT:
                 if (value := self._unusable.read(access.decode, turn.value)) is not ABSENT:
-                    self._counts.hits += 1
+                    self._counts.hits += type(factory) is not Uncounted
                     return LoadResult(value, turn.value)
                 needed_ttl, until = math.inf, self._patience_ends()
                 reason = "other callers load values that are unreadable here"
                 continue
-            self._counts.misses += 1
+            self._counts.misses += type(factory) is not Uncounted
             loaded = await load.run(factory, lambda: self._flights.outdate(key))
             try:
                 all_tags = check_tags((*tags, *loaded.tags))
@@ -180,7 +180,7 @@ class Loader:
     ) -> LoadResult:
         """Log why a value is not stored, and return it. Load it without a lease if there is none yet."""
         if result is None:
-            self._counts.misses += 1
+            self._counts.misses += type(factory) is not Uncounted
             result = self._unusable.loaded(self._access, (await load_value(factory)).value, ())
         if isinstance(reason, CacheError):
             reason = str(reason.__cause__ or reason)  # The error of the last attempt.

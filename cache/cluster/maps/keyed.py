@@ -64,6 +64,10 @@ class KeyOperations(OwnedReads[V]):
         self._counts.hits += 1
         return value
 
+    def _uncount(self, *, is_hit: bool) -> None:
+        self._counts.hits -= is_hit
+        self._counts.misses -= not is_hit
+
     def _peek_entry(self, key: Key) -> Coroutine[None, None, CacheEntry[V] | None]:
         return self._entry(key, loads=False)
 

@@ -68,9 +68,11 @@ async def test_open_it_costs_nothing() -> None:
         assert all(getattr(cache, name) == getattr(opened, name) for name in BOUND)
     assert cache.get.__func__ is ClusterCache.get  # type: ignore[attr-defined]  # a method has it
     awaited = {name for name in dir(Cache) if not name.startswith("_")}
-    assert awaited - {"cached", "namespace", "stats", "close"} | {"_peek", "_peek_entry"} == {
-        *BOUND
-    }
+    assert awaited - {"cached", "namespace", "stats", "close"} | {
+        "_peek",
+        "_peek_again",
+        "_peek_entry",
+    } == {*BOUND}
 
 
 @pytest.mark.slow
