@@ -265,7 +265,7 @@ def _restart(picture: Picture, rows: list[Json]) -> Json:
         for one in picture.view["members"]
     )
     if picture.view["has_siblings"]:
-        why = "Let your server replace its workers one by one."
+        why += " Let your server replace its workers one by one."
     elif is_embedded:
         why += " Restart the application that contains it."
     return {

@@ -12,7 +12,7 @@ from click.testing import CliRunner, Result
 
 from cache.cli.commands import cli
 from cache.cli.options import Target
-from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
+from cache.cluster import ClusterConfig, LimitsConfig, Node, Siblings, siblings_config
 from cache.cluster.monitoring.meter import MAPS_MAX
 from cache.cluster.opened import ClusterCache
 from tests.integration.waiting import eventually
@@ -132,6 +132,30 @@ async def test_no_drain_is_suggested_for_a_member_inside_an_application() -> Non
             restart = (await ada.observer().overview())["restart"]
 
             assert (shop.node.name, None) == (restart["next"], restart["command"])
+
+
+@pytest.mark.slow
+async def test_full_siblings_are_told_that_a_restart_may_evict(tmp_path: Path) -> None:
+    config = siblings_config(
+        "shop",
+        discovery=Siblings("shop", str(tmp_path)),
+        partition_count=16,
+        limits=LimitsConfig(memory_bytes_max=150_000),
+        dump_lifetime=None,
+        leave_timeout=1,
+    )
+    async with Node(config) as one, Node(config) as two, Node(config) as three:
+        await settled(one, two, three)
+        await one.map("users").set_many(dict.fromkeys(range(150), b"x" * 1000))
+
+        async def may_restart() -> bool:
+            restart.update((await one.observer().overview())["restart"])
+            return bool(restart["safe"])
+
+        restart: dict[str, str] = {}
+        await eventually(may_restart, within=30, what="a safe restart")
+
+        assert (True, True) == ("evict" in restart["why"], "one by one" in restart["why"])
 
 
 async def test_a_death_is_shown_at_an_address() -> None:
