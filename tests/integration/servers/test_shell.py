@@ -158,6 +158,12 @@ async def test_full_siblings_are_told_that_a_restart_may_evict(tmp_path: Path) -
         assert (True, True) == ("evict" in restart["why"], "one by one" in restart["why"])
 
 
+async def test_the_name_of_an_application_before_runs_is_answered_with_its_url() -> None:
+    result = await cache("--app", "shop", "runs", "list")
+
+    assert (2, True) == (result.exit_code, "--app cluster://siblings/shop" in result.stderr)
+
+
 async def test_a_death_is_shown_at_an_address() -> None:
     settings = ClusterConfig.local(name="ada", zone="z1", host="h1", partition_count=16)
     async with Node(settings) as ada:
