@@ -12,11 +12,17 @@ from contextlib import suppress
 from typing import Any, Final
 
 import psycopg
-from psycopg.conninfo import conninfo_to_dict, timeout_from_conninfo
+from psycopg.conninfo import (
+    conninfo_attempts,
+    conninfo_to_dict,
+    make_conninfo,
+    timeout_from_conninfo,
+)
 
 from cache.cluster.transport.inherited import let_go
 from cache.errors import ConfigError, StorageFailedError, StorageFullError
 from cache.forks import watch
+from cache.threads import in_thread
 
 Row = tuple[Any, ...]  # Any: the columns of a statement
 
@@ -27,7 +33,7 @@ IDLE_TIMEOUT_VERSION: Final = 140_000
 """The first version of PostgreSQL that can close idle sessions."""
 
 HOST_TIMEOUT: Final = 2
-"""Default seconds for connecting to each of several hosts. It is the least that psycopg accepts."""
+"""Default seconds for connecting to each of several addresses. It is the least that psycopg accepts."""
 
 
 def describe(url: str) -> str:
@@ -106,19 +112,32 @@ class Database:
                 problem = " ".join(str(error).split()) or f"no response in {timeout:g} s"
                 raise kind(f"{describe(self._url)}: {problem}") from error
 
-    async def _open(self) -> psycopg.AsyncConnection[Row]:
-        parts = conninfo_to_dict(self._url)
+    async def _connect(self) -> psycopg.AsyncConnection[Row]:
+        """Try each address of each host of the URL."""
+        # psycopg would resolve the names in the default executor, which the application may fill.
+        async with asyncio.timeout(self._timeout):
+            attempts = await in_thread(conninfo_attempts, conninfo_to_dict(self._url), pool="names")
         # Otherwise a dead host would use up the whole timeout, and the next one would never be tried.
-        if spare_count := str(parts.get("host", "")).count(","):
-            parts.setdefault("connect_timeout", HOST_TIMEOUT)
-        async with asyncio.timeout(self._timeout + spare_count * timeout_from_conninfo(parts)):
-            connection = await psycopg.AsyncConnection.connect(
-                self._url,
-                autocommit=True,
-                client_encoding="utf8",
-                connect_timeout=parts.get("connect_timeout"),
-                fallback_application_name="cachegrid",
-            )
+        if spare_count := len(attempts) - 1:
+            attempts = [{"connect_timeout": HOST_TIMEOUT, **attempt} for attempt in attempts]
+        failures = []
+        async with asyncio.timeout(
+            self._timeout + spare_count * timeout_from_conninfo(attempts[0])
+        ):
+            for attempt in attempts:
+                try:
+                    return await psycopg.AsyncConnection.connect(
+                        make_conninfo("", **attempt),
+                        autocommit=True,
+                        client_encoding="utf8",
+                        fallback_application_name="cachegrid",
+                    )
+                except psycopg.OperationalError as error:
+                    failures.append(str(error))
+        raise psycopg.OperationalError("; ".join(failures))
+
+    async def _open(self) -> psycopg.AsyncConnection[Row]:
+        connection = await self._connect()
         try:
             # At a stricter level, a statement fails where it should wait for a row and read it again.
             isolation = "SET default_transaction_isolation = 'read committed'"

@@ -7,10 +7,13 @@ import itertools
 import os
 import signal
 import socket
+import threading
 import uuid
 from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -245,6 +248,34 @@ async def test_a_silent_host_does_not_hide_the_next_one_of_the_url(postgres: Pos
             assert [(1,)] == await database.run("SELECT 1")
         finally:
             await database.close()
+
+
+async def test_a_silent_address_does_not_hide_the_next_one_of_its_name(postgres: Postgres) -> None:
+    with socket.create_server(("127.0.0.2", postgres.port)):
+        found = [
+            *socket.getaddrinfo("127.0.0.2", postgres.port, type=socket.SOCK_STREAM),
+            *socket.getaddrinfo("127.0.0.1", postgres.port, type=socket.SOCK_STREAM),
+        ]
+        database = Database(postgres.url.replace("127.0.0.1", "db.test"), 10)
+        try:
+            with mock.patch.object(socket, "getaddrinfo", return_value=found):
+                assert [(1,)] == await database.run("SELECT 1")
+        finally:
+            await database.close()
+
+
+async def test_a_connection_opens_while_the_default_executor_is_full(postgres: Postgres) -> None:
+    """Tasks that use `asyncio.to_thread` must not delay a takeover, which opens a connection."""
+    loop, done = asyncio.get_running_loop(), threading.Event()
+    loop.set_default_executor(ThreadPoolExecutor(1))
+    busy = loop.run_in_executor(None, done.wait)
+    database = Database(postgres.url.replace("127.0.0.1", "localhost"), 10)
+    try:
+        assert [(1,)] == await database.run("SELECT 1")
+    finally:
+        done.set()
+        await busy
+        await database.close()
 
 
 @pytest.mark.filterwarnings("ignore:This process")
