@@ -1,8 +1,8 @@
 """`LoadPool`: the threads of one cached sync function. Threads that wait for loads cannot exhaust it.
 
-A pool runs `THREADS_MAX` loads and queues the others. It exceeds that limit in two cases only:
+A pool runs `size` loads and queues the others. It exceeds that limit in two cases only:
 
-1. A thread of any pool waits for a queued load, and fewer than `THREADS_MAX` threads of this pool work.
+1. A thread of any pool waits for a queued load, and fewer than `size` threads of this pool work.
 2. All its threads have waited for loads for `STALL_SECONDS`. They may wait for another process, whose threads
    wait for a load in this queue. The next load then starts.
 
@@ -33,23 +33,27 @@ Job = tuple[Future[Any], Callable[[], Any]]  # Any: the result of any function
 WATCH_SECONDS: Final = 0.01
 """Seconds between checks of a queue, because a thread may begin to wait for a load that is already queued."""
 STALL_SECONDS: Final = 0.1
+RETRY_THREADS_MAX: Final = 4
+"""Threads for further loads of a running key. They are few, because all running keys may hang."""
 
 
 def load_pool(name: str, key: Key) -> LoadPool:
     """Return the pool for a load of the function `name`.
 
-    A thread runs on after its callers have left. Further loads of its key use a second pool, so that the
-    retries of a hanging key cannot take the threads of other keys.
+    A thread runs on after its callers have left. Further loads of its key use a pool of that key, so that
+    the retries of a hanging key cannot take the threads of other keys.
     """
     lock, pools = _pools(os.getpid())
+    place: object = name
+    size = THREADS_MAX
     with lock:
         if (first := pools.get(name)) and any(load.key == key for load in first._running):
-            name += ".retries"
-        return pools.get(name) or pools.setdefault(name, LoadPool(name))
+            place, size = (name, key), RETRY_THREADS_MAX
+        return pools.get(place) or pools.setdefault(place, LoadPool(name, size))
 
 
 @functools.lru_cache(maxsize=1)
-def _pools(_process: int) -> tuple[threading.Lock, WeakValueDictionary[str, LoadPool]]:
+def _pools(_process: int) -> tuple[threading.Lock, WeakValueDictionary[object, LoadPool]]:
     """Return the busy pools of a process, and the lock that guards them. A forked child needs its own."""
     return threading.Lock(), WeakValueDictionary()
 
@@ -57,7 +61,8 @@ def _pools(_process: int) -> tuple[threading.Lock, WeakValueDictionary[str, Load
 class LoadPool(Executor):
     """Runs the loads of one function in threads, which end when the queue is empty."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, size: int) -> None:
+        self._size = size
         self._name = f"cache.load.{name}"
         self._lock, self._pools = _pools(os.getpid())
         self._queued: OrderedDict[Waits, Job] = OrderedDict()
@@ -71,7 +76,7 @@ class LoadPool(Executor):
         with self._lock:
             self._queued[load] = outcome, functools.partial(function, *args, **kwargs)
             try:
-                if len(self._running) < THREADS_MAX:
+                if len(self._running) < self._size:
                     self._start(load)
                 elif not self._is_watched:
                     threading.Thread(target=self._watch, name=self._name).start()
@@ -92,7 +97,7 @@ class LoadPool(Executor):
         return sum(not load.is_waiting for load in self._running)
 
     def _start_awaited(self) -> None:
-        if self._queued and (room := THREADS_MAX - self._working_count()) > 0:
+        if self._queued and (room := self._size - self._working_count()) > 0:
             awaited = reachable(load for pool in self._pools.values() for load in pool._running)
             with suppress(RuntimeError):  # No thread can start now. `_watch` tries again.
                 for load in [load for load in awaited if load in self._queued][:room]:
@@ -123,7 +128,7 @@ class LoadPool(Executor):
                     outcome.set_exception(error)
             with self._lock:
                 self._running.remove(load)
-                if not self._queued or len(self._running) >= THREADS_MAX:
+                if not self._queued or len(self._running) >= self._size:
                     return
                 load, job = self._queued.popitem(last=False)
                 self._running.add(load)

@@ -364,6 +364,30 @@ async def test_calls_that_wait_for_one_slow_load_get_more_threads_only_after_a_s
     assert len(threads) == expected
 
 
+async def test_retries_of_a_hanging_key_leave_threads_for_retries_of_other_keys() -> None:
+    """After `invalidate`, a new load begins while the thread of the old one still runs."""
+    hangs, end, calls = contextvars.ContextVar("hangs", default=True), threading.Event(), []
+
+    def report(number: int) -> int:
+        if hangs.get():
+            end.wait(60)
+        return number
+
+    async with LocalCache[Any]() as local:
+        cached_report = cached(local, key="{number}")(report)
+        try:
+            for number in [0] * (THREADS_MAX + 1) + [1]:
+                calls.append(asyncio.ensure_future(cached_report(number)))
+                await turns()
+                await cached_report.invalidate(number)
+            hangs.set(False)
+
+            assert 1 == await asyncio.wait_for(cached_report(1), 10)
+        finally:
+            end.set()
+            await asyncio.gather(*calls)
+
+
 async def test_retries_of_a_hanging_key_leave_threads_for_other_keys() -> None:
     loop, began, end = asyncio.get_running_loop(), asyncio.Semaphore(0), threading.Event()
 
@@ -376,9 +400,9 @@ async def test_retries_of_a_hanging_key_leave_threads_for_other_keys() -> None:
     async with LocalCache[Any]() as local:
         cached_report = cached(local, key="{number}")(report)
         try:
-            for _ in range(THREADS_MAX):
+            for count in range(THREADS_MAX):
                 call = asyncio.ensure_future(cached_report(0))
-                await began.acquire()
+                await (began.acquire() if count <= pools.RETRY_THREADS_MAX else turns())
                 call.cancel()
                 await asyncio.wait([call])
 
