@@ -142,7 +142,8 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
 
     async def _run_in_thread(self, load: Load) -> Any:
         run = partial(_run_blocking, self.plan.function, *load.args, **load.kwargs)
-        pool = load_pool(self.plan.name, load.call.key)
+        module = getattr(self.plan.function, "__module__", None)
+        pool = load_pool(f"{module}.{self.plan.name}", load.call.key)
         waits = Waits(load.call.key)  # A custom cache may load without a flight.
         with waits.awaited():
             with waits.running():

@@ -388,6 +388,26 @@ async def test_retries_of_a_hanging_key_leave_threads_for_retries_of_other_keys(
             await asyncio.gather(*calls)
 
 
+async def test_functions_of_one_name_in_two_modules_have_their_own_threads() -> None:
+    end = threading.Event()
+
+    def fetch(number: int) -> int:
+        if number < THREADS_MAX:
+            end.wait(60)
+        return number
+
+    async with LocalCache[Any]() as local:
+        hanging = asyncio.gather(*map(cached(local, key="{number}")(fetch), range(THREADS_MAX)))
+        await turns()
+        fetch.__module__ = "other"
+        other = cached(local, key="other:{number}")(fetch)
+        try:
+            assert THREADS_MAX == await asyncio.wait_for(other(THREADS_MAX), 10)
+        finally:
+            end.set()
+            await hanging
+
+
 async def test_retries_of_a_hanging_key_leave_threads_for_other_keys() -> None:
     loop, began, end = asyncio.get_running_loop(), asyncio.Semaphore(0), threading.Event()
 
