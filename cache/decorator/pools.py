@@ -73,6 +73,7 @@ class LoadPool(Executor):
         """Run `function` as the current load. Raises `RuntimeError` if no thread can start."""
         outcome: Future[R] = Future()
         load = current_waits()
+        outcome.add_done_callback(lambda _: self._discard(load))
         with self._lock:
             self._queued[load] = outcome, functools.partial(function, *args, **kwargs)
             try:
@@ -86,6 +87,11 @@ class LoadPool(Executor):
                 raise
             self._start_awaited()
         return outcome
+
+    def _discard(self, load: Waits) -> None:
+        """Remove a cancelled load from the queue, which never advances while all threads hang."""
+        with self._lock:
+            self._queued.pop(load, None)
 
     def _start(self, load: Waits) -> None:
         job = self._queued[load]

@@ -18,6 +18,7 @@ from cache.errors import (
 from cache.flights import Loaded
 from cache.local import LocalCache
 from cache.threads import THREADS_MAX
+from cache.waits import Waits
 from tests.unit.decorator.support import World, counts, reading, turns, world
 
 MINUTE = 60.0
@@ -406,6 +407,21 @@ async def test_functions_of_one_name_in_two_modules_have_their_own_threads() -> 
         finally:
             end.set()
             await hanging
+
+
+async def test_a_cancelled_load_leaves_the_queue_while_all_threads_hang() -> None:
+    """Otherwise each call would keep its arguments and context in memory."""
+    end, pool, futures = threading.Event(), pools.LoadPool("hanging", 1), []
+    try:
+        for key in ("running", "queued"):
+            with Waits(key).running():
+                futures.append(pool.submit(end.wait, 60))
+
+        assert futures[1].cancel()
+
+        assert not pool._queued
+    finally:
+        end.set()
 
 
 async def test_retries_of_a_hanging_key_leave_threads_for_other_keys() -> None:
