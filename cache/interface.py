@@ -159,7 +159,8 @@ class Cache(ABC, Generic[V]):
             ttl: time to live of the loaded value.
             tags: tags of the loaded value, see `invalidate_tags`.
             min_ttl: a value with fewer seconds left counts as absent and is replaced. With `math.inf`, the
-                result always comes from a load: this caller's, or one that was already running.
+                result always comes from a load: this caller's, or one that was already running. The call
+                then raises if the cache fails to store that result.
         """
 
     # -- many keys ---------------------------------------------------------------------------

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any, Final, Protocol
 
-from cache.errors import CodecError
+from cache.errors import CacheError, CodecError
 from cache.keys import K, Key
 from cache.sharing import IMMUTABLE, check_reusable
 
@@ -35,11 +35,19 @@ class LoadResult:
 
     def __init__(self, value: object, raw: bytes | None) -> None:
         self.raw = raw
+        self.fault: CacheError | None = None
+        """The failure of the cache that kept the value from being stored."""
         self._value = value
         self._is_taken = False
 
-    def take(self, decode: Decode) -> object:
-        """Return the value for one caller, as an object of its own if possible."""
+    def take(self, decode: Decode, min_ttl: float) -> object:
+        """Return the value for one caller, as an object of its own if possible.
+
+        Raises:
+            CacheError: the cache failed, and an infinite `min_ttl` demands that the old value is replaced.
+        """
+        if self.fault is not None and min_ttl == math.inf:
+            raise self.fault
         if self._is_taken and self.raw is not None and type(self._value) not in IMMUTABLE:
             with suppress(CodecError):  # The caller's handle may have another serializer.
                 return decode(self.raw)

@@ -437,7 +437,8 @@ class RedisCache(ConnectedCache[V]):
         seconds. They get an error as the same exception if they know its class, or else as `LoaderError`.
 
         Raises:
-            RejectedError, IndeterminateError: the server does not respond, and `factory` did not run.
+            RejectedError, IndeterminateError: the server does not respond, and `factory` did not run. With an
+                infinite `min_ttl`, storing its value may have failed instead.
             CodecError: the value works only once, or `min_ttl` is infinite and the value cannot be stored.
         """
         check_factory(factory)
@@ -456,7 +457,7 @@ class RedisCache(ConnectedCache[V]):
             )
 
         result: LoadResult = await state.flights.run(key, load, tags=checked_tags)
-        return cast(V, result.take(self._values.decode))
+        return cast(V, result.take(self._values.decode, min_ttl))
 
     async def _load(
         self,
@@ -494,6 +495,7 @@ class RedisCache(ConnectedCache[V]):
             raise
         except CacheError as error:
             load.give_up()
+            result.fault = error
             logger.warning("adapters.loaded_not_stored cache=%s error=%s", self.name, error)
         return result
 

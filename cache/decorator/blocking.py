@@ -208,8 +208,7 @@ class BlockingCalls(Decisions[Future[Any]]):
 
     def refresh(self, args: Args, kwargs: Kwargs) -> Any:
         """Reload the value of a call and return it."""
-        call = self.plan.call(args, kwargs)
-        return self.plan.for_caller(run_at_once(self._reload(call, float("inf"))))
+        return run_at_once(self._refresh(self.plan.call(args, kwargs)))
 
 
 def _run_unless_exiting(work: Work) -> Any:

@@ -15,7 +15,6 @@ from cache.decorator.policy import FAULTS, MISSING, REFRESHES_MAX, Freshness
 from cache.decorator.pools import load_pool
 from cache.decorator.waiting import within
 from cache.entries import CacheEntry
-from cache.errors import NO_RESPONSE
 from cache.flights import Loaded, SingleFlight, Uncounted
 from cache.keys import Key, Ttl
 from cache.request_limits import REQUEST_LIMIT, take_limit
@@ -172,7 +171,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
         seconds = None if self._timeout is None else self._timeout + poll_seconds
         try:
             return await within(request, seconds)
-        except NO_RESPONSE as error:
+        except FAULTS as error:
             call.fault = error
             raise
 
@@ -235,11 +234,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
 
     async def refresh(self, args: Args, kwargs: Kwargs) -> Any:
         """Reload the value of a call and return it."""
-        call = self.plan.call(args, kwargs)
-        value = await self._reload(call, float("inf"))
-        if call.fault is not None:  # The old value may still be there.
-            raise call.fault
-        return self.plan.for_caller(value)
+        return await self._refresh(self.plan.call(args, kwargs))
 
 
 def _run_blocking(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -368,6 +368,16 @@ class Decisions(ABC, Generic[Refresh]):
             await self._delete(call.key)  # The stored value is outdated, and nothing replaces it.
         return value
 
+    async def _refresh(self, call: Call) -> Any:
+        """Reload a value and return it. Count and raise a failure of the cache."""
+        try:
+            return self.plan.for_caller(await self._reload(call, math.inf))
+        except FAULTS as error:
+            if self.plan.is_fault(error):
+                with self._lock:
+                    self._policy.cache_failed(error)
+            raise
+
     async def _try_reload(self, call: Call, min_ttl: float) -> Any:
         """Reload a value. On an error, pause reloads of its key and return `MISSING`."""
         try:

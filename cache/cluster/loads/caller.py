@@ -3,7 +3,7 @@
 The key's owner responds with the value, grants a lease to load it, or keeps the caller waiting. The holder
 renews its lease while it loads, and reports the outcome even if it is cancelled. If the owner does not
 respond, the caller loads without a lease, because the data source may still work. A rejection is raised only
-before the factory runs. After that, the caller always gets the value.
+before the factory runs. After that, the caller gets the value, unless its `min_ttl` is infinite.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class Loader:
             return await self._load(key, factory, ttl, tags, min_ttl, until, limit)
 
         result: LoadResult = await self._flights.run(key, load, tags=tags)
-        return result.take(self._access.decode)
+        return result.take(self._access.decode, min_ttl)
 
     def _before_lease(self, limit: RequestLimit) -> RequestLimit:
         """Return the limit of the requests before a load. There is none if they wait for the map's store."""
@@ -183,6 +183,7 @@ class Loader:
             self._counts.misses += type(factory) is not Uncounted
             result = self._unusable.loaded(self._access, (await load_value(factory)).value, ())
         if isinstance(reason, CacheError):
+            result.fault = reason
             reason = str(reason.__cause__ or reason)  # The error of the last attempt.
         logger.warning("map.loaded_not_stored map=%s error=%s", self._access.name, reason)
         return result

@@ -336,6 +336,7 @@ class KeyOperations(OwnedReads[V]):
 
         Raises:
             RejectedError: the call was rejected, for example by `member_quorum`; `factory` did not run.
+            RejectedError, IndeterminateError: `min_ttl` is infinite, and storing the value failed.
             CodecError: the value works only once, or `min_ttl` is infinite and the value cannot be stored.
         """
         made = await self._loader.get_or_set(

@@ -6,8 +6,10 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+import pytest
+
 from cache.cluster.loads.owner import WAIT_SECONDS
-from cache.errors import UnavailableError
+from cache.errors import NoQuorumError, UnavailableError
 from cache.local import LocalCache
 from cache.testing import TestCluster, cluster_test
 from tests.integration.inside import node_of, run_on
@@ -131,3 +133,36 @@ async def test_a_function_does_not_pass_the_timeout_to_its_own_requests(
     assert not call.done()
     await cluster.resume(owner)
     assert await call == "ada"
+
+
+@cluster_test("simulated", size=3, partition_count=8)
+async def test_each_refresh_that_shares_an_unstored_load_raises(cluster: TestCluster) -> None:
+    """A plain call that shares the load still gets the value."""
+    owner, caller = await _members(cluster)
+    source = Source()
+    read = source.cached_on(cluster, caller)
+    *refreshes, call = [_start(cluster, caller, one) for one in (read.refresh, read.refresh, read)]
+    await cluster.sleep(LATENCY)
+    await cluster.pause(owner)
+
+    source.released.set()
+    await cluster.sleep(TIMEOUT + LATENCY)
+
+    assert [UnavailableError] * 2 == [type(refresh.exception()) for refresh in refreshes]
+    assert ("ada", 1) == (call.result(), source.load_count)
+    await cluster.resume(owner)
+
+
+@cluster_test("simulated", size=2, partition_count=8, replica_count=2, write_quorum=2)
+async def test_a_rejected_result_is_a_failure_that_refresh_raises(cluster: TestCluster) -> None:
+    source = Source()
+    source.released.set()
+    read = source.cached_on(cluster, 0)
+    await cluster.kill(1)
+    await cluster.sleep(30)
+
+    assert await _start(cluster, 0, read) == "ada"
+    with pytest.raises(NoQuorumError):
+        await _start(cluster, 0, read.refresh)
+
+    assert (2, 2) == (source.load_count, read.cache_info().failures)
