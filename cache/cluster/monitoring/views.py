@@ -227,7 +227,10 @@ def _problems_of_members(view: Json, rows: list[Json], *, has_lost: bool) -> Ite
 
 
 def _restart(picture: Picture, rows: list[Json]) -> Json:
-    """Return whether one more member may stop, and which: the longest up, but the coordinator last."""
+    """Return whether one more member may stop, and which: the oldest one.
+
+    That is usually the coordinator. It cannot come last, because nothing records when a rollout began.
+    """
     live = [row for row in rows if row["state"] != "dead"]
     holders = [row for row in live if row["holds_data"]]
     tight = [one["name"] for one in groups(picture) if one["voters"] and one["spare"] < 1]
@@ -251,7 +254,7 @@ def _restart(picture: Picture, rows: list[Json]) -> Json:
         why = f"The group {tight[0]} has no voter to spare."
     if why is not None:
         return {"safe": False, "next": None, "command": None, "why": why}
-    chosen = max(holders, key=lambda row: (not row["coordinator"], row["uptime"]))
+    chosen = holders[0]
     command, why = f"cache drain --at {chosen['address']}", "The others can take all that it holds."
     # A full cache evicts all the time, so this forbids no restart.
     growth = len(holders) / (len(holders) - 1) if len(holders) > picture.view["wanted"] else 0

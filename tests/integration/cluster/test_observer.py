@@ -35,19 +35,31 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 @cluster_test("simulated")
-async def test_a_healthy_cluster_may_restart_its_oldest_member_but_the_coordinator(
-    cluster: TestCluster,
-) -> None:
+async def test_a_healthy_cluster_may_restart_its_oldest_member(cluster: TestCluster) -> None:
     await cluster.sleep(2)
 
     overview = await look(cluster, "overview")
 
     assert [] == overview["problems"]
-    assert (True, node_of(cluster, 1).name) == (
+    assert (True, node_of(cluster, 0).name) == (
         overview["restart"]["safe"],
         overview["restart"]["next"],
     )
     assert {2} == set(map(len, (await look(cluster, "partitions"))["holders"]))
+
+
+@cluster_test("simulated", partition_count=16)
+async def test_following_the_advice_restarts_every_member_once(cluster: TestCluster) -> None:
+    waiting = {member.name: member.index for member in cluster.members}
+
+    while waiting:
+        await cluster.sleep(2)
+        name = (await look(cluster, "overview"))["restart"]["next"]
+
+        assert name in waiting
+        await cluster.remove_member(index := waiting.pop(name))
+        await cluster.restart(index)
+        await cluster.wait_for_convergence()
 
 
 @cluster_test("simulated")

@@ -124,9 +124,9 @@ async def test_traffic_is_measured_and_a_hostile_key_is_tamed(
 
 
 async def test_no_drain_is_suggested_for_a_member_inside_an_application() -> None:
-    async with Node(ClusterConfig.local(partition_count=16)) as ada:
-        config = ClusterConfig.local(partition_count=16, peers=(ada.address,))
-        async with ClusterCache[int](config, "shop") as shop:
+    async with ClusterCache[int](ClusterConfig.local(partition_count=16), "shop") as shop:
+        config = ClusterConfig.local(partition_count=16, peers=(shop.node.address,))
+        async with Node(config) as ada:
             await settled(ada, shop.node)
 
             restart = (await ada.observer().overview())["restart"]
@@ -180,7 +180,7 @@ async def test_a_death_is_shown_at_an_address() -> None:
             (await cache(command, "--at", ada.address)).stdout for command in ("members", "events")
         ]
 
-    for text in ("ada*", ada.address, "z1/h1", "b" * 30, f"cache drain --at {bob.address}"):
+    for text in ("ada*", ada.address, "z1/h1", "b" * 30, f"cache drain --at {ada.address}"):
         assert text in healthy
     assert f"{bob.name} died" in members
     assert "May a member restart? No." in members
