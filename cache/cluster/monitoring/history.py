@@ -46,8 +46,8 @@ class _Event:
     because: str
     then: list[str] = field(default_factory=list)
     members: list[Member] = field(default_factory=list)
-    partitions: list[int] = field(default_factory=list)
-    """The partitions that are lost."""
+    partitions: dict[int, tuple[MemberId, ...]] = field(default_factory=dict)
+    """The partitions that are still lost, each with its last holders."""
     owned: int = 0
     copies: int = 0
     """The partitions that a departed member owned, and all that it held."""
@@ -87,6 +87,7 @@ class History:
         return [
             {
                 **{name: getattr(event, name) for name in _Event.__slots__},
+                "partitions": list(event.partitions),
                 "then": event.then if event.ended_at else self._progress(event),
                 "members": [
                     {"name": one.name, "address": one.address, "zone": one.zone, "host": one.host}
@@ -178,8 +179,13 @@ class History:
                 earlier.title = f"{member.name} was cut off"
                 earlier.ended_at = earlier.ended_at or self._wall()
             if earlier.kind == "lost" and any(one.id == member.id for one in earlier.members):
-                earlier.level, earlier.partitions = "look", []
-                earlier.then = ["Their holders came back, and the entries were merged"]
+                lost = {p: held for p, held in earlier.partitions.items() if member.id not in held}
+                earlier.partitions = lost
+                if lost:
+                    earlier.then = [f"Some holders came back, but none for {len(lost):,} of them"]
+                else:
+                    earlier.level = "look"
+                    earlier.then = ["Their holders came back, and the entries were merged"]
 
     # -- partitions --------------------------------------------------------------------------
 
@@ -204,7 +210,8 @@ class History:
         because = f"Their last copies were on {listed([member_name(one) for one in holders])}."
         title = f"{many(len(lost), 'partition')} lost all copies"
         event = self._add("lost", "act", title, because)
-        event.then, event.partitions, event.ended_at = ["They restart empty"], lost, event.at
+        event.then, event.ended_at = ["They restart empty"], event.at
+        event.partitions = {partition: old.rows[partition].replicas for partition in lost}
         event.members = list(filter(None, map(self._membership.member, holders)))
 
     def _close_settled(self) -> None:
@@ -247,11 +254,7 @@ class History:
         if event.kind == "joined":
             _, count = _share(self._partitions.table, member.id)
             return [f"It received {many(count, 'copy', 'copies')} in {took}"]
-        lost = sum(
-            len(one.partitions)
-            for one in self._events
-            if any(m.id == member.id for m in one.members)
-        )
+        lost = sum(member.id in held for one in self._events for held in one.partitions.values())
         fate = f"{many(lost, 'partition')} had no other copy" if lost else "No partition was lost"
         if event.kind == "left":
             return [fate]

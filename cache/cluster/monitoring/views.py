@@ -175,9 +175,8 @@ def _problems(picture: Picture, rows: list[Json]) -> Iterator[Json]:
     view, (needed, setting) = picture.view, picture.view["replica_quorum"]
     if lost := _lost(picture):
         title = f"{many(len(lost), 'partition')} lost all copies."
-        detail = (
-            f"{_recent(picture, 'lost')[0]['because']} Their keys are gone, unless that is a split."
-        )
+        because = next(one["because"] for one in _recent(picture, "lost") if one["partitions"])
+        detail = f"{because} Their keys are gone, unless that is a split."
         yield _problem("act", title, detail, "Load them again. A higher replica_count prevents it.")
     if view["quorum_count"] < view["member_quorum"]:
         detail = f"{view['quorum_count']} are here, and member_quorum is {view['member_quorum']}."

@@ -390,6 +390,26 @@ async def test_losses_of_a_split_forbid_a_restart_and_end_when_it_heals(
         assert [] == (await look(cluster, "overview"))["problems"]
 
 
+@pytest.mark.parametrize("seed", [2, 3, 4])
+def test_a_member_that_returns_does_not_hide_the_loss_of_another_s_partitions(seed: int) -> None:
+    """With these seeds, the next coordinator gives up the partitions of both in one table."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owned = node_of(cluster, 0).partition_table().owned_by(node_of(cluster, 0).id)
+        cluster.partition([1, 2], [0], [3])
+        await cluster.sleep(30)
+        await cluster.kill(0)
+
+        cluster.heal()
+        await cluster.wait_for_convergence()
+
+        assert owned == (await look(cluster, "partitions", at=1))["lost"]
+        (death,) = (one for one in await look(cluster, "events", at=1) if one["title"] == "m0 died")
+        assert f"{len(owned)} partitions had no other copy" in death["then"]
+
+    run_cluster(scenario, world="simulated", size=4, seed=seed, partition_count=16, replica_count=1)
+
+
 @pytest.mark.parametrize("cut", [1, 2, 3])
 def test_the_other_side_s_losses_are_no_problem_after_a_merge(
     caplog: pytest.LogCaptureFixture, cut: int
