@@ -55,6 +55,10 @@ class ValueType:
             raise ConfigError(f"value_type={self._name}: pass the type itself, not its name")
         try:
             msgspec.msgpack.Decoder(annotation)
+            parts = None
+            with suppress(TypeError):  # msgspec 0.18 cannot describe a `Literal` of mixed types.
+                parts = msgspec.inspect.type_info(annotation)
+            _reject_built_in_bases(parts, set())
         except (TypeError, NameError) as error:
             remedy = UNION_REMEDY if "union" in str(error).lower() else ""
             raise ConfigError(f"value_type={self._name}: {error}{remedy}") from error
@@ -125,6 +129,23 @@ def names_class(annotation: Any, seen: tuple[object, ...] = ()) -> bool:
     return any(names_class(part, (*seen, annotation)) for part in parts)
 
 
+def _reject_built_in_bases(part: Any, seen: set[int]) -> None:
+    """Raise `TypeError` for a class such as a dataclass that extends `dict`.
+
+    msgspec builds instances without `__new__`, so using the built-in part can crash the process.
+    """
+    if id(part) in seen or not isinstance(part, (msgspec.Struct, tuple)):
+        return
+    seen.add(id(part))
+    if isinstance(part, msgspec.inspect.DataclassType):  # Also an attrs class.
+        kind = typing.get_origin(part.cls) or part.cls
+        for base in kind.__mro__[1:-1]:
+            if inspect.isbuiltin(vars(base).get("__new__")):
+                raise TypeError(f"{kind.__name__} extends the built-in {base.__name__}")
+    for inner in part if isinstance(part, tuple) else msgspec.structs.astuple(part):
+        _reject_built_in_bases(inner, seen)
+
+
 def _fields(value: Any) -> dict[str, Any] | None:
     """Return the fields of a dataclass, attrs instance, model or struct, and None for other values."""
     kind = type(value)
@@ -148,9 +169,12 @@ def _to_data(value: Any) -> Any:
         return value
     if isinstance(value, enum.Enum):
         return _to_data(value.value)
+    has_items = isinstance(value, (dict, list, tuple, set, frozenset))
     if (fields := _fields(value)) is not None:
+        if has_items:
+            raise TypeError(f"{kind.__name__} would lose its items")
         return _to_data(value.root if getattr(kind, "__pydantic_root_model__", False) else fields)
-    if isinstance(value, (dict, list, tuple, set, frozenset)):
+    if has_items:
         return _items_to_data(value)
     is_url = kind.__module__.startswith("pydantic") and hasattr(kind, "unicode_string")
     return str(value) if is_url else value

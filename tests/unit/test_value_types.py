@@ -343,3 +343,41 @@ def test_a_rejected_union_names_a_remedy_that_works() -> None:
     visitor = pydantic.RootModel[Login | Guest]
     codec, value = ValueType(visitor), visitor(Guest(name="Ada"))
     assert value == codec.decode(codec.encode(value))
+
+
+@dataclass
+class Rows(dict[str, int]):
+    total: int = 0
+
+
+@attrs.define(slots=False, order=False)
+class Numbers(list[int]):
+    total: int = 0
+
+
+@dataclass
+class RefusalError(Exception):
+    reason: str
+
+
+@dataclass
+class Report:
+    parts: list[Report]
+    rows: Rows | None
+
+
+@pytest.mark.parametrize("kind", [Rows, Numbers, RefusalError, dict[str, Report]])
+def test_a_class_with_fields_that_extends_a_built_in_type_is_rejected(kind: object) -> None:
+    with pytest.raises(ConfigError, match="extends the built-in"):
+        ValueType(kind)
+
+
+def test_a_model_does_not_lose_the_items_of_a_container_with_fields() -> None:
+    class Table(pydantic.BaseModel):
+        rows: Rows
+
+    table = Table(rows=Rows())
+    table.rows["a"] = 1
+
+    with pytest.raises(CodecError, match="Rows would lose its items"):
+        ValueType(Table).encode(table)

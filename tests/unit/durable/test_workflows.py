@@ -1350,6 +1350,11 @@ def test_a_workflow_gets_the_cause_of_a_run_that_failed() -> None:
     assert {51} == set(simulate_crashes(app, scenario))
 
 
+@dataclass
+class Shortage:
+    item: str
+
+
 def approving(kind: Any, source: str) -> tuple[App, Any]:
     """Return an app, and its workflow that gets a value of `kind` from `source` and then sleeps."""
     app = App("local://")
@@ -1378,7 +1383,7 @@ def approving(kind: Any, source: str) -> tuple[App, Any]:
 
 @pytest.mark.parametrize("source", ["task", "signal", "entity", "run"])
 def test_a_run_waits_as_changed_if_a_recorded_value_no_longer_fits_its_type(source: str) -> None:
-    (old, order), (new, _) = approving(Approval, source), approving(SoldOutError, source)
+    (old, order), (new, _) = approving(Approval, source), approving(Shortage, source)
 
     async def scenario() -> None:
         run = await order.submit()
