@@ -60,6 +60,11 @@ class Target:
                 f"no worker of cluster://siblings/{self.app} is running; start the application first, run"
                 " this as the same user, and pass --directory if its URL has one"
             )
+        if self.app is not None and "secret differs" in reason:
+            reason += (
+                "; if the application's URL has a secret, set CACHE_SECRET to it; otherwise unset"
+                " CACHE_SECRET and omit --secret"
+            )
         return f"cannot connect to {self.name}: {reason.replace(f'{self.at}: ', '')}"
 
     @asynccontextmanager

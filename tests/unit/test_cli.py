@@ -13,6 +13,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from cache.cli.commands import cli
+from cache.cli.options import Target
 from cache.cli.outcome import exit_code
 from cache.cluster import GroupInfo
 from cache.errors import (
@@ -482,3 +483,20 @@ def test_ready_waits_for_a_member_that_is_starting(
     result = CliRunner().invoke(cli, ["ready", "--wait", "60"])
 
     assert (0, "ready\n") == (result.exit_code, result.output)
+
+
+@pytest.mark.parametrize(
+    ("secret", "reason", "advice"),
+    [
+        ("of another cluster", "secret differs from the one that", "unset CACHE_SECRET"),
+        (None, "secret differs from the one that", "set CACHE_SECRET to it"),
+        ("of another cluster", "connection refused", None),
+    ],
+)
+def test_siblings_that_reject_the_secret_are_reported_with_a_remedy(
+    monkeypatch: pytest.MonkeyPatch, secret: str | None, reason: str, advice: str | None
+) -> None:
+    monkeypatch.setattr(Target, "find", lambda _: (["127.0.0.1:1"], secret))
+    target = Target(at="a:1", cluster_name="cache", secret=secret, timeout=1, app="shop")
+    message = target.describe_failure(reason)
+    assert advice in message if advice else message.endswith(reason)
