@@ -25,7 +25,6 @@ REQUEST_TIMEOUT: Final = 1.0
 """Seconds for one request, before the next server is tried."""
 
 ANSWER_BYTES_MAX: Final = 1024 * 1024
-UNAUTHENTICATED: Final = 401
 
 Json = dict[str, Any]  # Any: JSON
 Ask = Callable[[str, Json], Awaitable[Json]]
@@ -138,8 +137,9 @@ class EtcdGateway:
                         raise EtcdError(f"{url}: the response is over {ANSWER_BYTES_MAX} bytes")
         except aiohttp.ClientError as error:
             raise EtcdError(f"{error!r}") from error
-        if response.status == UNAUTHENTICATED:
-            self._token = None  # The token has expired. The next request gets a new one.
+        if 400 <= response.status < 500:
+            # The token may have expired (401), or predate a change of any user or role (400).
+            self._token = None
         answer = _parse(url, body)
         if response.status != 200:
             said = answer.get("error") or answer.get("message")

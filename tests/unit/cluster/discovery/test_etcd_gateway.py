@@ -1,4 +1,4 @@
-"""The gateway sends its password to the configured servers only."""
+"""The gateway sends its password to the configured servers only, and replaces a refused token."""
 
 from __future__ import annotations
 
@@ -24,3 +24,23 @@ async def test_a_redirect_is_not_followed() -> None:
                 await ask("/v3/kv/range", {})
 
     assert ["/v3/auth/authenticate"] == paths
+
+
+@pytest.mark.parametrize("status", [400, 401])
+async def test_a_refused_token_is_replaced(status: int) -> None:
+    """Status 400 is etcd's answer to a JWT from before the latest change of any user or role."""
+    tokens = iter(["old", "new"])
+
+    async def serve(request: web.BaseRequest) -> web.Response:
+        if request.path == "/v3/auth/authenticate":
+            return web.json_response({"token": next(tokens)})
+        is_valid = request.headers["Authorization"] == "new"
+        return web.json_response({}, status=200 if is_valid else status)
+
+    async with RawTestServer(serve) as server:
+        gateway = EtcdGateway([f"http://127.0.0.1:{server.port}"], user=("root", "password"))
+        async with gateway.session() as ask:
+            with pytest.raises(EtcdError, match=f"range: {status}"):
+                await ask("/v3/kv/range", {})
+
+            assert {} == await ask("/v3/kv/range", {})
