@@ -63,7 +63,7 @@ class Computations:
         elif isinstance(request, Reserve) and request.id not in self._reservations:
             self._reserve(request)
         if (reservation := self._reservations.get(request.id)) is None:
-            return Progress(Stage.GONE)
+            return self._gone()
         config = self._workplace.config
         if reservation.lease is not None:
             reservation.lease.cancel()
@@ -146,11 +146,14 @@ class Computations:
                 Stage.ENDED, failure=Failure.of(spec.timeout_error() if is_late else error)
             )
 
+    def _gone(self) -> Progress:
+        return Progress(Stage.GONE, is_leaving=not self._workplace.is_worker)
+
     def _drop(self, name: str) -> None:
         """End a reservation. A body that ignores the cancellation keeps its slot until it ends."""
         if (reservation := self._reservations.pop(name, None)) is None:
             return
-        reservation.advance(Progress(Stage.GONE))
+        reservation.advance(self._gone())
         if reservation.lease is not None:
             reservation.lease.cancel()
         if reservation.task is None:

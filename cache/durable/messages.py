@@ -153,6 +153,8 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
     value: bytes = b""
     """The result, or the reason for `CHANGED`."""
     failure: Failure | None = None
+    is_leaving: bool = False
+    """With `GONE`, whether the worker leaves. It may be gone before the owner has read its last offer."""
 
 
 REQUESTS: Final = msgspec.msgpack.Decoder(Request | WorkerRequest)

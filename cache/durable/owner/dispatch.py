@@ -146,7 +146,8 @@ class Dispatcher:
             return progress.failure or progress.value
         if progress.stage is Stage.CHANGED:
             return Changed(progress.value.decode())
-        return Interrupted(is_crash=reservation.offer.rank is not Rank.LEAVING)
+        is_leaving = progress.is_leaving or reservation.offer.rank is Rank.LEAVING
+        return Interrupted(is_crash=not is_leaving)
 
     def release(self, reservation: Reservation) -> None:
         """Ask the worker to cancel the call and to discard it. If that fails, the lease expires."""

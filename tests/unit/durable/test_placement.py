@@ -344,6 +344,18 @@ async def test_deploys_that_interrupt_a_long_call_do_not_count_as_crashes(site: 
 
 
 @on_host
+async def test_a_leave_that_is_too_short_for_the_owner_to_see_is_no_crash(site: Site) -> None:
+    a = await site.start("a", weight=100, crashes_max=1)
+    run = await a.run(a.code.work.options(key=site.key_of(a), on=GPU).submit(10))
+
+    for name in "bcd":
+        await (await site.start(name, tags=["gpu"], leave_timeout=0.001)).close()
+    await site.start("e", tags=["gpu"])
+
+    assert "e" == await a.run(run.result())
+
+
+@on_host
 async def test_a_workflow_calls_a_placed_task_as_a_step_and_cancels_it(site: Site) -> None:
     a = await site.start("a")
     await site.start("b", tags=["gpu"])
