@@ -73,7 +73,7 @@ class Monitoring:
             raise UnavailableError("the member has left the cluster")
         staying = sum(one.holds_data and not one.leaving for one in live.values())
         possible = max(1, min(config.replica_count, staying))
-        held = (sum(holder in live for holder in row.replicas) for row in table.rows)
+        held = [sum(holder in live for holder in row.replicas) for row in table.rows]
         discovery, own = config.discovery, self._replication.member
         return {
             "now": self._replication.clock.wall(),
@@ -96,6 +96,7 @@ class Monitoring:
             "wanted": config.replica_count,
             "possible": possible,
             "missing": sum(max(0, possible - count) for count in held),
+            "unheld": held.count(0),
         }
 
     def _sample(self) -> dict[str, Any]:

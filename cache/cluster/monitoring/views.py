@@ -60,7 +60,7 @@ def overview(picture: Picture) -> Json:
     repairs = [one for one in picture.events if one["kind"] == "died" and not one["ended_at"]]
     at_first = max(missing, sum(one["copies"] for one in repairs))
     left = None
-    if repairs and missing < at_first:
+    if repairs and missing < at_first and _has_quorum(view):
         left = (view["now"] - repairs[-1]["at"]) * missing / (at_first - missing)
     troubles = [one for one in picture.events if one["level"] != "note" or one["kind"] == "started"]
     problems = sorted(_problems(picture, rows), key=lambda one: LEVELS.index(one["level"]))
@@ -162,6 +162,11 @@ def _lost(picture: Picture) -> list[int]:
     return sorted({one for event in _recent(picture, "lost") for one in event["partitions"]})
 
 
+def _has_quorum(view: Json) -> bool:
+    """Return whether the `member_quorum` is met. Below it, no partition moves and no copy is made."""
+    return bool(view["quorum_count"] >= view["member_quorum"])
+
+
 def _table_text(picture: Picture) -> str:
     """Return a text that changes whenever the result of `partitions` does."""
     return f"{picture.view['table']}/{len(_lost(picture))}"
@@ -178,7 +183,7 @@ def _problems(picture: Picture, rows: list[Json]) -> Iterator[Json]:
         because = next(one["because"] for one in _recent(picture, "lost") if one["partitions"])
         detail = f"{because} Their keys are gone, unless that is a split."
         yield _problem("act", title, detail, "Load them again. A higher replica_count prevents it.")
-    if view["quorum_count"] < view["member_quorum"]:
+    if not _has_quorum(view):
         detail = f"{view['quorum_count']} are here, and member_quorum is {view['member_quorum']}."
         yield _problem("act", "Too few members to serve.", detail, "Start the missing ones.")
     elif (count := sum(bool(row["holds_data"]) for row in rows)) < needed and needed > 1:
@@ -194,14 +199,19 @@ def _problems(picture: Picture, rows: list[Json]) -> Iterator[Json]:
             title = f"A split healed, and dropped {many(count, 'older write')}."
             detail = f"{event['because']} Where both sides wrote a key, the later write stays."
             yield _problem("look", title, detail, "See which ones", event=event["id"])
-    yield from _problems_of_members(view, rows, has_lost=bool(lost))
+    yield from _problems_of_members(view, rows, has_lost=bool(lost or view["unheld"]))
 
 
 def _problems_of_members(view: Json, rows: list[Json], *, has_lost: bool) -> Iterator[Json]:
     def named(state: str) -> str:
         return listed([row["name"] for row in rows if row["state"] == state])
 
-    if named("dead") and view["missing"]:
+    if named("dead") and not _has_quorum(view):
+        detail = "Nobody takes over below the member_quorum."
+        if view["unheld"]:
+            detail += f" {many(view['unheld'], 'partition has', 'partitions have')} no live copy."
+        yield _problem("look", f"{named('dead')} died.", detail, "Start a replacement.")
+    elif named("dead") and view["missing"]:
         title = f"{named('dead')} died{'' if has_lost else ', nothing is lost'}."
         yield _problem("wait", title, "Others take over, and make new copies.", "Nothing to do.")
     elif named("dead"):
@@ -213,7 +223,7 @@ def _problems_of_members(view: Json, rows: list[Json], *, has_lost: bool) -> Ite
     if named("leaving"):
         detail = "The data is handed over first. Reads and writes go on."
         yield _problem("wait", f"Stopping {named('leaving')}.", detail, "Nothing to do.")
-    elif view["missing"] and not named("dead"):
+    elif view["missing"] and not named("dead") and _has_quorum(view):
         detail = f"{many(view['missing'], 'copy is', 'copies are')} still missing."
         yield _problem("wait", "Copies are being made.", detail, "Nothing to do.")
     for row in [row for row in rows if row["slow"]][:3]:

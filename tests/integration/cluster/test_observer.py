@@ -12,7 +12,7 @@ import pytest
 
 from cache.cluster import LimitsConfig
 from cache.cluster.ids import Address
-from cache.cluster.monitoring import history, meter
+from cache.cluster.monitoring import history, meter, views
 from cache.cluster.monitoring.observer import Observer
 from cache.errors import ConfigError, UnavailableError
 from cache.testing import TestCluster, cluster_test, run_cluster
@@ -505,3 +505,24 @@ async def test_a_leaving_member_reports_its_own_metrics_or_is_unavailable(
             await asyncio.wait([draining], timeout=0.001)
 
     await run_on(cluster, 1, scrape_while_leaving)
+
+
+@cluster_test("simulated", partition_count=16, member_quorum=2)
+async def test_no_repair_is_promised_below_the_member_quorum(cluster: TestCluster) -> None:
+    await cluster.kill(1)
+    await cluster.kill(2)
+    await cluster.sleep(30)
+
+    overview, (latest, *_) = await look(cluster, "overview"), await look(cluster, "events")
+    unheld = (await look(cluster, "partitions"))["holders"].count([])
+
+    assert ["act", "look"] == [one["level"] for one in overview["problems"]]
+    assert "nothing is lost" not in overview["problems"][1]["title"]
+    assert f"{unheld} partitions have no live copy" in overview["problems"][1]["detail"]
+    assert overview["copies"]["seconds_left"] is None
+    assert ["Nobody takes over while the cluster is below its member_quorum"] == latest["then"]
+
+    await cluster.sleep(views.RECENT)
+
+    problems = (await look(cluster, "overview"))["problems"]
+    assert "wait" not in [one["level"] for one in problems]
