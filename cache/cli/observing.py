@@ -42,7 +42,7 @@ def members(*, as_json: bool, target: Target) -> None:
         listed = (await observer.picture()).view["members"]
         overview = await observer.overview()
         rows = {(one["name"], one["address"]): one for one in overview["members"]}
-        return overview | {"live": [rows[one["name"], one["address"]] | one for one in listed]}
+        return overview | {"live": [one | rows[one["name"], one["address"]] for one in listed]}
 
     overview = run(_observe(target, read))
     _print(overview["live"] if as_json else _members(overview), as_json=as_json)

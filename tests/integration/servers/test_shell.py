@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner, Result
@@ -15,6 +16,7 @@ from cache.cli.options import Target
 from cache.cluster import ClusterConfig, LimitsConfig, Node, Siblings, siblings_config
 from cache.cluster.monitoring.meter import MAPS_MAX
 from cache.cluster.opened import ClusterCache
+from cache.errors import UnavailableError
 from tests.integration.waiting import eventually
 
 HOT = "hot\x1b[2J" + "x" * 200
@@ -78,6 +80,17 @@ async def test_a_command_asks_the_next_worker_if_one_does_not_answer(
     )
 
     assert "private\n" == (await cache(*app, "get", "ada", "--map", "users")).stdout
+
+
+async def test_a_silent_member_is_suspect_in_json_too(
+    shop: tuple[Node, Node, tuple[str, ...]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, other, app = shop
+    monkeypatch.setattr(other._services.monitoring, "answer", Mock(side_effect=UnavailableError))
+
+    listed = json.loads((await cache(*app, "members", "--json")).stdout)
+
+    assert ["alive", "suspect"] == [row["state"] for row in listed]
 
 
 async def test_explain_says_when_it_has_not_searched_every_map() -> None:
