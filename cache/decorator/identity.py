@@ -105,10 +105,12 @@ class Definition:
             for cell in getattr(layer, "__closure__", None) or ():
                 with suppress(ValueError):  # The cell is still empty.
                     parts.append(cell.cell_contents)
-            is_function = isinstance(layer, (FunctionType, MethodType))
-            if not is_function and not hasattr(type(layer), "cache_info"):
+            is_plain = layer is layers[-1] and isinstance(layer, (FunctionType, MethodType))
+            if not is_plain and not hasattr(type(layer), "cache_info"):
                 state = _slots(layer) | dict(getattr(layer, "__dict__", {}))
-                parts += [item for name, item in state.items() if not name.startswith("__")]
+                for name, item in state.items():
+                    if not name.startswith("__"):
+                        parts += (name, item)
         self._parts = [part for part in parts if not any(part is layer for layer in layers)]
         # A proxy, such as a wrapper from `wrapt`, hides its own state, so it equals only itself.
         self._parts += [layer for layer in layers if layer.__class__ is not type(layer)]

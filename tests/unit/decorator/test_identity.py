@@ -266,8 +266,28 @@ def proxy(factor: int) -> Any:
     return wrapt.FunctionWrapper(square.__wrapped__, lambda f, _, args, __: f(*args) * factor)
 
 
-@pytest.mark.parametrize("wrap", [Forwarding, Slotted, proxy])
-def test_wrappers_that_are_objects_share_no_keys(wrap: Any) -> None:
+def with_attribute(factor: int) -> Any:
+    @functools.wraps(square.__wrapped__)
+    def wrapper(number: int) -> int:
+        return square.__wrapped__(number) * int(vars(wrapper)["factor"])
+
+    vars(wrapper)["factor"] = factor
+    return wrapper
+
+
+class Flagged:
+    """A wrapper whose instances differ only in the name of an attribute."""
+
+    def __init__(self, factor: int) -> None:
+        functools.update_wrapper(self, square.__wrapped__)
+        setattr(self, "doubles" if factor == 2 else "triples", True)
+
+    def __call__(self, number: int) -> int:
+        return square.__wrapped__(number) * (2 if hasattr(self, "doubles") else 3)
+
+
+@pytest.mark.parametrize("wrap", [Forwarding, Slotted, proxy, with_attribute, Flagged])
+def test_wrappers_with_different_state_share_no_keys(wrap: Any) -> None:
     double, triple = wrap(2), wrap(3)
     shared = cache.open("local://?strict=true")
 
