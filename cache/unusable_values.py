@@ -33,10 +33,10 @@ class Codec(Protocol):
 class LoadResult:
     """The decoded result of a shared load. `raw` is its encoding, or None if it has none."""
 
-    def __init__(self, value: object, raw: bytes | None) -> None:
+    def __init__(self, value: object, raw: bytes | None, fault: CacheError | None = None) -> None:
         self.raw = raw
-        self.fault: CacheError | None = None
-        """The failure of the cache that kept the value from being stored."""
+        self.fault = fault
+        """The error that kept the value from being stored."""
         self._value = value
         self._is_taken = False
 
@@ -44,7 +44,7 @@ class LoadResult:
         """Return the value for one caller, as an object of its own if possible.
 
         Raises:
-            CacheError: the cache failed, and an infinite `min_ttl` demands that the old value is replaced.
+            CacheError: the value was not stored, and an infinite `min_ttl` demands that it is.
         """
         if self.fault is not None and min_ttl == math.inf:
             raise self.fault
@@ -87,24 +87,20 @@ class Unusable:
         codec: Codec,
         value: object,
         tags: tuple[str, ...],
-        min_ttl: float = 0,
         *,
         key: Key | None = None,
     ) -> LoadResult:
         """Return a loaded value as later reads return it, or unchanged if it cannot be stored.
 
         Raises:
-            CodecError: the value works only once. Or it cannot be stored, and an infinite `min_ttl` demands
-                that it replaces the old one.
+            CodecError: the value works only once.
         """
         check_reusable(value)
         try:
             raw = codec.encode(value, tags, key=key)
             return LoadResult(codec.decode(raw), raw)
         except CodecError as error:
-            if min_ttl == math.inf:
-                raise
             self.unstorable += 1
             if self.unstorable == 1:
                 logger.warning("cache.value_unstorable cache=%s error=%s", self._name, error)
-            return LoadResult(value, None)
+            return LoadResult(value, None, error)

@@ -478,9 +478,7 @@ class RedisCache(ConnectedCache[V]):
         loaded = await load.run(factory, lambda: load.state.flights.outdate(key))
         try:
             checked_tags = check_tags((*load.tags, *loaded.tags))
-            result = self._unusable.loaded(
-                self._values, loaded.value, checked_tags, min_ttl, key=key
-            )
+            result = self._unusable.loaded(self._values, loaded.value, checked_tags, key=key)
             left = milliseconds(ttl if loaded.ttl is DEFAULT else loaded.ttl, self._ttl)
         except ValueError:
             load.give_up()

@@ -141,7 +141,7 @@ class Loader:
             try:
                 all_tags = check_tags((*tags, *loaded.tags))
                 ttl = wire_ttl(loaded.ttl, seconds)
-                result = self._unusable.loaded(access, loaded.value, all_tags, min_ttl, key=key)
+                result = self._unusable.loaded(access, loaded.value, all_tags, key=key)
             except ValueError:
                 load.give_up()
                 raise

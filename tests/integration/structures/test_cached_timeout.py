@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from cache.cluster.loads.owner import WAIT_SECONDS
-from cache.errors import NoQuorumError, UnavailableError
+from cache.errors import CodecError, NoQuorumError, UnavailableError
 from cache.local import LocalCache
 from cache.testing import TestCluster, cluster_test
 from tests.integration.inside import node_of, run_on
@@ -151,6 +151,31 @@ async def test_each_refresh_that_shares_an_unstored_load_raises(cluster: TestClu
     assert [UnavailableError] * 2 == [type(refresh.exception()) for refresh in refreshes]
     assert ("ada", 1) == (call.result(), source.load_count)
     await cluster.resume(owner)
+
+
+@cluster_test("simulated", size=1, partition_count=8)
+async def test_only_a_refresh_raises_for_a_shared_unstorable_result(cluster: TestCluster) -> None:
+    """It makes no difference which of the two callers began the load."""
+    unstorable, released = object(), asyncio.Event()
+
+    @node_of(cluster, 0).map("users").cached(key="user:{name}")
+    async def read(name: str) -> Any:
+        await released.wait()
+        return unstorable
+
+    for first, second in ((read, read.refresh), (read.refresh, read)):
+        released.clear()
+        calls = []
+        for function in (first, second):
+            calls.append(_start(cluster, 0, function))
+            await cluster.sleep(LATENCY)
+        released.set()
+        await asyncio.wait(calls)
+
+        call, refresh = calls if first is read else calls[::-1]
+        assert isinstance(refresh.exception(), CodecError)
+        assert unstorable is call.result()
+    assert read.cache_info().loads == 2
 
 
 @cluster_test("simulated", size=2, partition_count=8, replica_count=2, write_quorum=2)
