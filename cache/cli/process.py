@@ -17,28 +17,12 @@ import click
 
 from cache.cli.inspecting import describe_receipt
 from cache.cli.outcome import INTERRUPTED, NOT_FOUND, OK, fail
-from cache.cluster import ClusterConfig, DistributedMap, Node
+from cache.cluster import ClusterConfig, Node
 from cache.cluster.scope import Scope
-from cache.durations import DEFAULT
-from cache.keys import Ttl
 
 logger = logging.getLogger(__name__)
 
 STDIN: Final = 0
-
-
-class ServedNode(Node):
-    """A node whose maps have default times to live, also for the clients it serves."""
-
-    def __init__(self, config: ClusterConfig, *, map_ttls: Mapping[str, Ttl]) -> None:
-        super().__init__(config)
-        self._map_ttls = dict(map_ttls)
-
-    def map(self, name: str, *, ttl: Ttl = DEFAULT, **options: Any) -> DistributedMap[Any]:
-        """Return a map. `ttl` defaults to the map's `--map-ttl`."""
-        # Any: values and options as in `Node.map`.
-        default = self._map_ttls.get(name, DEFAULT)
-        return super().map(name, ttl=default if ttl is DEFAULT else ttl, **options)
 
 
 class NodeProcess:
@@ -48,16 +32,8 @@ class NodeProcess:
         stop_at_eof: stop when standard input closes, so that the node does not outlive its parent.
     """
 
-    def __init__(
-        self,
-        config: ClusterConfig,
-        *,
-        map_ttls: Mapping[str, Ttl],
-        as_json: bool,
-        stop_at_eof: bool,
-    ) -> None:
+    def __init__(self, config: ClusterConfig, *, as_json: bool, stop_at_eof: bool) -> None:
         self._config = config
-        self._map_ttls = map_ttls
         self._as_json = as_json
         self._stop_at_eof = stop_at_eof
         self._serving = False
@@ -69,7 +45,7 @@ class NodeProcess:
             return runner.run(self._main())
 
     async def _main(self) -> int:
-        node = ServedNode(self._config, map_ttls=self._map_ttls)
+        node = Node(self._config)
         scope = Scope("process")
         task = asyncio.current_task()
         assert task is not None, "a coroutine runs in a task"

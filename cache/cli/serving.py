@@ -179,7 +179,7 @@ def _discovery(_: object, __: object, text: str | None) -> dict[str, str]:
     multiple=True,
     metavar="NAME=TTL",
     callback=_map_ttls,
-    help="Default time to live for writes to a map through this node, e.g. users=5m.",
+    help="Default time to live of a map, the same on all members, e.g. users=5m.",
 )
 @click.option(
     "--setup",
@@ -236,13 +236,8 @@ def node(
     logs_json = log_format == "json"
     start_log(log_level, as_json=logs_json)
     try:
-        config, url_ttls = _config(url or f"cluster://{DEFAULT_AT}/default", settings)
-        process = NodeProcess(
-            config,
-            map_ttls=url_ttls | map_ttls,
-            as_json=as_json or logs_json,
-            stop_at_eof=stop_at_eof,
-        )
+        config = _config(url or f"cluster://{DEFAULT_AT}/default", settings, map_ttls)
+        process = NodeProcess(config, as_json=as_json or logs_json, stop_at_eof=stop_at_eof)
         code = process.run(loop_name)
     except (CacheError, OSError) as error:
         code = exit_code(error)
@@ -254,13 +249,16 @@ def node(
     raise SystemExit(code)
 
 
-def _config(url: str, settings: dict[str, Any]) -> tuple[ClusterConfig, dict[str, Any]]:
-    """Return the configuration, and the time to live of the URL's map by its name.
+def _config(url: str, settings: dict[str, Any], map_ttls: dict[str, Any]) -> ClusterConfig:
+    """Return the configuration. Times to live become policies, because a client's write uses no handle here.
 
     The command line overrides the URL, and the URL overrides variables such as CACHE_SECRET.
     """
+    import glob
+    from dataclasses import replace
     from urllib.parse import parse_qsl, urlencode
 
+    from cache.cluster.config import MapPolicy
     from cache.cluster.config.checks import check_address
     from cache.cluster.urls import read_url
     from cache.errors import ConfigError
@@ -283,7 +281,8 @@ def _config(url: str, settings: dict[str, Any]) -> tuple[ClusterConfig, dict[str
     given = _url_options(settings)
     kept = urlencode([pair for pair in query if _setting_of(pair[0]) not in given])
     config, name, of_map = read_url(parts._replace(query=kept), given)
-    return config, {name: of_map["ttl"]} if "ttl" in of_map else {}
+    ttls = ({name: of_map["ttl"]} if "ttl" in of_map else {}) | map_ttls
+    return replace(config, maps={glob.escape(one): MapPolicy(ttl=ttl) for one, ttl in ttls.items()})
 
 
 def _setting_of(option: str) -> str:

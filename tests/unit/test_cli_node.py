@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from unittest.mock import patch
@@ -14,7 +15,15 @@ from click.testing import CliRunner
 from cache.cli.logs import JsonFormatter
 from cache.cli.process import NodeProcess
 from cache.cli.serving import node
-from cache.cluster import ClusterConfig, DnsPeers, EtcdPeers, PeersFile
+from cache.cluster import (
+    ClusterClient,
+    ClusterConfig,
+    DnsPeers,
+    EtcdPeers,
+    MapPolicy,
+    Node,
+    PeersFile,
+)
 
 
 def parsed(arguments: Sequence[str], environment: Mapping[str, str]) -> NodeProcess:
@@ -60,7 +69,29 @@ def test_options_override_the_url_and_keep_its_other_settings() -> None:
     assert ("127.0.0.1:7411", ("a:1",), 1) == (config.bind, config.peers, config.replica_count)
     assert (64 << 20, 1) == (limits.memory_bytes_max, limits.recent_bytes_max)
     assert ("from an option", 2) == (config.secret, config.min_members)
-    assert {"shop": 300} == process._map_ttls
+    assert {"shop": MapPolicy(ttl=300)} == config.maps
+
+
+@pytest.mark.slow
+async def test_a_default_time_to_live_applies_to_the_writes_of_clients() -> None:
+    options = ["--map-ttl", "users=2h", "--map-ttl", "o*=3h", "--partitions", "8"]
+    config = parsed(options, {"CACHE_URL": "cluster://127.0.0.1:0/shop?ttl=1h"})._config
+    hours = {}
+
+    async with Node(config) as member, ClusterClient([member.address]) as client:
+        for name in ("shop", "users", "o*", "other"):
+            await client.map(name).set("key", 1)
+            hours[name] = round((await client.map(name).ttl("key") or 0) / 3600, 1)
+
+    assert {"shop": 1, "users": 2, "o*": 3, "other": math.inf} == hours
+
+
+def test_the_option_overrides_the_time_to_live_of_the_url() -> None:
+    url = "cluster://127.0.0.1:0/shop?ttl=1h"
+
+    config = parsed(["--map-ttl", "shop=never"], {"CACHE_URL": url})._config
+
+    assert {"shop": MapPolicy(ttl=None)} == config.maps
 
 
 def test_the_url_overrides_other_variables(tmp_path: Path) -> None:
