@@ -30,7 +30,7 @@ def info(*, as_json: bool, target: Target) -> None:
         click.echo(json.dumps(groups, indent=2))
         return
     for group in groups.values():
-        for line in _lines(group, target.at):
+        for line in _lines(group, target.name):
             click.echo(line)
 
 

@@ -334,6 +334,18 @@ def test_incr_prints_the_sum(fake: type[FakeClient]) -> None:
 # -- inspection ----------------------------------------------------------------------------------
 
 
+def test_raft_info_names_the_application_that_it_asked(
+    fake: type[FakeClient], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With --app, the default of --at is not the member that answered."""
+    monkeypatch.setattr(Target, "find", lambda _: (["10.0.0.1:7400"], None))
+    fake.results["consensus"] = {"main": GROUP}
+
+    printed = run("raft", "info", "--app", "shop").stdout
+
+    assert "group main as seen by shop" == printed.splitlines()[0]
+
+
 def test_raft_info_shows_each_group(fake: type[FakeClient]) -> None:
     """The output has the leader, the log positions, the voters and their lag."""
     fake.results["consensus"] = {"main": GROUP}
