@@ -113,10 +113,12 @@ class Database:
                 raise kind(f"{describe(self._url)}: {problem}") from error
 
     async def _connect(self) -> psycopg.AsyncConnection[Row]:
-        """Try each address of each host of the URL."""
+        """Try each address of each host of the URL, until one accepts writes."""
+        # A standby can return old records, and then catch up before the token is checked.
+        parts = {"target_session_attrs": "read-write", **conninfo_to_dict(self._url)}
         # psycopg would resolve the names in the default executor, which the application may fill.
         async with asyncio.timeout(self._timeout):
-            attempts = await in_thread(conninfo_attempts, conninfo_to_dict(self._url), pool="names")
+            attempts = await in_thread(conninfo_attempts, parts, pool="names")
         # Otherwise a dead host would use up the whole timeout, and the next one would never be tried.
         if spare_count := len(attempts) - 1:
             attempts = [{"connect_timeout": HOST_TIMEOUT, **attempt} for attempt in attempts]

@@ -240,6 +240,19 @@ async def test_a_connection_that_cannot_write_is_replaced(postgres: Postgres) ->
         await database.close()
 
 
+async def test_a_standby_does_not_hide_the_primary(postgres: Postgres) -> None:
+    """A new owner that read from a standby could miss the last writes of the previous owner."""
+    with postgres_server() as standby:
+        standby.kill()
+        (standby._data / "standby.signal").touch()
+        standby.start()
+        database = Database(postgres.url.replace("@", f"@127.0.0.1:{standby.port},"), 60)
+        try:
+            assert [(False,)] == await database.run("SELECT pg_is_in_recovery()")
+        finally:
+            await database.close()
+
+
 async def test_a_silent_host_does_not_hide_the_next_one_of_the_url(postgres: Postgres) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = postgres.url.replace("@", f"@127.0.0.1:{silent.getsockname()[1]},")
