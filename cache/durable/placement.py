@@ -30,7 +30,7 @@ class Workers:
     """
 
     names: Collection[str] = ()
-    """The worker's `AppConfig.worker_name` is one of these. Any name will do if there is none."""
+    """The worker's `AppConfig.worker_name` is one of these. An empty list selects every worker."""
     excluded: Collection[str] = ()
     """Its name is none of these."""
     tags: Collection[str] = ()

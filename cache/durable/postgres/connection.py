@@ -152,7 +152,8 @@ class Database:
             )
             settings = [isolation, patience, flush]
             if connection.info.server_version >= IDLE_TIMEOUT_VERSION:
-                settings.append("SET idle_session_timeout = 0")  # An idle connection shows life.
+                # Other members take a closed connection for a crash.
+                settings.append("SET idle_session_timeout = 0")
             await self._run(connection, "; ".join(settings), None, self._timeout)
         except BaseException:
             await connection.close()
