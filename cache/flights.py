@@ -169,11 +169,15 @@ class SingleFlight(Generic[V]):
                 with flight.waits.awaited():
                     return await self._wait(key, flight)
             except Exception:
-                if self.is_closed or not (flight.waits.is_abandoned and flight.task.done()):
+                if (
+                    is_new
+                    or self.is_closed
+                    or not (flight.waits.is_abandoned and flight.task.done())
+                ):
                     raise
             finally:
                 if is_new and not flight.task.done():
-                    flight.waits.is_abandoned = True
+                    flight.waits.abandon()
 
     async def _wait(self, key: Key, flight: Flight[V]) -> V:
         flight.waiter_count += 1
@@ -226,7 +230,7 @@ class SingleFlight(Generic[V]):
                     flight.waiter_count += 1
                 with flight.waits.awaited():
                     flight.done.wait()
-                if flight.error is not None:
+                if flight.error is not None and not flight.waits.is_abandoned:
                     raise private_error(flight.error)
                 if flight.loaded is not None:
                     return flight.loaded

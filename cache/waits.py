@@ -33,12 +33,15 @@ CURRENT: Final[ContextVar[Waits | None]] = ContextVar("cache.load", default=None
 class Waits:
     """The loads that one load waits for. It holds no result, because contexts may outlive the load."""
 
-    __slots__ = ("_awaited", "_marks", "is_abandoned", "key")
+    __slots__ = ("_awaited", "_marks", "_starter", "_token", "is_abandoned", "key")
 
     def __init__(self, key: Key) -> None:
         self.key = key
-        self.is_abandoned = False
-        """Whether the caller that began the load has left. Its resources may be closed since then."""
+        starter = CURRENT.get()
+        self.is_abandoned: bool = starter is not None and starter.is_abandoned
+        """Whether the caller that began this load, or one around it, has left. Its session may be closed."""
+        self._token = object()  # A reference to the load itself would keep all its starters alive.
+        self._starter: object = None if starter is None else starter._token
         self._awaited: dict[object, Waits] = {}
         self._marks: list[bytes] = []
 
@@ -46,6 +49,15 @@ class Waits:
     def is_waiting(self) -> bool:
         """Whether this load waits for another load."""
         return bool(self._awaited)
+
+    def abandon(self) -> None:
+        """Mark this load as abandoned, and the loads that it began, because they may use its arguments."""
+        pending = [self]
+        while pending:
+            if not (load := pending.pop()).is_abandoned:
+                load.is_abandoned = True
+                awaited = load._awaited.copy().values()
+                pending += [inner for inner in awaited if inner._starter is load._token]
 
     def running(self) -> ExitStack[None]:
         """Return a block whose waits belong to this load."""
