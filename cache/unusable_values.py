@@ -33,8 +33,17 @@ class Codec(Protocol):
 class LoadResult:
     """The decoded result of a shared load. `raw` is its encoding, or None if it has none."""
 
-    def __init__(self, value: object, raw: bytes | None, fault: CacheError | None = None) -> None:
+    def __init__(
+        self,
+        value: object,
+        raw: bytes | None,
+        fault: CacheError | None = None,
+        *,
+        min_ttl: float = math.inf,
+    ) -> None:
         self.raw = raw
+        self.min_ttl = min_ttl
+        """The largest `min_ttl` that the value is known to satisfy. A factory's own result satisfies any."""
         self.fault = fault
         """The error that kept the value from being stored."""
         self._value = value

@@ -457,6 +457,8 @@ class RedisCache(ConnectedCache[V]):
             )
 
         result: LoadResult = await state.flights.run(key, load, tags=checked_tags)
+        while result.min_ttl < min_ttl:  # The shared flight accepted a stored value.
+            result = await state.flights.run(key, load, tags=checked_tags)
         return cast(V, result.take(self._values.decode, min_ttl))
 
     async def _load(
@@ -472,7 +474,7 @@ class RedisCache(ConnectedCache[V]):
         while found is not None:
             if (value := self._unusable.read(self._values.decode, found)) is not ABSENT:
                 self._hits += type(factory) is not Uncounted
-                return LoadResult(value, found)
+                return LoadResult(value, found, min_ttl=min_ttl)
             found = await load.wait_for_value_or_lease(math.inf, limit)
         self._misses += type(factory) is not Uncounted
         loaded = await load.run(factory, lambda: load.state.flights.outdate(key))

@@ -315,6 +315,22 @@ async def test_without_end_no_time_left_is_enough(keeping: Subject, ttl: float |
     assert entry[:2] == ("newest", math.inf)
 
 
+@pytest.mark.parametrize("min_ttl", [120, math.inf])
+async def test_concurrent_callers_each_get_their_own_min_ttl(
+    keeping: Subject, min_ttl: float
+) -> None:
+    """The stored value that satisfies the first caller does not satisfy the second."""
+    cache = keeping.cache
+    await cache.set("k", "old", ttl=60)
+
+    _, second = await asyncio.gather(
+        cache.get_or_set("k", lambda: "new", min_ttl=1),
+        cache.get_or_set("k", lambda: "new", min_ttl=min_ttl),
+    )
+
+    assert second == "new"
+
+
 async def test_a_load_says_how_its_value_is_kept(keeping: Subject) -> None:
     """`Loaded` sets the time to live, adds tags, or prevents storing."""
     cache = keeping.cache

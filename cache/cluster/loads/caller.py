@@ -87,6 +87,8 @@ class Loader:
             return await self._load(key, factory, ttl, tags, min_ttl, until, limit)
 
         result: LoadResult = await self._flights.run(key, load, tags=tags)
+        while result.min_ttl < min_ttl:  # The shared flight accepted a stored value.
+            result = await self._flights.run(key, load, tags=tags)
         return result.take(self._access.decode, min_ttl)
 
     def _before_lease(self, limit: RequestLimit) -> RequestLimit:
@@ -132,7 +134,7 @@ class Loader:
             if turn.turn == LOAD_PRESENT:
                 if (value := self._unusable.read(access.decode, turn.value)) is not ABSENT:
                     self._counts.hits += type(factory) is not Uncounted
-                    return LoadResult(value, turn.value)
+                    return LoadResult(value, turn.value, min_ttl=needed_ttl)
                 needed_ttl, until = math.inf, self._patience_ends()
                 reason = "other callers load values that are unreadable here"
                 continue
