@@ -225,12 +225,12 @@ class Decisions(ABC, Generic[Refresh]):
         with self._lock:
             return self.counts.snapshot()
 
-    async def _serve_missing(self, call: Call) -> Any:
+    async def _serve_missing(self, call: Call, min_ttl: float = 0.0) -> Any:
         with self._lock:
             self.counts.misses += 1
         load = Load(call)
         try:
-            return self.plan.for_caller(await self._fetch(call, load, 0.0))
+            return self.plan.for_caller(await self._fetch(call, load, min_ttl))
         except FAULTS as error:
             if not self.plan.is_fault(error):
                 raise
@@ -319,6 +319,8 @@ class Decisions(ABC, Generic[Refresh]):
         """Reload a value that is due. Return the new value if the caller gets one in time, else the old."""
         policy = self._policy
         min_ttl = policy.min_ttl(entry, freshness)
+        if freshness is Freshness.EXPIRED:
+            return await self._serve_missing(call, min_ttl)
         value = MISSING
         with self._lock:
             may_reload = policy.may_reload(call.key)

@@ -40,7 +40,7 @@ class CachedOptions(TypedDict, total=False):
     skip_none: bool
     """Do not store None."""
     none_ttl: Ttl
-    """How long a result of None is fresh. With this option, `stale` does not apply to None."""
+    """How long a result of None is fresh. With this option, None is never returned stale."""
     jitter: float
     """Largest fraction, from 0 to 1, by which `ttl` is shortened at random."""
     timeout: Ttl

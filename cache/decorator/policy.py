@@ -85,6 +85,7 @@ class Freshness(enum.Enum):
     EARLY = "return it, and reload in the background"
     STALE = "return it although it is stale, and reload in the background"
     SPARE = "load a new one, and return it only if that fails"
+    EXPIRED = "load a new one, and never return it"
 
 
 class Policy:
@@ -114,8 +115,9 @@ class Policy:
                 return Freshness.EARLY
             return Freshness.FRESH
         settings = self.settings
-        is_none = entry.value is None and settings.none_ttl is not None
-        if is_none or entry.ttl < settings.grace - settings.stale:
+        if entry.value is None and settings.none_ttl is not None:
+            return Freshness.EXPIRED
+        if entry.ttl < settings.grace - settings.stale:
             return Freshness.SPARE
         return Freshness.STALE
 

@@ -181,6 +181,19 @@ async def test_a_none_with_its_own_ttl_is_not_given_stale(here: World) -> None:
     assert await read() == "there"
 
 
+@pytest.mark.parametrize("option", ["stale", "stale_if_error"])
+async def test_an_expired_none_does_not_hide_an_error(here: World, option: str) -> None:
+    """An outage of the source must not look like a missing row."""
+    here.source.answer = lambda name: None
+    read = reading(here, ttl="1m", none_ttl=5, **{option: "1h"})
+    await read()
+    await here.pass_time(6)
+    here.source.error = LookupError()
+
+    with pytest.raises(LookupError):
+        await read()
+
+
 async def test_background_reloads_are_bounded(here: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """Beyond the limit, stale values are given without one."""
     monkeypatch.setattr("cache.decorator.calls.REFRESHES_MAX", 3)
