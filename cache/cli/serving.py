@@ -279,10 +279,21 @@ def _config(url: str, settings: dict[str, Any], map_ttls: dict[str, Any]) -> Clu
         if source_of(TLS_PARAMETERS.get(name, name)) is click.core.ParameterSource.ENVIRONMENT:
             settings[name] = None
     given = _url_options(settings)
-    kept = urlencode([pair for pair in query if _setting_of(pair[0]) not in given])
+    kept = urlencode([pair for pair in query if not _is_overridden(pair[0], given)])
     config, name, of_map = read_url(parts._replace(query=kept), given)
     ttls = ({name: of_map["ttl"]} if "ttl" in of_map else {}) | map_ttls
     return replace(config, maps={glob.escape(one): MapPolicy(ttl=ttl) for one, ttl in ttls.items()})
+
+
+def _is_overridden(option: str, given: dict[str, Any]) -> bool:
+    """Return whether the command line replaces an option of the URL."""
+    from cache.cluster.urls import DISCOVERIES
+
+    kind = option.partition(".")[0]
+    if kind in DISCOVERIES and "discovery" in given:
+        # A name without a port means SRV records, so the URL's port must not stay.
+        return kind != given["discovery"] or option in given or option == "dns.port"
+    return _setting_of(option) in given
 
 
 def _setting_of(option: str) -> str:

@@ -56,6 +56,20 @@ def test_each_kind_of_discovery_can_be_chosen(text: str, discovery: object) -> N
     assert discovery == parsed(["--discovery", text], {})._config.discovery
 
 
+@pytest.mark.parametrize(
+    ("text", "discovery"),
+    [
+        ("file:/etc/peers", PeersFile("/etc/peers")),
+        ("dns:_cache._tcp.prod", DnsPeers("_cache._tcp.prod", nameservers=("10.0.0.2:53",))),
+    ],
+)
+def test_a_discovery_overrides_the_one_in_the_url(text: str, discovery: object) -> None:
+    """With the URL's port, the name of an SRV record would be looked up as a host."""
+    url = "cluster://127.0.0.1:1/m?discovery=dns&dns.name=a&dns.port=1&dns.nameservers=10.0.0.2:53"
+
+    assert discovery == parsed(["--discovery", text], {"CACHE_URL": url})._config.discovery
+
+
 def test_options_override_the_url_and_keep_its_other_settings() -> None:
     url = (
         "cluster://127.0.0.1:7411/shop?ttl=5m&replicas=3&peers=a:1&secret_env=ABSENT"
