@@ -71,14 +71,16 @@ async def _ready(target: Target, wait: float) -> str:
             if time.monotonic() >= deadline:
                 raise
         else:
-            is_ready = status["settled"] and not status.get("missing_members")
+            refusal: str | None = status.get("refusal")
+            is_ready = status["settled"] and not status.get("missing_members") and not refusal
             if is_ready or time.monotonic() >= deadline:
                 break
         await asyncio.sleep(READY_INTERVAL)
     if is_ready:
         return ""
     names = ("missing_members", "under_replicated", "migrating", "unsettled", "orphans")
-    return ", ".join(f"{name}={status[name]}" for name in names if status.get(name)) or "joining"
+    counts = ", ".join(f"{name}={status[name]}" for name in names if status.get(name))
+    return refusal or counts or "joining"
 
 
 @click.command()

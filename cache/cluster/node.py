@@ -480,10 +480,9 @@ class Node:
         """Return why this process should get no traffic, or None. Other members' troubles are no reason."""
         if self._state is not _State.SERVING:
             return f"not ready: the member is {self._state}"
-        count, quorum = quorum_count(self.members()), self.config.member_quorum
-        if count < quorum:
-            return f"not ready: {count} of {quorum} members are in view (member_quorum)"
         inspection = self._services.inspection
+        if refusal := inspection.refusal():
+            return f"not ready: {refusal}"
         if not inspection.has_met_others and (missing := inspection.missing_members()):
             wanted = self.config.min_members
             return f"not ready: {wanted - missing} of {wanted} members have joined (min_members)"

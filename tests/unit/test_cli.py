@@ -468,6 +468,7 @@ def test_target_comes_from_the_environment(
         ({"settled": True}, 0, "ready"),
         ({"settled": False, "migrating": 3, "orphans": 1}, 1, "migrating=3, orphans=1"),
         ({"settled": False}, 1, "joining"),
+        ({"settled": True, "refusal": "no quorum"}, 1, "not ready: no quorum"),
     ],
 )
 def test_ready_says_what_is_unfinished(

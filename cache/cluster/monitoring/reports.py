@@ -86,6 +86,7 @@ class Monitoring:
                 for one in self._inspect("members")
             ],
             "admit": config.admit,
+            "awaits_approval": self._replication.awaits_approval,
             "member_quorum": config.member_quorum,
             "quorum_count": quorum_count(live.values()),
             "replica_quorum": max(

@@ -183,7 +183,10 @@ def _problems(picture: Picture, rows: list[Json]) -> Iterator[Json]:
         because = next(one["because"] for one in _recent(picture, "lost") if one["partitions"])
         detail = f"{because} Their keys are gone, unless that is a split."
         yield _problem("act", title, detail, "Load them again. A higher replica_count prevents it.")
-    if not _has_quorum(view):
+    if view["awaits_approval"]:
+        title, todo = f"{view['seen_by']} waits for approval.", "Run `cache approve` at a member."
+        yield _problem("act", title, "It has found a cluster, and rejects every call.", todo)
+    elif not _has_quorum(view):
         detail = f"{view['quorum_count']} are here, and member_quorum is {view['member_quorum']}."
         yield _problem("act", "Too few members to serve.", detail, "Start the missing ones.")
     elif (count := sum(bool(row["holds_data"]) for row in rows)) < needed and needed > 1:

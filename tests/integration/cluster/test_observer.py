@@ -315,6 +315,17 @@ async def test_no_restart_that_would_break_the_member_quorum(cluster: TestCluste
     assert (False, True) == (restart["safe"], "member_quorum" in restart["why"])
 
 
+@cluster_test("simulated", size=2, partition_count=16, member_quorum=2)
+async def test_the_status_says_that_the_member_quorum_is_missing(cluster: TestCluster) -> None:
+    """Nothing is left to copy, so `cache ready` cannot go by `settled`."""
+    await cluster.remove_member(1)
+    await cluster.sleep(2)
+
+    status = node_of(cluster, 0).inspect("status")
+
+    assert (True, True) == (status["settled"], "member_quorum" in status["refusal"])
+
+
 @pytest.mark.parametrize("quorum", ["write_quorum", "read_quorum"])
 def test_a_quorum_of_replicas_forbids_a_restart_and_is_a_problem_when_lost(quorum: str) -> None:
     async def scenario(cluster: TestCluster) -> None:

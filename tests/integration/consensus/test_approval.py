@@ -314,6 +314,27 @@ def test_nodes_that_began_alone_stop_serving_when_they_are_found(secret: str | N
 
 @pytest.mark.slow
 @cluster_test("simulated", **ASK)
+async def test_a_node_that_began_alone_is_not_ready_while_it_waits(cluster: TestCluster) -> None:
+    """The probe, `cache ready` and the dashboard all say that it rejects every call."""
+    await founded(cluster)
+    alone = await cluster.add_member(name="x", peers=())
+    node = node_of(cluster, alone.index)
+    node_of(cluster, 0)._services.membership._swim.peers = [alone.address]
+    await until_pending(cluster, "x")
+    await cluster.sleep(2)
+
+    overview = await alone.run(lambda node: node.observer().overview())
+
+    assert "waits for approval" in str(node._why_unready())
+    assert "waits for approval" in node.inspect("status")["refusal"]
+    assert ["act"] == [one["level"] for one in overview["problems"]][:1]
+    await approve(cluster, "x")
+    await cluster.wait_for_convergence(4)
+    assert (None, None) == (node._why_unready(), node.inspect("status")["refusal"])
+
+
+@pytest.mark.slow
+@cluster_test("simulated", **ASK)
 async def test_a_node_that_joins_an_approved_one_while_that_asks_stays_outside(
     cluster: TestCluster,
 ) -> None:
