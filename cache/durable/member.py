@@ -212,7 +212,10 @@ class Member:
 
     def _follow_members(self) -> None:
         members = {self._workplace.member: self._offer, **self.store.members()}
-        self._computations.drop_owners(self._dispatcher.follow(members))
+        if gone := self._dispatcher.follow(members):
+            self._computations.drop_owners(gone)
+            for owner in self._owners.values():
+                owner.runs.continue_changed(gone)
 
     async def _follow(self) -> None:
         attention = self._workplace.attention

@@ -10,8 +10,8 @@
     failed, changed    waiting             `Run.retry`                              `retry`
     any unfinished     cancelled           `Run.cancel`                             `cancel`
 
-A new owner also starts a changed run again, because it may have other code. A cancelled run keeps its state
-while its body cleans up (`needs_cleanup`).
+A changed run also starts again when its owner or its worker is replaced, because the next one may have other
+code. A cancelled run keeps its state while its body cleans up (`needs_cleanup`).
 """
 
 from __future__ import annotations
@@ -250,6 +250,13 @@ class Runs:
                     self._wait(run, Why.QUEUE, 0.0)  # Only its owner is gone.
                 else:
                     self._count_crash(run)
+
+    def continue_changed(self, gone: Collection[str]) -> None:
+        """Start the runs again that did not match the code of a worker which is now gone."""
+        for run in self._runs.values():
+            record = run.record
+            if record.state is RunState.CHANGED and record.member in gone and run.seat is None:
+                self._schedule(run)
 
     def _order(self, parts: RunParts) -> tuple[int, float, int]:
         return -self._priority(parts.record), parts.record.due, parts.record.sequence

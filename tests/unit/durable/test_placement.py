@@ -355,6 +355,35 @@ async def test_a_leave_that_is_too_short_for_the_owner_to_see_is_no_crash(site: 
     assert "e" == await a.run(run.result())
 
 
+@pytest.mark.slow
+def test_a_changed_run_continues_when_the_worker_with_old_code_is_replaced(tmp_path: Path) -> None:
+    def old_render() -> None: ...
+
+    def new_render(size: int) -> None: ...
+
+    class Release:
+        def __init__(self, function: Callable[..., None], tags: list[str]) -> None:
+            self.app = App("local://", AppConfig(tags=tags, weight=1 if tags else 100))
+            self.render = self.app.task(function, name="render", on=GPU, queue="q")
+
+    async def scenario(host: Host[Release]) -> list[RunState]:
+        owner = await host.start()
+        run = await owner.run(owner.code.render.submit(2))
+        states = []
+        for _ in range(2):
+            worker = await host.start()
+            await wait(2)
+            assert shard_of("q") in owner.owned()
+            states.append((await owner.run(run.status())).state)
+            await worker.close()
+        return states
+
+    releases = [Release(new_render, []), Release(old_render, ["gpu"]), Release(new_render, ["gpu"])]
+    states = simulate_host(tmp_path, lambda: releases.pop(0), scenario)
+
+    assert [RunState.CHANGED, RunState.DONE] == states
+
+
 @on_host
 async def test_a_workflow_calls_a_placed_task_as_a_step_and_cancels_it(site: Site) -> None:
     a = await site.start("a")
