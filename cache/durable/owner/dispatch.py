@@ -89,9 +89,11 @@ class Lane(Gate):
         self._interrupt_outdated()
 
     def _interrupt_outdated(self) -> None:
-        if (first := self.first()) is not None:
+        first = self.first()
+        # A needless request for resources holds up smaller runs. Any other may serve the next run.
+        if first is not None or self.wish.on.resources:
             for limit, priority in self.requests.items():
-                if priority != first.priority and not limit.expired():
+                if (first is None or priority != first.priority) and not limit.expired():
                     limit.reschedule(0)
 
 

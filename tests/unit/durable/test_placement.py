@@ -732,6 +732,25 @@ def test_a_run_that_needs_much_is_not_passed_by_later_ones() -> None:
     assert ["small", "large", "later"] == started
 
 
+def test_a_large_run_that_no_longer_waits_holds_up_no_small_one() -> None:
+    app = App("local://", AppConfig(resources={"cpu": 4}))
+
+    @app.task(on=Workers(resources={"cpu": 1}))
+    async def work() -> None:
+        await wait(60)
+
+    async def scenario() -> RunState:
+        await work.submit()
+        large = await work.options(on=Workers(resources={"cpu": 4})).submit()
+        await wait(0.1)
+        small = await work.submit()
+        await large.cancel()
+        await wait(0.1)
+        return (await small.status()).state
+
+    assert RunState.RUNNING == simulate(app, scenario)
+
+
 def test_a_backlog_of_large_runs_takes_turns_with_later_small_ones() -> None:
     app, started = App("local://", AppConfig(resources={"cpu": 4})), list[int]()
 
