@@ -81,6 +81,8 @@ class Gate:
 
     def _add(self, slot: Slot) -> None:
         self._waiting.add(slot)
+        if slot.goes_first:
+            self._waiting[slot.priority].move_to_end(slot, last=False)
         for gate in slot.passed():
             gate._ahead.add(slot)
 
@@ -97,7 +99,7 @@ class Slot:
         amounts: the number of units at those gates at which it needs more than one.
     """
 
-    __slots__ = ("_amounts", "_gates", "_held", "_on_granted", "priority")
+    __slots__ = ("_amounts", "_gates", "_held", "_on_granted", "goes_first", "priority")
 
     def __init__(
         self,
@@ -107,6 +109,7 @@ class Slot:
         amounts: Mapping[Gate, int] | None = None,
     ) -> None:
         self.priority = priority
+        self.goes_first = False
         self._gates = gates
         self._amounts = amounts
         self._held = 0
@@ -143,6 +146,12 @@ class Slot:
         """Go on waiting with this priority, if this slot waits."""
         if priority != self.priority and self._held < len(self._gates):
             self._gates[self._held].reorder(self, priority)
+
+    def go_first(self) -> None:
+        """Pass the waiting slots of the same priority, at the current gate and at the later ones."""
+        self.goes_first = True
+        if self._held < len(self._gates):
+            self._gates[self._held].reorder(self, self.priority)
 
     def withdraw(self) -> None:
         """Stop waiting, and keep the units that were granted."""

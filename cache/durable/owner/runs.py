@@ -533,10 +533,14 @@ class Runs:
         if not isinstance(outcome, Interrupted):
             record.crashes = 0
         match outcome:
-            case Interrupted(is_crash=True):
-                self._count_crash(run)
-            case Interrupted():
-                self._wait(run, Why.QUEUE, 0.0)
+            case Interrupted(is_crash):
+                if is_crash:
+                    self._count_crash(run)
+                else:
+                    self._wait(run, Why.QUEUE, 0.0)
+                # The run keeps its turn, as it does when its owner is replaced.
+                if run.seat is not None and run.seat.slot is not None:
+                    run.seat.slot.go_first()
             case bytes():
                 record.result = outcome
                 run.set_arguments(b"")

@@ -223,6 +223,46 @@ async def test_the_run_of_a_killed_worker_starts_elsewhere_within_a_second(site:
     assert 0 == (await a.run(run.status())).failures
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_killed", [True, False])
+@pytest.mark.parametrize("concurrency", [None, 1, 2])
+def test_a_run_keeps_its_turn_in_the_queue_when_its_worker_is_gone(
+    tmp_path: Path, concurrency: int | None, is_killed: bool
+) -> None:
+    starts = list[int]()
+    gpu = AppConfig(tags=["gpu"], bodies_max=1, session_ttl=2, leave_timeout=1)
+    configs = iter([AppConfig(weight=100, session_ttl=2), gpu, gpu])
+
+    class Queued:
+        def __init__(self) -> None:
+            self.app = App("local://", next(configs))
+
+            @self.app.task(on=GPU, queue="q", concurrency=concurrency)
+            async def work(number: int) -> None:
+                starts.append(number)
+                await wait(5)
+
+            self.work = work
+
+    async def scenario(host: Host[Queued]) -> None:
+        owner, first = await host.start(), await host.start()
+        await wait(1)
+        runs = [await owner.run(owner.code.work.submit(number)) for number in range(3)]
+        await wait(1)
+        if is_killed:
+            first.kill()
+        else:
+            await first.close()
+        await wait(1)
+        await host.start()
+        await owner.run(runs[-1].result())
+        assert shard_of("q") in owner.owned()
+
+    simulate_host(tmp_path, Queued, scenario)
+
+    assert [0, 0, 1, 2] == starts
+
+
 @on_host
 async def test_a_worker_cancels_the_call_of_a_killed_owner(site: Site) -> None:
     a, b = await site.start("a"), await site.start("b", tags=["gpu"])
