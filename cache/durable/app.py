@@ -62,7 +62,7 @@ class TaskOptions(TypedDict, total=False):
     version: int
     """The number that `version()` returns in runs that are submitted from now on; 1 by default."""
     queue: str | None
-    """Runs of one queue start in the order of their submission, and all in one worker."""
+    """Runs of one queue start in the order of their submission. Without `on=`, all run in one worker."""
     concurrency: int | None
     """Number of runs of the queue that execute at once. Without `queue`, the task gets one of its own."""
     priority: int
