@@ -69,7 +69,7 @@ class Board:
         self._reads: SingleFlight[_Pages] = SingleFlight()
         """Concurrent requests share a read, also one that fails, so that they cannot pile up."""
         self._reading = asyncio.Lock()
-        """Guards the reading of a report, because a read that a change has outdated may still run."""
+        """Allows one read at a time. A change starts a new read while the old one may still run."""
 
     async def read(self, name: str, query: Mapping[str, Any]) -> Any:
         """See `WorkSource.read`."""

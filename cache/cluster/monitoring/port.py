@@ -45,7 +45,7 @@ BODY_TIMEOUT: Final = 10.0
 
 REQUEST_BYTES_MAX: Final = 2 * BODY_BYTES_MAX
 REQUEST_LINES_MAX: Final = 1024
-"""All that a connection may send, in its one request. Lines count, because tiny chunks are slow to parse."""
+"""Limits of a connection's only request. Lines are limited, because tiny chunks are slow to parse."""
 
 POLICY: Final = (
     "default-src 'none'; connect-src 'self'; img-src data:; style-src 'unsafe-inline';"

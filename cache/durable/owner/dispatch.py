@@ -90,7 +90,7 @@ class Lane(Gate):
 
     def _interrupt_outdated(self) -> None:
         first = self.first()
-        # A needless request for resources holds up smaller runs. Any other may serve the next run.
+        # An unneeded request with resources delays smaller runs. One without stays for the next run.
         if first is not None or self.wish.on.resources:
             for limit, priority in self.requests.items():
                 if (first is None or priority != first.priority) and not limit.expired():

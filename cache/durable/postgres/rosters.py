@@ -22,7 +22,7 @@ class Roster(Protocol):
         ...
 
     async def count(self) -> int:
-        """Return the number of listed members, without listing this one."""
+        """Return the number of listed members. This sends no heartbeat."""
         ...
 
     async def withdraw(self) -> None:
