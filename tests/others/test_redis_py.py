@@ -106,6 +106,6 @@ def test_the_port_passes_the_suite_of_redis_py(redis_servers: RedisServers) -> N
     print(f"redis-server: {theirs}\nport: {ours} ({len(crossing)} by CROSSSLOT)")  # noqa: T201
 
     assert len(theirs.passed) > 400
-    assert 7 == len(crossing)
+    assert 5 == len(crossing)
     assert crossing == {*run_on_port(1, crossing).passed}
     assert {} == {name: ours.failed.get(name) for name in lacking - crossing}

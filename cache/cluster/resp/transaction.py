@@ -27,6 +27,7 @@ class Transaction:
     commands: list[tuple[list[bytes], list[int]]] = field(default_factory=list)
     """The words of each command, and the partition of each of its keys."""
     parts: dict[int, PartitionCommands] = field(default_factory=dict)
+    has_writes: bool = False
     indivisible: str = ""
     """Name of a command that restricts the transaction to one partition, or empty."""
     needs_hash_tag: bool = False

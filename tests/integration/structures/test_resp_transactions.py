@@ -166,6 +166,8 @@ async def test_a_transaction_that_cannot_be_atomic_changes_nothing(cluster: Test
         "MULTI; SET a 1; SET b 1 get; EXEC": "CROSSSLOT",
         f"MULTI; SET a 1; {HIT}; EXEC": "CROSSSLOT",
         "WATCH b; MULTI; SET a 1; EXEC": "CROSSSLOT",
+        "WATCH b; MULTI; SET a 1; GET b; EXEC": "CROSSSLOT",
+        f"WATCH b; MULTI; {HIT}; EXEC": "CROSSSLOT",
         "MSETNX a 1 b 1": "CROSSSLOT",
         "RENAME {}a {}b": "CROSSSLOT",
         "SELECT 1; WATCH a; SELECT 0; MULTI; SET a 1; EXEC": "one database",
@@ -322,6 +324,44 @@ def test_a_delete_removes_a_row_that_is_not_in_memory(
 @cluster_test("simulated", size=1)
 async def test_a_change_of_one_watched_key_aborts_the_transaction(cluster: TestCluster) -> None:
     reply = await Session(cluster, 0).ask(f"WATCH {{t}}a {{t}}b; SET {{t}}b 1; {TRANSFER}")
+
+    assert NullArray() == reply
+
+
+@cluster_test("simulated", size=1)
+async def test_a_transaction_that_only_reads_may_watch_several_partitions(
+    cluster: TestCluster,
+) -> None:
+    session = Session(cluster, 0)
+    await session.ask("MSET a 1 b 2 c 3")
+    for lines, reply in {
+        "WATCH a b; MULTI; EXEC": [],
+        "WATCH a b; MULTI; MGET a b; GET c; ECHO d; EXEC": [[b"1", b"2"], b"3", b"d"],
+        "WATCH a b; SET b 2; MULTI; EXEC": NullArray(),
+        "WATCH a b; SET b 2; MULTI; GET a; EXEC": NullArray(),
+        "WATCH a b; DEL a; MULTI; GET a; EXEC": NullArray(),
+    }.items():
+        assert reply == await session.ask(lines), lines
+
+
+@cluster_test("simulated", size=3, partition_count=8, replica_count=1)
+async def test_a_read_never_sees_a_write_that_follows_the_change_of_a_watched_key(
+    cluster: TestCluster,
+) -> None:
+    """The watched key changes while the read travels, so a check before the read would miss it."""
+    shared = node_of(cluster, 0).map("resp:0")
+    keys = {await cluster.owner_of(shared.partition_of(str(key))): key for key in range(40)}
+    watched, read = keys[0], keys[1]
+    reader, writer = Session(cluster, 0), Session(cluster, 2)
+    await writer.ask(f"MSET {watched} old {read} old")
+    await reader.ask(f"GET {read}; WATCH {watched}; MULTI; GET {read}")
+    cluster.link(0, 1, latency=0.1)
+
+    async def overtake() -> None:
+        await cluster.sleep(0.02)
+        await writer.ask(f"SET {watched} new; SET {read} new")
+
+    reply, _ = await asyncio.gather(reader.ask("EXEC"), overtake())
 
     assert NullArray() == reply
 

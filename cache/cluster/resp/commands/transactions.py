@@ -2,7 +2,8 @@
 
 A transaction on one partition is atomic. Clients wrap plain batches in `MULTI`, so a transaction may span
 partitions if it only reads, overwrites, deletes and sets expiries. Such a batch is atomic in each partition,
-and safe to repeat. Any other transaction that spans partitions is rejected before anything runs.
+and safe to repeat. It may watch keys only if it writes nothing. Any other transaction that spans partitions
+is rejected before anything runs.
 """
 
 from __future__ import annotations
@@ -175,6 +176,7 @@ def _add(client: Client, transaction: Transaction, row: RespCommand, words: list
         if last < 0:
             shares[partition] += words[1 + at * step : 1 + (at + 1) * step]
     transaction.commands.append((words, partitions))
+    transaction.has_writes |= bool(raws) and "readonly" not in row.flags
     if raws and not _is_repeatable(row, words):
         transaction.indivisible = row.name.upper()
         transaction.needs_hash_tag |= len(shares) > 1 and row.name != "copy"
@@ -216,7 +218,8 @@ async def _run(client: Client, transaction: Transaction) -> list[Reply] | None:
             )
         partition = client.map.partition_of(to_key(raw))
         parts.setdefault(partition, PartitionCommands()).keys[raw] = None
-        transaction.indivisible, transaction.needs_hash_tag = "WATCH", True
+        if transaction.has_writes:
+            transaction.indivisible, transaction.needs_hash_tag = "WATCH", True
     if len(parts) > 1 and transaction.indivisible:
         other_remedy = "" if transaction.needs_hash_tag else ", or use a pipeline without MULTI"
         raise CommandError(
@@ -231,18 +234,23 @@ async def _run(client: Client, transaction: Transaction) -> list[Reply] | None:
             "ERR not applied: this database has a store; use one key per transaction"
         )
     client.charge(len(transaction.commands))
+    watched = [[raw, version] for (_, raw), version in transaction.watched.items()]
     if len(parts) == 1:
         ((partition, part),) = parts.items()
-        if (replies := await _run_part(client, transaction, part)) is None:
+        if (replies := await _run_part(client, part, watched)) is None:
             return None
         return await _assemble(client, transaction, {partition: iter(replies)})
-    return await _assemble(client, transaction, await _run_batch(client, transaction))
+    results = await _run_batch(client, transaction)
+    # A key that is unchanged after the reads was unchanged during them. Writes would need a lock.
+    for raw, version in watched:
+        if version != await process(client, raw, "cache.resp.version"):
+            return None
+    return await _assemble(client, transaction, results)
 
 
 async def _run_part(
-    client: Client, transaction: Transaction, part: PartitionCommands
+    client: Client, part: PartitionCommands, watched: list[list[bytes]]
 ) -> list[Reply] | None:
-    watched = [[raw, version] for (_, raw), version in transaction.watched.items()]
     limits = client.shared.config.limits
     context = [client.wall(), limits.value_bytes_max, limits.resp_output_bytes_max]
     keys = [to_key(raw) for raw in part.keys]
@@ -261,7 +269,7 @@ async def _run_batch(client: Client, transaction: Transaction) -> dict[int, Iter
         if errors:
             return
         try:
-            replies = await _run_part(client, transaction, transaction.parts[partition]) or []
+            replies = await _run_part(client, transaction.parts[partition], watched=[]) or []
             size += size_bytes(replies)
             _check_reply(client, size)
             results[partition] = iter(replies)
@@ -269,7 +277,7 @@ async def _run_batch(client: Client, transaction: Transaction) -> dict[int, Iter
             errors.append(error)
         await asyncio.sleep(0)  # A lone member would run all partitions without a pause.
 
-    await each(transaction.parts, run)
+    await each([partition for partition, part in transaction.parts.items() if part.commands], run)
     if errors and (results or any(isinstance(error, IndeterminateError) for error in errors)):
         raise IndeterminateError(f"a part of the transaction failed: {errors[0]}")
     if errors:
