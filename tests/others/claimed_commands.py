@@ -27,7 +27,7 @@ def is_claimed(arguments: Sequence[object]) -> bool:
             return False
     if row.name in ("eval", "script|load"):
         return hashlib.sha1(words[0]).hexdigest().encode() in SCRIPTS
-    return row.name != "config|set"  # The port accepts only the current settings.
+    return True
 
 
 def guard(kind: Any) -> None:  # Any: a connection class

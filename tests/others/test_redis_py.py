@@ -32,6 +32,9 @@ INVENTORIES: Final = (
 )
 """Tests that fail on the port, because they demand 100 or more commands, or a setting of hashes."""
 
+RECONFIGURING: Final = ("test_auth", "test_config_set", "test_config_set_multi_params")
+"""Tests that fail on the port, because `CONFIG SET` changes no setting."""
+
 TIMED: Final = (
     # These demand an exact instant, and the port's instants are exact only to one network hop.
     "test_expiretime",
@@ -97,15 +100,14 @@ def test_the_port_passes_the_suite_of_redis_py(redis_servers: RedisServers) -> N
         real = pool.submit(run_suite, f"127.0.0.1:{redis_servers.single().port}")
         ours = run_on_port(1024)
     theirs = real.result()
-    lacking = {
-        name
-        for name in {*theirs.passed} - {*ours.passed}
-        if not name.endswith(INVENTORIES) and not is_late(name, ours)
-    }
+    known = {name for name in ours.failed if name.endswith(INVENTORIES + RECONFIGURING)}
+    unpassed = {*theirs.passed, *ours.failed} - {*ours.passed, *theirs.failed}
+    lacking = {name for name in unpassed - known if not is_late(name, ours)}
     crossing = {name for name in lacking if "must be in one partition" in ours.failed.get(name, "")}
     print(f"redis-server: {theirs}\nport: {ours} ({len(crossing)} by CROSSSLOT)")  # noqa: T201
 
     assert len(theirs.passed) > 400
+    assert len(INVENTORIES + RECONFIGURING) == len(known)
     assert 5 == len(crossing)
     assert crossing == {*run_on_port(1, crossing).passed}
     assert {} == {name: ours.failed.get(name) for name in lacking - crossing}
