@@ -18,6 +18,7 @@ from cache.durable.messages import Compute, Progress, Release, Reserve, Stage, W
 from cache.durable.owner.branch import call_function
 from cache.durable.owner.gates import Gate, Slot
 from cache.durable.owner.shard import Workplace
+from cache.durable.owner.stacks import awaits_lock
 from cache.durable.values import Failure
 from cache.errors import CodecError
 
@@ -122,6 +123,7 @@ class Computations:
         name = f"compute.{reservation.spec.name}"
         reservation.task = Context().run(self._workplace.scope.spawn, compute(), name=name)
         reservation.task.add_done_callback(end)
+        reservation.slot.is_blocked = partial(awaits_lock, reservation.task)
 
     async def _call(self, spec: TaskSpec, request: Compute) -> Progress:
         try:

@@ -48,7 +48,8 @@ class AppConfig:
     """Runs that execute at once in one worker. A run that sleeps or waits for a signal does not count.
 
     After such a wait, a run continues at once, because it may hold a lock. Its next call of a task waits
-    for a slot, but one call of each task may execute beyond this limit.
+    for a slot, but one call of each task may execute beyond this limit. Runs that wait for locks
+    give up their slots if no slot becomes free for a while.
     """
 
     weight: int = 1

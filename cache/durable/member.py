@@ -34,9 +34,9 @@ from cache.durable.messages import (
 )
 from cache.durable.owner.committer import Committer
 from cache.durable.owner.dispatch import Dispatcher
-from cache.durable.owner.gates import Gate
 from cache.durable.owner.owner import Owner
 from cache.durable.owner.shard import Workplace
+from cache.durable.owner.stalls import SoftGate
 from cache.durable.owner.threads import Threads
 from cache.durable.placement import Offer, Profile, Rank
 from cache.durable.places import Opened
@@ -98,7 +98,7 @@ class Member:
             scope=self._scope,
             committer=Committer(store),
             threads=Threads(config.threads_max),
-            bodies=Gate(config.bodies_max if is_worker else 0),
+            bodies=SoftGate(config.bodies_max if is_worker else 0),
         )
         self._computations = Computations(self._workplace)
         # Waits for results and for slots have separate shares of a connection. A quarter stays free.

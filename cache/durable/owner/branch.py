@@ -17,8 +17,8 @@ from cache.durable.catalog import TaskSpec, backoff
 from cache.durable.errors import TooLargeError, UsageError
 from cache.durable.frames import CURRENT, Frame, Stepless
 from cache.durable.owner.execution import Changed, Execution, Outcome, Restarted, Wait
+from cache.durable.owner.stacks import time_left
 from cache.durable.owner.threads import Threads
-from cache.durable.owner.timeouts import time_left
 from cache.durable.records import Attempt, StepKind, StepRecord, Why
 from cache.durable.values import PACKAGE, Failure, digest_of
 from cache.errors import CodecError

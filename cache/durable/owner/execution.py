@@ -7,6 +7,7 @@ After the wait, the body continues before it has a slot again. It may hold a loc
 for that lock may have all slots. Only the function of a step waits: for the slot, or else for the one *spare*
 slot of its task. Tasks do not share a spare, because the step that has it may wait for the lock too.
 A step shares its spare with its inner steps. The spare is free when each of them has ended or waited.
+Spares work with any kind of lock, and at once. `stalls.py` ends the deadlocks that they do not prevent.
 
 A *halted* execution gets `CancelledError` at every await of a step, and records nothing. To the body, this
 looks like the death of its process: an `except` or `finally` block can make no step.
@@ -24,6 +25,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from cache.durable.catalog import TaskSpec
 from cache.durable.owner.gates import Slot
+from cache.durable.owner.stacks import awaits_lock
 from cache.durable.owner.stored_run import StoredRun
 from cache.durable.records import Why
 from cache.durable.values import Failure
@@ -159,6 +161,11 @@ class Execution:
     def is_replaying(self) -> bool:
         """Whether a branch has yet to reach a recorded step."""
         return not self.run.steps.keys().isdisjoint(self.next_places)
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether each branch that would execute waits for a lock of the application."""
+        return self._task is not None and awaits_lock(self._task, ignored=Execution.wait.__code__)
 
     async def conclude(self, body: Callable[[], Awaitable[Outcome]]) -> Outcome:
         """Run the body in the current task, and return how it ended."""

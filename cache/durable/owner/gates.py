@@ -16,6 +16,8 @@ class Gate:
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self._taken = 0
+        self._holders: dict[Slot, int] = {}
+        """The units of each slot that has some."""
         self._waiting = _Line()
         self._ahead = _Line()
         """The slots that have units here, and wait at a later gate."""
@@ -47,8 +49,8 @@ class Gate:
             gate._admit()
 
     def leave(self, slot: Slot) -> None:
-        """Free the units of `slot`, and admit waiting slots."""
-        self._taken -= slot.amount_at(self)
+        """Free the units of `slot`, if it has any, and admit waiting slots."""
+        self._taken -= self._holders.pop(slot, 0)
         self._admit()
 
     def admit(self, slot: Slot) -> None:
@@ -68,7 +70,7 @@ class Gate:
     def _recall(self, slot: Slot) -> None:
         """Take the units of a slot back. It becomes the first of its priority."""
         slot.retreat(self)
-        self._taken -= slot.amount_at(self)
+        self._taken -= self._holders.pop(slot, 0)
         self._add(slot)
         self._waiting[slot.priority].move_to_end(slot, last=False)
 
@@ -76,7 +78,8 @@ class Gate:
         return self._taken + slot.amount_at(self) <= self.limit
 
     def _pass(self, slot: Slot) -> None:
-        self._taken += slot.amount_at(self)
+        self._holders[slot] = amount = slot.amount_at(self)
+        self._taken += amount
         slot.advance()
 
     def _add(self, slot: Slot) -> None:
@@ -99,7 +102,15 @@ class Slot:
         amounts: the number of units at those gates at which it needs more than one.
     """
 
-    __slots__ = ("_amounts", "_gates", "_held", "_on_granted", "goes_first", "priority")
+    __slots__ = (
+        "_amounts",
+        "_gates",
+        "_held",
+        "_on_granted",
+        "goes_first",
+        "is_blocked",
+        "priority",
+    )
 
     def __init__(
         self,
@@ -110,6 +121,8 @@ class Slot:
     ) -> None:
         self.priority = priority
         self.goes_first = False
+        self.is_blocked: Callable[[], bool] = bool
+        """Returns whether the body in this slot only waits for locks. The default returns False."""
         self._gates = gates
         self._amounts = amounts
         self._held = 0

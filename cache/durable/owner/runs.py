@@ -32,6 +32,7 @@ from cache.durable.owner.dispatch import Dispatcher, Lane, Reservation
 from cache.durable.owner.execution import Changed, Execution, Interrupted, Outcome, Restarted, Wait
 from cache.durable.owner.gates import Gate, Slot
 from cache.durable.owner.shard import Shard
+from cache.durable.owner.stalls import HardGate
 from cache.durable.owner.stored_run import StoredRun
 from cache.durable.records import RunParts, RunRecord, RunState, SignalRecord, Why
 from cache.durable.values import Failure, digest_of
@@ -67,6 +68,7 @@ class _Seat:
 
     def __init__(self, run: StoredRun, gates: Callable[[], _Gates], priority: int) -> None:
         self.slot: Slot | None = None
+        self.execution: Execution | None = None
         self.is_detached = False
         """Whether the execution is halted. The run may have another seat by now."""
         self._run = run
@@ -97,8 +99,16 @@ class _Seat:
     def _enter(self, gates: list[Gate], on_granted: Callable[[], None]) -> None:
         self.free()
         self._run.shard.cancel_timer(self)
-        self.slot = Slot(gates, on_granted, self._priority)
+        self.slot = self._new_slot(gates, on_granted)
         self.slot.request()
+
+    def _new_slot(self, gates: list[Gate], on_granted: Callable[[], None]) -> Slot:
+        slot = Slot(gates, on_granted, self._priority)
+        slot.is_blocked = self._is_blocked
+        return slot
+
+    def _is_blocked(self) -> bool:
+        return self.execution is not None and self.execution.is_blocked
 
     def take(self) -> None:
         """Record that the run executes here. A later crash counts toward `crashes_max`."""
@@ -119,6 +129,11 @@ class _Seat:
         for slot in (self.slot, self._pending):
             if slot is not None:
                 slot.release()
+
+    def close(self) -> None:
+        """Free the slot after the body has ended, and let go of its execution."""
+        self.execution = None
+        self.free()
 
     def park(self, waits: Collection[Wait], latest: float) -> None:
         """See `Seat.park`. A cancelled run keeps its shard, its place in its queue and its time limit."""
@@ -153,7 +168,7 @@ class _Seat:
             granted.set()
 
     def _request_pending(self, gates: list[Gate]) -> None:
-        self._has_slot, self._pending = False, Slot(gates, self._wake_steps, self._priority)
+        self._has_slot, self._pending = False, self._new_slot(gates, self._wake_steps)
         self._pending.request()
 
     def _wake_steps(self) -> None:
@@ -447,13 +462,12 @@ class Runs:
         workplace, catalog = self._workplace, self._workplace.catalog
         gates = []
         if record.queue in catalog.concurrency:
-            gates.append(
-                self._queues.setdefault(record.queue, Gate(catalog.concurrency[record.queue]))
-            )
+            gate = HardGate(catalog.concurrency[record.queue], record.queue)
+            gates.append(self._queues.setdefault(record.queue, gate))
         elif record.task in catalog.schedules:
             # The schedule awaits only its latest tick, but `retry` can continue any earlier one.
             name = f"{record.task}:"  # No queue has a colon.
-            gates.append(self._queues.setdefault(name, Gate(1)))
+            gates.append(self._queues.setdefault(name, HardGate(1, record.task)))
         if lane is not None:
             return gates, [lane]
         worker = [workplace.suspects] if self._is_suspect(record) else []
@@ -478,11 +492,12 @@ class Runs:
             # Count a crash in advance, because the state of a cancelled run would not show it.
             run.record.crashes += 1
             run.save()
-        execution = run.execution = Execution(run, spec, seat, on_replayed=on_replayed)
+        execution = Execution(run, spec, seat, on_replayed=on_replayed)
+        run.execution = seat.execution = execution
         task = self._shard.spawn(self._execute(run, execution, reservation), f"run.{spec.name}")
         if reservation is not None:
             task.add_done_callback(lambda _: self._dispatcher.release(reservation))
-        task.add_done_callback(lambda _: seat.free())
+        task.add_done_callback(lambda _: seat.close())
 
     async def _execute(
         self, run: _Run, execution: Execution, reservation: Reservation | None

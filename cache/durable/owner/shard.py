@@ -18,6 +18,7 @@ from cache.durable.catalog import Catalog
 from cache.durable.config import AppConfig
 from cache.durable.owner.committer import Committer
 from cache.durable.owner.gates import Gate
+from cache.durable.owner.stalls import SoftGate
 from cache.durable.owner.threads import Threads
 from cache.errors import CacheError, NotOwnerError
 
@@ -36,7 +37,7 @@ class Workplace:
     threads: Threads
     bodies: Gate
     """Limits the runs that execute. A limit of 0 marks a member that is no worker, or that leaves."""
-    suspects: Gate = field(default_factory=lambda: Gate(1))
+    suspects: Gate = field(default_factory=lambda: SoftGate(1))
     """Admits one of the runs that another crash would fail, so that such a crash fails only one."""
     spares: defaultdict[str, Gate] = field(default_factory=lambda: defaultdict(lambda: Gate(1)))
     """Admits, for each task, one step of a run that has no slot."""

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from random import Random
 from typing import Any
 
@@ -21,23 +21,32 @@ LEAVES = ("work", "sleep", "signal", "blocking", "placed")
 WAITING = ("sleep", "signal", "placed", "flaky", "timed")
 
 
-def draw(rng: Random, kinds: Sequence[str], depth: int) -> Shape:
-    """Return a shape in which the lock's holder waits for no run, and for no task that takes the lock."""
+def draw(rng: Random, kinds: Sequence[str], depth: int, *, may_stall: bool) -> Shape:
+    """Return a shape in which the lock's holder does not take it again.
+
+    Unless it `may_stall`, the holder waits for no run, and for no task that takes the lock.
+    """
     kind = rng.choice([one for one in kinds if depth or one not in ("gather", "lock")])
     banned = ("lock", "placed") if kind == "lock" else ("lock",) if kind in CALLS else ()
+    if may_stall:
+        banned = ("lock",) if kind == "lock" else ()
     kinds = [one for one in kinds if one not in banned]
     count = 0 if kind in LEAVES or not depth else 2 if kind == "gather" else rng.randint(0, 2)
-    return [kind, rng.choice([0, 1, 1, 2, 5]), *(draw(rng, kinds, depth - 1) for _ in range(count))]
+    inner = (draw(rng, kinds, depth - 1, may_stall=may_stall) for _ in range(count))
+    return [kind, rng.choice([0, 1, 1, 2, 5]), *inner]
 
 
 class Workload:
     """An application whose tasks play shapes, and note what executes at once."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, may_stall: bool) -> None:
         rng = self.rng = Random(seed)
+        self.may_stall = may_stall
         more = [*CALLS, *LEAVES, "placed", "gather", "gather", "lock", "lock"]
         # Few kinds in each seed make a rare combination frequent, and the bound tight.
         self.kinds = ["plain", "sleep", *rng.sample(more, 4)]
+        if may_stall:
+            self.kinds += ["lock", "lock", "placed"]
         self.undo = rng.choice(["plain", "placed"])
         self.slots, self.concurrency = rng.randint(1, 3), rng.randint(1, 2)
         limit = 10 if self.undo == "plain" else 1000  # It includes a placed step's wait for a slot.
@@ -45,6 +54,10 @@ class Workload:
         self.app, self.lock = App("local://", config), asyncio.Lock()
         self.executing: list[tuple[str, str, tuple[str, ...] | None]] = []
         self.faults: list[str] = []
+        self.blocked, self.queued_users = list[str](), list[str]()
+        """The runs that wait for the lock, and the runs with a `concurrency` that hold it or wait."""
+        self.stalled = set[str]()
+        """The runs that waited for the lock when a stall freed slots."""
         self.begun, self.undone, self.failed = set[str](), list[str](), set[str]()
         self.tasks: dict[str, Task[..., None]] = {}
         self._declare_tasks()
@@ -119,9 +132,37 @@ class Workload:
             elif kind == "gather":
                 await gather(*(self.play(run, queue, path, one) for one in inner))
             else:
-                async with self.lock:
+                async with self.locked(run, queue):
                     for one in inner:
                         await self.play(run, queue, path, one)
+
+    @asynccontextmanager
+    async def locked(self, run: str, queue: str) -> AsyncIterator[None]:
+        """Hold the lock, unless another run of the queue uses it, which could be a true deadlock."""
+        async with AsyncExitStack() as stack:
+            if queue == "free" or set(self.queued_users) <= {run}:
+                if queue != "free":
+                    self.queued_users.append(run)
+                    stack.callback(self.queued_users.remove, run)
+                self.blocked.append(run)
+                try:
+                    await stack.enter_async_context(self.lock)
+                finally:
+                    self.blocked.remove(run)
+            yield
+
+    def note_stalls(self) -> None:
+        """Fill `stalled`."""
+        gate: Any = self.app._caller.running()._workplace.bodies
+        on_stall = gate._on_stall
+
+        def note(count: int) -> None:
+            before = set(gate._holders)
+            on_stall(count)
+            if before - set(gate._holders):
+                self.stalled.update(self.blocked)
+
+        gate._on_stall = note
 
     async def work(self, run: str, queue: str, path: tuple[str, ...] | None, time: float) -> None:
         """Execute, in a slot or in the spare slot of a task in `path`. None needs neither."""
@@ -130,6 +171,7 @@ class Workload:
         if queue != "free" and len(members) > self.concurrency:
             self.faults.append(f"over concurrency={self.concurrency}: {self.executing}")
         calls = [(one, set(tasks)) for one, _, tasks in self.executing if tasks is not None]
+        calls = [call for call in calls if call[0] not in self.stalled]
         for spares in (set[str](), *(tasks for _, tasks in calls), {*CALLS, "locking"}):
             if len({one for one, tasks in calls if tasks <= spares}) > self.slots + len(spares):
                 self.faults.append(f"over bodies_max={self.slots}: {self.executing}")
@@ -149,10 +191,15 @@ class Workload:
 
     async def scenario(self) -> None:
         """Let the runs end, and check what they leave behind."""
+        self.note_stalls()
         rng, plans = self.rng, []
         for queue in rng.choices(["free", "free", "queued"], k=rng.randint(1, 3)):
-            kinds = [one for one in self.kinds if (queue, one) != ("queued", "lock")]
-            shapes = [draw(rng, kinds, 3) for _ in range(rng.randint(1, 3))]
+            kinds = [
+                one for one in self.kinds if self.may_stall or (queue, one) != ("queued", "lock")
+            ]
+            shapes = [
+                draw(rng, kinds, 3, may_stall=self.may_stall) for _ in range(rng.randint(1, 3))
+            ]
             plans.append((queue, [["sleep", 2]] * rng.randint(0, 1) + shapes))
         instants = [None, None, rng.randint(0, 20), rng.uniform(0, 40)]
         runs = [self.steer(*rng.choice(plans), rng.choice(instants)) for _ in range(10)]
@@ -175,9 +222,12 @@ class Workload:
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(30), *(pytest.param(n, marks=pytest.mark.slow) for n in range(30, 200))]
+    "seed", [*range(15), *(pytest.param(n, marks=pytest.mark.slow) for n in range(15, 200))]
 )
-def test_random_workflows_keep_the_limits_end_and_free_their_slots(seed: int) -> None:
-    workload = Workload(seed)
+@pytest.mark.parametrize("may_stall", [False, True])
+def test_random_workflows_keep_the_limits_end_and_free_their_slots(
+    seed: int, may_stall: bool
+) -> None:
+    workload = Workload(seed, may_stall=may_stall)
 
     simulate(workload.app, workload.scenario)
