@@ -108,6 +108,8 @@ class RunRecord(msgspec.Struct, array_like=True):
     """The priority that `Task.options` gave this run. With None, the task's own priority applies."""
     call_id: str = ""
     """The `call_id()` of the step whose work this run does. Other runs use their own id."""
+    may_hide_timeout: bool = False
+    """Whether its body has waited inside an unknown context manager. A new owner then replays it at once."""
 
 
 class StepKind(StrEnum):

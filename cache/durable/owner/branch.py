@@ -152,8 +152,10 @@ class Branch(Frame):
         return xxh3_128_hexdigest(name.encode())[:24]
 
     async def deadline(self) -> float:
-        """Return the wall time at which the first timeout around the current step expires."""
-        return await time_left(self._tasks) + self.execution.workplace.clock.wall()
+        """Return the wall time at which the first visible timeout around the current step expires."""
+        left, may_be_hidden = await time_left(self._tasks)
+        self.execution.run.record.may_hide_timeout |= may_be_hidden
+        return left + self.execution.workplace.clock.wall()
 
     async def invoke(
         self, spec: TaskSpec, args: tuple[object, ...], kwargs: Mapping[str, object]

@@ -422,13 +422,15 @@ class Runs:
         """Record that a run waits until the wall time `due`, and schedule it."""
         record = run.record
         record.state, record.why, record.due, record.signals = RunState.WAITING, why, due, ()
+        record.may_hide_timeout = False
         run.save()
         self._schedule(run)
 
     def _schedule(self, run: _Run) -> None:
         record = run.record
         self._shard.cancel_timer(run)
-        if record.due <= self._workplace.clock.wall() or any(map(run.has_signal, record.signals)):
+        is_due = record.may_hide_timeout or record.due <= self._workplace.clock.wall()
+        if is_due or any(map(run.has_signal, record.signals)):
             self._enqueue(run)
         elif record.due < math.inf:
             self._shard.at(run, record.due, partial(self._enqueue, run))
@@ -479,7 +481,7 @@ class Runs:
     def _start(self, run: _Run, spec: TaskSpec, seat: _Seat, lane: Lane | None) -> None:
         if self._shard.is_lost:
             return
-        run.record.difference = ""
+        run.record.difference, run.record.may_hide_timeout = "", False
         seat.take()
         reservation = None if lane is None else lane.take()
         if reservation is not None and reservation.worker != self._workplace.member:

@@ -12,7 +12,16 @@ import asyncio
 import gc
 import math
 from collections.abc import Iterable, Iterator
-from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType, GeneratorType, MethodType
+from contextlib import suppress
+from types import (
+    AsyncGeneratorType,
+    CodeType,
+    CoroutineType,
+    FrameType,
+    FunctionType,
+    GeneratorType,
+    MethodType,
+)
 from typing import Final
 
 from cache.durable.owner.threads import Threads
@@ -59,20 +68,34 @@ def _children(task: asyncio.Task[object], frame: FrameType | None) -> set[asynci
     return {one for one in found if isinstance(one, asyncio.Task)}
 
 
-async def time_left(tasks: Iterable[asyncio.Task[object]]) -> float:
-    """Return the seconds until the first timeout of these tasks expires; infinity if they have none."""
-    loop, ends = asyncio.get_running_loop(), [math.inf]
+async def time_left(tasks: Iterable[asyncio.Task[object]]) -> tuple[float, bool]:
+    """Return the seconds until the first visible timeout of these tasks, and whether one may be hidden.
+
+    Any unknown context manager may hide a timeout. Without a visible one, the time is infinite.
+    """
+    loop, found = asyncio.get_running_loop(), list[object]()
     # The current task shows its references only while it is suspended.
-    loop.call_soon(ends.extend, (end for task in tasks for end in _ends(task.get_coro())))
+    references = (one for task in tasks for one in gc.get_referents(*_stack(task.get_coro())))
+    loop.call_soon(found.extend, references)
     await asyncio.sleep(0)
-    return min(ends) - loop.time()
+    managers = (one.__self__ if type(one) is MethodType else one for one in found)
+    ends = (one.when() for one in managers if type(one) is asyncio.Timeout)
+    first = min((end for end in ends if end is not None), default=math.inf)
+    return first - loop.time(), any(map(_is_unknown_exit, found))
 
 
-def _ends(coroutine: object) -> Iterator[float]:
-    for one in gc.get_referents(*_stack(coroutine)):
-        manager = one.__self__ if type(one) is MethodType else one
-        if type(manager) is asyncio.Timeout and (end := manager.when()) is not None:
-            yield end
+def _is_unknown_exit(one: object) -> bool:
+    """Return whether `one` is the exit method of a context manager, which a frame keeps inside its block."""
+    if type(one) is MethodType:
+        kind = type(one.__self__)
+        # The method may have another name, through a decorator or an alias.
+        if one.__func__ not in (getattr(kind, "__aexit__", None), getattr(kind, "__exit__", None)):
+            return False
+        one = one.__func__
+    # From Python 3.14 on, the frame keeps the function and its object separately.
+    elif type(one) is not FunctionType or one.__name__ not in ("__aexit__", "__exit__"):
+        return False
+    return one is not suppress.__exit__ and not str(one.__module__).startswith("asyncio.")
 
 
 def _stack(awaited: object) -> Iterator[object]:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -28,7 +29,7 @@ from cache.durable import (
     version,
 )
 from cache.durable.owner import stored_run
-from cache.durable.records import StepRecord, steps_to_repeat
+from cache.durable.records import StepRecord, Why, steps_to_repeat
 from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, simulate_crashes, wait
 
 
@@ -1501,9 +1502,10 @@ def test_an_asyncio_timeout_begins_again_in_the_next_owner(
 
     @app.task
     async def flow() -> None:
-        with pytest.raises(TimeoutError):
+        with suppress(TimeoutError):
             async with asyncio.timeout(None), asyncio.timeout(60):
                 await step()
+            pytest.fail("the wait has no other end")
 
     async def scenario() -> float:
         run = await flow.submit()
@@ -1514,6 +1516,61 @@ def test_an_asyncio_timeout_begins_again_in_the_next_owner(
         return elapsed()
 
     assert 120 == round(simulate(app, scenario))
+
+
+@pytest.mark.parametrize("is_gathered", [False, True])
+@pytest.mark.parametrize("manager", ["stack", "generator"])
+def test_a_timeout_inside_another_context_manager_begins_again_in_the_next_owner(
+    manager: str, is_gathered: bool
+) -> None:
+    """Its end is unknown, so the next owner replays the run at once."""
+    app = App("local://")
+
+    @asynccontextmanager
+    async def limited() -> AsyncIterator[None]:
+        async with asyncio.timeout(60):
+            yield
+
+    @app.task
+    async def flow() -> None:
+        with suppress(TimeoutError):
+            async with AsyncExitStack() if manager == "stack" else limited() as stack:
+                if stack is not None:
+                    await stack.enter_async_context(asyncio.timeout(60))
+                await (gather(signal("never")) if is_gathered else sleep("2d"))
+
+    async def scenario() -> float:
+        run = await flow.submit()
+        await wait(1)
+        assert (Why.SIGNAL if is_gathered else Why.SLEEP) is (await run.status()).why
+        await crash(app)
+        async with asyncio.timeout(1000):
+            await run.result()
+        return elapsed()
+
+    assert 61 == round(simulate(app, scenario))
+
+
+def test_a_retry_keeps_its_pause_in_the_next_owner_after_a_wait_in_a_context_manager() -> None:
+    app, starts = App("local://"), list[float]()
+
+    @app.task(retries=1, backoff=100)
+    async def flow() -> None:
+        starts.append(elapsed())
+        async with AsyncExitStack():
+            await sleep(1)
+        if len(starts) == 1:
+            raise ConnectionError
+
+    async def scenario() -> None:
+        run = await flow.submit()
+        await wait(2)
+        await crash(app)
+        await run.result()
+
+    simulate(app, scenario)
+
+    assert starts[1] >= 50
 
 
 @pytest.mark.parametrize(
