@@ -18,11 +18,12 @@ from functools import partial
 from typing import Any, Final, Protocol, TypeVar, runtime_checkable
 
 from cache.background import abandon, check_may_wait, delay_exit, loop_thread, submit, wait_for
+from cache.cached_factory import CachedFactory, is_counted
 from cache.coroutines import run_at_once
 from cache.durations import Default
 from cache.errors import CacheError, ClosedError, WrongLoopError
 from cache.exits import call_at_sigterm
-from cache.flights import Flight, Loaded, ThreadFlight, Uncounted, check_factory
+from cache.flights import Flight, Loaded, ThreadFlight, check_factory
 from cache.forks import watch
 from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache
 from cache.keys import Key, Ttl, check_tags
@@ -176,7 +177,7 @@ class LocalEngine:
 
         def read() -> CacheEntry[Any] | None:
             entry: CacheEntry[Any] | None = self.run(cache.get_entry, key)
-            if type(factory) is Uncounted:
+            if not is_counted(factory):
                 self.root._uncount(is_hit=entry is not None)
             is_usable = entry is not None and (min_ttl <= 0 or entry.ttl >= min_ttl < math.inf)
             return entry if is_usable else None
@@ -375,15 +376,14 @@ class LoopEngine:
         min_ttl: float,
     ) -> Any:
         """Return the value of `key`; if this call is the one to load it, the factory runs in this thread."""
-        is_counted = type(factory) is not Uncounted
-        if is_counted and min_ttl <= 0 and (read_here := self._read_here) is not None:
+        if is_counted(factory) and min_ttl <= 0 and (read_here := self._read_here) is not None:
             value = read_here(cache._locate(key)[1], MISSING)
             if value is not MISSING:
                 return value
         loop = self._loop()
         self._check_may_wait(loop)
         relay = FactoryRelay(loop, factory)
-        request = relay.request if is_counted else Uncounted(relay.request)
+        request = relay.request if is_counted(factory) else CachedFactory(relay.request)
         options = {"ttl": ttl, "tags": tags, "min_ttl": min_ttl}
         future = None
         try:  # A signal handler may raise as soon as the loop has the call.

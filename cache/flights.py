@@ -9,7 +9,6 @@ import threading
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Generic, TypeVar, cast
 from weakref import WeakKeyDictionary
 
@@ -41,10 +40,6 @@ class Loaded(Generic[V]):
 
 Factory = Callable[[], Awaitable[V | Loaded[V]] | V | Loaded[V]]
 """A sync or async function that returns the value of an absent key."""
-
-
-class Uncounted(partial[Any]):  # Any: values of every type
-    """A factory whose `get_or_set` counts neither a hit nor a miss, because its caller has already read."""
 
 
 class Flight(Generic[V]):

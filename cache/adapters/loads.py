@@ -25,10 +25,10 @@ import msgpack
 from cache.adapters.connection import Word
 from cache.adapters.scripts import BEGIN_LOAD, END_LOAD, RENEW_LOAD, Script
 from cache.adapters.state import LoopState
+from cache.cached_factory import RequestLimit
 from cache.cluster.owner.remote_errors import pack_error, unpack_error
 from cache.errors import NO_RESPONSE, CacheError, LoaderError
 from cache.flights import Factory, Loaded, load_value
-from cache.request_limits import RequestLimit
 from cache.waits import current_waits
 
 logger = logging.getLogger(__name__)

@@ -43,6 +43,7 @@ from cache.adapters.scripts import (
     Script,
 )
 from cache.adapters.state import LoopState, Target
+from cache.cached_factory import RequestLimit, is_counted, limit_of
 from cache.cluster.routing.outcomes import raise_failed
 from cache.cluster.transport.inherited import let_go
 from cache.codec import TAGGED
@@ -55,11 +56,10 @@ from cache.errors import (
     WrongLoopError,
     WrongTypeError,
 )
-from cache.flights import Factory, Uncounted, check_factory
+from cache.flights import Factory, check_factory
 from cache.forks import watch
 from cache.interface import CacheEntry, CacheStats, ConnectedCache
 from cache.keys import INT64_MAX, INT64_MIN, K, Key, Ttl, check_keys, check_tags, has_prefix
-from cache.request_limits import RequestLimit, take_limit
 from cache.serializers import Serializer
 from cache.unusable_values import ABSENT, LoadResult, Unusable
 
@@ -442,10 +442,10 @@ class RedisCache(ConnectedCache[V]):
             CodecError: the value works only once, or `min_ttl` is infinite and the value cannot be stored.
         """
         check_factory(factory)
-        limit = take_limit()
+        limit = limit_of(factory)
         raw = await limit(self._get(key)) if min_ttl <= 0 else None
         if (value := self._unusable.read(self._values.decode, raw)) is not ABSENT:
-            self._hits += type(factory) is not Uncounted
+            self._hits += is_counted(factory)
             return cast(V, value)
         checked_tags, state = check_tags(tags), self._here()
         milliseconds(ttl, self._ttl)  # Reject an invalid `ttl` before the factory runs.
@@ -473,10 +473,10 @@ class RedisCache(ConnectedCache[V]):
         found = await load.wait_for_value_or_lease(min_ttl, limit)
         while found is not None:
             if (value := self._unusable.read(self._values.decode, found)) is not ABSENT:
-                self._hits += type(factory) is not Uncounted
+                self._hits += is_counted(factory)
                 return LoadResult(value, found, min_ttl=min_ttl)
             found = await load.wait_for_value_or_lease(math.inf, limit)
-        self._misses += type(factory) is not Uncounted
+        self._misses += is_counted(factory)
         loaded = await load.run(factory, lambda: load.state.flights.outdate(key))
         try:
             checked_tags = check_tags((*load.tags, *loaded.tags))

@@ -12,13 +12,14 @@ from functools import partial
 from threading import RLock
 from typing import Any, Final, Protocol, runtime_checkable
 
+from cache.cached_factory import CachedFactory
 from cache.coroutines import run_at_once
 from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan, Work
 from cache.decorator.policy import FAULTS, MISSING, REFRESHES_MAX, Freshness
 from cache.durations import DEFAULT
 from cache.entries import CacheEntry
 from cache.exits import are_pools_stopping
-from cache.flights import Loaded, SingleFlight, Uncounted
+from cache.flights import Loaded, SingleFlight
 from cache.forks import watch
 from cache.keys import Key, Ttl
 from cache.sharing import IMMUTABLE, private_copy
@@ -137,7 +138,7 @@ class BlockingCalls(Decisions[Future[Any]]):
         return load.loaded
 
     async def _get_or_set(self, call: Call, load: Load, min_ttl: float) -> Any:
-        factory = Uncounted(self._load, load)
+        factory = CachedFactory(self._load, load)
         ttl, tags = self._policy.row_ttl(), self.plan.tags(call)
         return self.cache.get_or_set(call.key, factory, ttl=ttl, tags=tags, min_ttl=min_ttl)
 

@@ -10,14 +10,14 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar, runtime_checkable
 
+from cache.cached_factory import CachedFactory
 from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan, Work
 from cache.decorator.policy import FAULTS, MISSING, REFRESHES_MAX, Freshness
 from cache.decorator.pools import load_pool
 from cache.decorator.waiting import within
 from cache.entries import CacheEntry
-from cache.flights import Loaded, SingleFlight, Uncounted
+from cache.flights import Loaded, SingleFlight
 from cache.keys import Key, Ttl
-from cache.request_limits import REQUEST_LIMIT, take_limit
 from cache.sharing import IMMUTABLE, private_copy
 from cache.threads import in_thread
 from cache.waits import Waits, detached_context
@@ -122,7 +122,6 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
     async def _load(self, load: Load) -> Loaded[Any]:
         """Run the function, and return its value with the time to live and tags."""
         monotonic = self.plan.settings.clock.monotonic
-        take_limit()  # A local or custom cache leaves it set.
         self.counts.loads += 1
         started_at = monotonic()
         try:
@@ -150,16 +149,11 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
             return await result
 
     async def _get_or_set(self, call: Call, load: Load, min_ttl: float) -> Any:
-        factory = Uncounted(self._load, load)
+        factory = CachedFactory(self._load, load)
+        factory.limit = partial(self._limited, call)
         ttl, tags = self._policy.row_ttl(), self.plan.tags(call)
         earlier_fault = call.fault
-        REQUEST_LIMIT.set(partial(self._limited, call))
-        try:
-            value = await self.cache.get_or_set(
-                call.key, factory, ttl=ttl, tags=tags, min_ttl=min_ttl
-            )
-        finally:
-            take_limit()
+        value = await self.cache.get_or_set(call.key, factory, ttl=ttl, tags=tags, min_ttl=min_ttl)
         if call.fault is not None and call.fault is not earlier_fault:
             self._policy.cache_failed(call.fault)
         return value

@@ -18,11 +18,12 @@ from copy import deepcopy
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast, overload
 
+from cache.cached_factory import is_counted
 from cache.clock import Clock, SystemClock
 from cache.codec import check_key, check_value, encode_key, naming_key
 from cache.durations import DEFAULT, Default, parse_ttl
 from cache.errors import ClosedError, CodecError, ConfigError
-from cache.flights import Factory, Flight, Loaded, SingleFlight, Uncounted
+from cache.flights import Factory, Flight, Loaded, SingleFlight
 from cache.forks import watch
 from cache.interface import Cache, CacheEntry, CacheStats, V
 from cache.keys import (
@@ -416,7 +417,7 @@ class LocalCache(Cache[V]):
             now = self._now()
             if min_ttl <= 0 or self._lasts(key, min_ttl, now):
                 store = self._store
-                entry = store.peek(key, now) if type(factory) is Uncounted else store.get(key, now)
+                entry = store.get(key, now) if is_counted(factory) else store.peek(key, now)
                 if entry is not None:
                     return self._out(entry)
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable, Mapping
 from typing import TypeVar, overload
 
+from cache.cached_factory import is_counted
 from cache.durations import DEFAULT, Default, parse_ttl
 from cache.errors import ClosedError
-from cache.flights import Factory, Flight, Loaded, SingleFlight, Uncounted
+from cache.flights import Factory, Flight, Loaded, SingleFlight
 from cache.interface import Cache, CacheEntry, CacheStats, V
 from cache.keys import K, Key, Ttl, add_whole, check_keys, check_plain_key, check_tags
 
@@ -134,7 +135,7 @@ class NullCache(Cache[V]):
     ) -> V:
         """Return the result of `factory`. Concurrent callers share one load."""
         self._check(key, ttl, tags)
-        self._misses += type(factory) is not Uncounted
+        self._misses += is_counted(factory)
         return await self.flights.run(check_plain_key(key), factory, self._discard)
 
     def _discard(self, loaded: Loaded[V], flight: Flight[V]) -> None:

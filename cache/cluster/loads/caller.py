@@ -14,6 +14,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from cache.cached_factory import RequestLimit, is_counted, limit_of, unlimited
 from cache.cluster.loads.messages import (
     LOAD_FAILED,
     LOAD_PRESENT,
@@ -32,9 +33,8 @@ from cache.cluster.routing.router import ATTEMPT_MIN, READ_PATIENCE, Router
 from cache.cluster.routing.state import MapState
 from cache.cluster.wire.messages import NEVER, Done
 from cache.errors import NO_RESPONSE, CacheError, LoaderError
-from cache.flights import Factory, Loaded, Uncounted, load_value
+from cache.flights import Factory, Loaded, load_value
 from cache.keys import Key, check_tags
-from cache.request_limits import RequestLimit, take_limit, unlimited
 from cache.unusable_values import ABSENT, LoadResult
 from cache.waits import current_waits
 
@@ -63,7 +63,7 @@ class Loader:
         self, key: Key, factory: Factory[Any], ttl: float, tags: tuple[str, ...], min_ttl: float
     ) -> object:
         """Return the value of a key. If it is absent, one caller in the cluster loads it."""
-        until, limit = self._patience_ends(), take_limit()
+        until, limit = self._patience_ends(), limit_of(factory)
         if min_ttl < math.inf:
             # A row from a store gets `ttl` and `tags` only if it is loaded under this call's lease.
             read = self._access.peek if tags or ttl != NEVER else self._access.read
@@ -76,7 +76,7 @@ class Loader:
                     min_ttl <= 0
                     and (value := self._unusable.read(self._access.decode, raw)) is not ABSENT
                 ):
-                    self._counts.hits += type(factory) is not Uncounted
+                    self._counts.hits += is_counted(factory)
                     return value
             if self._access.is_loaded:
                 until = self._patience_ends()  # The read may have waited for the store.
@@ -133,12 +133,12 @@ class Loader:
                 break
             if turn.turn == LOAD_PRESENT:
                 if (value := self._unusable.read(access.decode, turn.value)) is not ABSENT:
-                    self._counts.hits += type(factory) is not Uncounted
+                    self._counts.hits += is_counted(factory)
                     return LoadResult(value, turn.value, min_ttl=needed_ttl)
                 needed_ttl, until = math.inf, self._patience_ends()
                 reason = "other callers load values that are unreadable here"
                 continue
-            self._counts.misses += type(factory) is not Uncounted
+            self._counts.misses += is_counted(factory)
             loaded = await load.run(factory, lambda: self._flights.outdate(key))
             try:
                 all_tags = check_tags((*tags, *loaded.tags))
@@ -182,7 +182,7 @@ class Loader:
     ) -> LoadResult:
         """Log why a value is not stored, and return it. Load it without a lease if there is none yet."""
         if result is None:
-            self._counts.misses += type(factory) is not Uncounted
+            self._counts.misses += is_counted(factory)
             result = self._unusable.loaded(self._access, (await load_value(factory)).value, ())
         if isinstance(reason, CacheError):
             result.fault = reason
