@@ -176,9 +176,7 @@ class LocalEngine:
         """Return the value of `key`. If it is absent, one of the calling threads loads it."""
 
         def read() -> CacheEntry[Any] | None:
-            entry: CacheEntry[Any] | None = self.run(cache.get_entry, key)
-            if not is_counted(factory):
-                self.root._uncount(is_hit=entry is not None)
+            entry = self.run(cache.get_entry if is_counted(factory) else partial(_peek, cache), key)
             is_usable = entry is not None and (min_ttl <= 0 or entry.ttl >= min_ttl < math.inf)
             return entry if is_usable else None
 
@@ -224,6 +222,12 @@ class LocalEngine:
         for flight in waiting:
             flight.error = ClosedError("the cache was closed during the load")
             flight.done.set()
+
+
+async def _peek(cache: Cache[Any], key: Key) -> CacheEntry[Any] | None:
+    """Return the entry of a local cache, and count neither a hit nor a miss."""
+    value, left = await cache._peek_again(key, MISSING), await cache.ttl(key)
+    return None if value is MISSING or left is None else CacheEntry(value, left)
 
 
 # -- on the loop -----------------------------------------------------------------------------------

@@ -219,13 +219,8 @@ class Cache(ABC, Generic[V]):
         return await self.get(key, default)
 
     async def _peek_again(self, key: Key, default: object) -> object:
-        """Like `_peek`, but count neither a hit nor a miss."""
-        found = await self._peek(key, default)
-        self._uncount(is_hit=found is not default)
-        return found
-
-    def _uncount(self, *, is_hit: bool) -> None:  # A custom cache keeps its counts.
-        """Subtract the read that has just returned from the hits or misses."""
+        """Like `_peek`, but count neither a hit nor a miss. A custom cache counts the read."""
+        return await self._peek(key, default)
 
     async def _peek_entry(self, key: Key) -> CacheEntry[V] | None:
         """Like `get_entry`, but load nothing from a store."""

@@ -302,6 +302,9 @@ class RedisCache(ConnectedCache[V]):
         self._hits += 1
         return value
 
+    async def _peek_again(self, key: Key, default: object) -> object:
+        return self._unusable.read(self._values.decode, await self._get(key), default)
+
     async def _entry(self, key: Key, *, with_value: bool) -> tuple[bytes, float] | None:
         state = await self._begun(self._here())
         bucket, base, data = self._place(key)
@@ -414,10 +417,6 @@ class RedisCache(ConnectedCache[V]):
         self._here().flights.outdate(key)
         self._sets += 1
         return int(total)
-
-    def _uncount(self, *, is_hit: bool) -> None:
-        self._hits -= is_hit
-        self._misses -= not is_hit
 
     # -- loads -----------------------------------------------------------------------------------
 

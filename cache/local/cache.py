@@ -254,6 +254,12 @@ class LocalCache(Cache[V]):
         """Return the value of `key` with the seconds it has left. Counts as a use of the key."""
         return self.get_entry_nowait(key)
 
+    async def _peek_again(self, key: Key, default: object) -> object:
+        with self._lock:
+            now = self._now()
+            entry = self._store.peek(check_plain_key(key), now)
+            return default if entry is None else self._out(entry)
+
     async def exists(self, key: Key) -> bool:
         """Return whether `key` is present. Does not count as a use of the key."""
         with self._lock:
@@ -394,11 +400,6 @@ class LocalCache(Cache[V]):
                 self._store.put(key, cast(V, hits), expires_at=now + window, now=now, tags=())
                 self._schedule_sweep(now)
             return verdict
-
-    def _uncount(self, *, is_hit: bool) -> None:
-        with self._lock:
-            self._store.hits -= is_hit
-            self._store.misses -= not is_hit
 
     async def get_or_set(
         self,

@@ -57,6 +57,10 @@ class NullCache(Cache[V]):
         self._misses += 1
         return None
 
+    async def _peek_again(self, key: Key, default: object) -> object:
+        self._check(key)
+        return default
+
     async def exists(self, key: Key) -> bool:
         """Return False."""
         self._check(key)
@@ -120,9 +124,6 @@ class NullCache(Cache[V]):
             raise KeyError(key)
         self._sets += 1
         return add_whole(initial, delta)
-
-    def _uncount(self, *, is_hit: bool) -> None:
-        self._misses -= not is_hit
 
     async def get_or_set(
         self,

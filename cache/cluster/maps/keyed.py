@@ -56,17 +56,16 @@ class KeyOperations(OwnedReads[V]):
         return self.get(key, default)
 
     async def _get_without_load(self, key: Key, default: object) -> object:
-        access = self._access
-        raw = await access.peek(key, access.router.deadline())
-        if (value := self._unusable.read(access.decode, raw)) is ABSENT:
+        if (value := await self._peek_again(key, ABSENT)) is ABSENT:
             self._counts.misses += 1
             return default
         self._counts.hits += 1
         return value
 
-    def _uncount(self, *, is_hit: bool) -> None:
-        self._counts.hits -= is_hit
-        self._counts.misses -= not is_hit
+    async def _peek_again(self, key: Key, default: object) -> object:
+        access = self._access
+        raw = await access.peek(key, access.router.deadline())
+        return self._unusable.read(access.decode, raw, default)
 
     def _peek_entry(self, key: Key) -> Coroutine[None, None, CacheEntry[V] | None]:
         return self._entry(key, loads=False)

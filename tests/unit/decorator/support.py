@@ -67,6 +67,10 @@ class FlakyCache(LocalCache[Any]):
         await self._answer()
         return LocalCache.get_entry_nowait(self, key)
 
+    async def _peek_again(self, key: Key, default: object) -> object:
+        await self._answer()
+        return await super()._peek_again(key, default)
+
     async def get_or_set(self, key: Key, factory: Any, **options: Any) -> Any:
         """Fail after the load: the value could not be stored."""
         value = await super().get_or_set(key, factory, **options)
