@@ -77,6 +77,11 @@ class Unusable:
         if self.unreadable == 1:
             logger.warning("cache.value_unreadable cache=%s error=%s", self._name, error)
 
+    def log_not_stored(self, reason: CacheError | str) -> None:
+        """Log why a loaded value was not stored."""
+        last = getattr(reason, "__cause__", None) or reason  # The error of the last retry.
+        logger.warning("cache.loaded_not_stored cache=%s error=%s", self._name, last)
+
     def read(
         self, decode: Decode, raw: bytes | None, default: object = ABSENT
     ) -> Any:  # Any: a value

@@ -8,7 +8,6 @@ for `get_or_set`.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -28,7 +27,7 @@ from cache.adapters.layout import (
     name_of,
     seconds_left,
 )
-from cache.adapters.loads import Load
+from cache.adapters.loads import ServerAttempt
 from cache.adapters.routing import Call, Router
 from cache.adapters.scripts import (
     DELETE,
@@ -43,7 +42,7 @@ from cache.adapters.scripts import (
     Script,
 )
 from cache.adapters.state import LoopState, Target
-from cache.cached_factory import RequestLimit, is_counted, limit_of
+from cache.cached_factory import is_counted, limit_of
 from cache.cluster.routing.outcomes import raise_failed
 from cache.cluster.transport.inherited import let_go
 from cache.codec import TAGGED
@@ -62,8 +61,6 @@ from cache.interface import CacheEntry, CacheStats, ConnectedCache
 from cache.keys import INT64_MAX, INT64_MIN, K, Key, Ttl, check_keys, check_tags, has_prefix
 from cache.serializers import Serializer
 from cache.unusable_values import ABSENT, LoadResult, Unusable
-
-logger = logging.getLogger(__name__)
 
 V = TypeVar("V")
 D = TypeVar("D")
@@ -208,7 +205,6 @@ class RedisCache(ConnectedCache[V]):
             if state.loop is not asyncio.get_running_loop():
                 raise WrongLoopError(f"{self!r} runs on another event loop; close it there")
             self._closed = True
-            await state.flights.close()
             await state.close()
             await asyncio.sleep(0)  # Let the transports close before the loop does.
         self._closed = True
@@ -441,70 +437,36 @@ class RedisCache(ConnectedCache[V]):
             CodecError: the value works only once, or `min_ttl` is infinite and the value cannot be stored.
         """
         check_factory(factory)
-        limit = limit_of(factory)
-        raw = await limit(self._get(key)) if min_ttl <= 0 else None
+        raw = await limit_of(factory)(self._get(key)) if min_ttl <= 0 else None
         if (value := self._unusable.read(self._values.decode, raw)) is not ABSENT:
             self._hits += is_counted(factory)
             return cast(V, value)
         checked_tags, state = check_tags(tags), self._here()
-        milliseconds(ttl, self._ttl)  # Reject an invalid `ttl` before the factory runs.
+        seconds = self._ttl if isinstance(ttl, Default) else parse_ttl(ttl)
 
         async def load() -> LoadResult:
-            await self._begun(state)
-            return await self._load(
-                self._new_load(state, key, checked_tags), key, factory, ttl, min_ttl, limit
-            )
+            await limit_of(factory)(self._begun(state))
+            place, needed_ttl = self._place(key), min_ttl
+            with ServerAttempt(
+                state, key=key, factory=factory, ttl=seconds, tags=checked_tags, place=place
+            ) as attempt:
+                while (raw := await attempt.acquire(needed_ttl)) is not None:
+                    if (value := self._unusable.read(self._values.decode, raw)) is not ABSENT:
+                        self._hits += is_counted(factory)
+                        return LoadResult(value, raw, min_ttl=min_ttl)
+                    needed_ttl = math.inf
+                self._misses += is_counted(factory)
+                result = await attempt.load(self._values, self._unusable)
+                self._sets += attempt.is_stored
+                return result
 
         result: LoadResult = await state.flights.run(key, load, tags=checked_tags)
         while result.min_ttl < min_ttl:  # The shared flight accepted a stored value.
             result = await state.flights.run(key, load, tags=checked_tags)
         return cast(V, result.take(self._values.decode, min_ttl))
 
-    async def _load(
-        self,
-        load: Load,
-        key: Key,
-        factory: Factory[V],
-        ttl: Ttl,
-        min_ttl: float,
-        limit: RequestLimit,
-    ) -> LoadResult:
-        found = await load.wait_for_value_or_lease(min_ttl, limit)
-        while found is not None:
-            if (value := self._unusable.read(self._values.decode, found)) is not ABSENT:
-                self._hits += is_counted(factory)
-                return LoadResult(value, found, min_ttl=min_ttl)
-            found = await load.wait_for_value_or_lease(math.inf, limit)
-        self._misses += is_counted(factory)
-        loaded = await load.run(factory, lambda: load.state.flights.outdate(key))
-        try:
-            checked_tags = check_tags((*load.tags, *loaded.tags))
-            result = self._unusable.loaded(self._values, loaded.value, checked_tags, key=key)
-            left = milliseconds(ttl if loaded.ttl is DEFAULT else loaded.ttl, self._ttl)
-        except ValueError:
-            load.give_up()
-            raise
-        if result.raw is None:
-            load.give_up()
-            return result
-        try:
-            self._sets += await limit(load.keep(result.raw, left, checked_tags, store=loaded.store))
-        except asyncio.CancelledError:
-            load.give_up()
-            raise
-        except CacheError as error:
-            load.give_up()
-            result.fault = error
-            logger.warning("adapters.loaded_not_stored cache=%s error=%s", self.name, error)
-        return result
-
     def _as_read(self, value: object) -> object:
         return self._values.decode(self._values.encode(value))
-
-    def _new_load(self, state: LoopState, key: Key, tags: tuple[str, ...]) -> Load:
-        bucket, base, data = self._place(key)
-        keys = (data, base + LEASE + data[len(base) :])
-        return Load(state, tags, bucket=bucket, base=base, keys=keys)
 
     # -- many keys -------------------------------------------------------------------------------
 

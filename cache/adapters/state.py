@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -14,6 +15,8 @@ from cache.errors import ConfigError
 from cache.flights import SingleFlight
 
 OPERATION_TIMEOUT: Final = 5.0
+RELEASE_TIMEOUT: Final = 1.0
+"""Seconds that `close` waits for the release of leases. Other processes would wait until those expire."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,7 +57,24 @@ class LoopState(Scope):
         self.is_begun = False
         self.beginning = asyncio.Lock()  # Only one caller sends the initial INFO requests.
         self.waiter_count = 0  # Callers that hold `beginning` or wait for it.
+        self._releases: set[asyncio.Task[None]] = set()
         self.spawn(self._live(), name="life")
+
+    def release_soon(self, release: Coroutine[Any, Any, None]) -> None:
+        """Release a lease in the background. After `close`, the lease expires instead."""
+        with suppress(RuntimeError):
+            task = self.spawn(release, name="load.end")
+            self._releases.add(task)
+            task.add_done_callback(self._releases.discard)
+
+    async def close(self) -> None:
+        """Cancel the loads, release their leases, and close the connections. Idempotent."""
+        try:
+            await self.flights.close()
+            if self._releases:
+                await asyncio.wait(self._releases, timeout=RELEASE_TIMEOUT)
+        finally:
+            await super().close()
 
     async def _live(self) -> None:
         """Close the connections when the scope closes, or when the loop ends without `close`."""

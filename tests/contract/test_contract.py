@@ -473,6 +473,19 @@ async def test_errors_reach_all_and_are_not_kept(every: Subject) -> None:
     assert await every.cache.get_or_set("k", lambda: "fine") == "fine"
 
 
+@pytest.mark.parametrize("options", [{"tags": None}, {"ttl": "soon"}])
+async def test_a_load_with_invalid_options_does_not_hold_up_the_next(
+    keeping: Subject,
+    options: dict[str, Any],  # Any: wrong on purpose
+) -> None:
+    """Every exit of a load releases its lease, which would otherwise last ten seconds."""
+    with pytest.raises((TypeError, ValueError)):
+        await keeping.cache.get_or_set("k", lambda: Loaded("first", **options))
+
+    async with asyncio.timeout(5):
+        assert await keeping.cache.get_or_set("k", lambda: "next") == "next"
+
+
 @pytest.mark.parametrize("write", ["set", "delete", "pop", "clear", "delete_many"])
 async def test_who_comes_after_a_write_does_not_join_an_older_load(
     every: Subject, write: str

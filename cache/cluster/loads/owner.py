@@ -97,7 +97,8 @@ class LoadService:
         lease = self._held(message, ownership)
         key = (message.partition, message.map, message.key)
         if lease is None:
-            self._outdated.add()
+            if message.outcome != LoadOutcome.NOTHING:  # A caller that only waited releases, too.
+                self._outdated.add()
             # Either the key was written here, or another owner granted the lease and the caller must reload.
             is_overtaken = message.epoch == ownership.epoch
             return self._confirm(message) if is_overtaken else LoadTurn(LOAD_BUSY, b"")

@@ -18,7 +18,7 @@ import uvloop
 
 import cache as library
 from cache.adapters.layout import BUCKETS
-from cache.adapters.loads import Load
+from cache.adapters.loads import ServerAttempt
 from cache.adapters.redis import RedisCache
 from cache.errors import (
     BatchError,
@@ -205,13 +205,14 @@ async def test_a_write_whose_server_is_killed_may_have_been_carried_out(
             await reading
 
 
-@pytest.mark.parametrize("request_name", ["read", "lease", "store"])
+@pytest.mark.parametrize("request_name", ["connect", "read", "lease", "store"])
 async def test_the_timeout_of_cached_limits_each_request(
     own_server: RedisServer, request_name: str
 ) -> None:
     """The cache's own timeout is longer than the test may take."""
     async with lazily(opened(own_server.url, operation_timeout=600)) as cache:
-        await cache.open()
+        if request_name != "connect":
+            await cache.open()
 
         @AlwaysMissing(cache).cached(key="{name}", timeout=0.3)
         async def read(name: str) -> str:
@@ -221,7 +222,7 @@ async def test_the_timeout_of_cached_limits_each_request(
         if request_name != "store":
             own_server.signal(signal.SIGSTOP)
         async with asyncio.timeout(10):
-            if request_name == "lease":
+            if request_name in {"connect", "lease"}:
                 with pytest.raises(UnavailableError):
                     await read.refresh("ada")
             else:
@@ -627,13 +628,32 @@ async def test_a_load_that_is_given_up_is_taken_over_at_once(
         assert await later == "taken over"
 
 
-@pytest.mark.parametrize("step", ["_begin", "_renew"])
+async def test_a_cache_that_closes_during_a_load_releases_the_lease(
+    two: tuple[RedisCache[Any], RedisCache[Any]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cache.adapters.loads.LEASE_MS", 600_000)
+    (one, other), slow = two, Slow("never")
+    first = asyncio.ensure_future(one.get_or_set("k", slow))
+    await slow.started.wait()
+    assert one._state is not None
+    for server in await one._state.router.primaries():  # The release now needs two round trips.
+        await one._state.router.ask(server, [("SCRIPT", "FLUSH")])
+
+    await one.close()
+
+    with pytest.raises(ClosedError):
+        await first
+    async with asyncio.timeout(10):
+        assert await other.get_or_set("k", lambda: "taken over") == "taken over"
+
+
+@pytest.mark.parametrize("step", ["_request", "_keep_renewing"])
 async def test_a_load_that_is_cancelled_around_its_factory_releases_the_lease(
     shared: tuple[RedisCache[Any], RedisServer], monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     """The caller leaves while the lease is on its way, or while the renewals stop."""
     cache, _ = shared
-    real = getattr(Load, step)
+    real = getattr(ServerAttempt, step)
 
     async def leave_after_step(*arguments: object) -> None:
         try:
@@ -643,7 +663,7 @@ async def test_a_load_that_is_cancelled_around_its_factory_releases_the_lease(
             first.cancel()
             await asyncio.Event().wait()
 
-    monkeypatch.setattr(Load, step, leave_after_step)
+    monkeypatch.setattr(ServerAttempt, step, leave_after_step)
     monkeypatch.setattr("cache.adapters.loads.LEASE_MS", 600_000)
     first = asyncio.ensure_future(cache.get_or_set(step, turns))
     await asyncio.wait([first])
@@ -923,7 +943,7 @@ def test_the_buckets_lie_evenly() -> None:
 async def test_a_cycle_of_loads_between_two_users_of_redis_raises(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cache.adapters.loads.RENEW_SECONDS", 0.01)
+    monkeypatch.setattr("cache.cluster.loads.attempts.RENEW_SECONDS", 0.01)
     url, both = request.getfixturevalue("redis_servers").single().url, asyncio.Barrier(2)
 
     async def call(own: str, other: str) -> object:

@@ -1,0 +1,135 @@
+"""`Attempt`: the caller's side of a lease to load a key. A cluster and Redis supply only the requests.
+
+The grantor is the key's owner, or the Redis server. It responds with the value, grants the lease, or keeps
+the caller waiting. The holder renews the lease while its factory runs, and then sends the value.
+
+Invariant: an attempt that leaves its `with` block either knows that it holds no lease, or releases it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Any, Final, Self
+
+from cache.cached_factory import limit_of
+from cache.cluster.owner.remote_errors import pack_error
+from cache.durations import Default, parse_ttl
+from cache.errors import CacheError
+from cache.flights import Factory, Loaded, load_value
+from cache.keys import Key, check_tags
+from cache.unusable_values import Codec, LoadResult, Unusable
+from cache.waits import current_waits
+
+RENEW_SECONDS: Final = 2.0
+"""Seconds between renewals of a lease, which expires after ten."""
+
+
+class Attempt(ABC):
+    """One attempt to get an absent key, inside a load of `SingleFlight`. Use it in a `with` block.
+
+    Args:
+        key: the key to load.
+        factory: makes the value.
+        tags: the value's tags, as far as they are known before the load.
+        on_outdated: called if the lease is lost, for example because another caller wrote the key.
+    """
+
+    def __init__(
+        self,
+        key: Key,
+        factory: Factory[Any],  # Any: values of every type
+        *,
+        tags: tuple[str, ...],
+        on_outdated: Callable[[Key], None],
+    ) -> None:
+        self._key = key
+        self._factory = factory
+        self._tags = tags
+        self._on_outdated = on_outdated
+        self._limit = limit_of(factory)
+        self._loop = asyncio.get_running_loop()
+        self._may_hold = False
+        self._packed_error: bytes | None = None
+        self.is_stored = False
+        """Whether the grantor accepted the loaded value for storing."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        # The garbage collector ends the loads of a closed loop, in any thread. Their leases expire.
+        if self._may_hold and asyncio._get_running_loop() is self._loop:
+            self._release(self._packed_error)
+
+    async def acquire(self, min_ttl: float) -> bytes | None:
+        """Wait for a value with `min_ttl` seconds left and return it, or return None with the lease.
+
+        Raises:
+            RejectedError, IndeterminateError: the grantor rejected the request, or did not respond.
+            LoaderError: another process's factory failed. Its own exception is raised if that can be rebuilt.
+        """
+        self._may_hold = True  # A request may get the lease although its response never arrives.
+        raw = await self._request(min_ttl)
+        self._may_hold = raw is None
+        return raw
+
+    async def load(self, codec: Codec, unusable: Unusable) -> LoadResult:
+        """Run the factory under the lease, and send its value. `fault` of the result says why that failed."""
+        loaded = await self._run_factory()
+        tags = check_tags((*self._tags, *loaded.tags))
+        ttl = loaded.ttl if isinstance(loaded.ttl, Default) else parse_ttl(loaded.ttl)
+        result = unusable.loaded(codec, loaded.value, tags, key=self._key)
+        if result.raw is not None:
+            sending = self._send(Loaded(result.raw, ttl, tags, loaded.store))
+            try:
+                self.is_stored = await self._limit(sending)
+            except CacheError as error:
+                result.fault = error
+                unusable.log_not_stored(error)
+            else:
+                self._may_hold = False
+        return result
+
+    async def _run_factory(self) -> Loaded[Any]:
+        """Run the factory while renewing the lease. Keep its error for the waiters."""
+        current_waits().got_lease()
+        async with asyncio.TaskGroup() as group:
+            renewing = group.create_task(self._keep_renewing(), name="load.renew")
+            try:
+                return await load_value(self._factory)
+            except BaseException as error:  # noqa: BLE001  # A group would wrap it.
+                failure = error
+            finally:
+                renewing.cancel()
+        if isinstance(failure, Exception) and not current_waits().is_abandoned:
+            self._packed_error = pack_error(failure)
+        raise failure
+
+    async def _keep_renewing(self) -> None:
+        while True:
+            await asyncio.sleep(RENEW_SECONDS)
+            try:
+                is_held = await self._renew(current_waits().marks())
+            except CacheError:
+                continue  # The lease may expire before the next renewal, which is safe.
+            if not is_held:
+                self._on_outdated(self._key)
+                return
+
+    @abstractmethod
+    async def _request(self, min_ttl: float) -> bytes | None:
+        """Poll the grantor; see `acquire`."""
+
+    @abstractmethod
+    async def _renew(self, marks: bytes) -> bool:
+        """Renew the lease, and return whether this attempt still held it. For `marks`, see `cache.waits`."""
+
+    @abstractmethod
+    async def _send(self, loaded: Loaded[bytes]) -> bool:
+        """End the lease with an encoded value, and return `is_stored`."""
+
+    @abstractmethod
+    def _release(self, packed_error: bytes | None) -> None:
+        """End the lease in the background. The waiters raise the error. Without one, a waiter loads."""
