@@ -18,9 +18,10 @@ import traceback
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 from weakref import WeakValueDictionary
 
+P = TypeVar("P", bound=Executor)
 R = TypeVar("R")
 
 THREADS_MAX: Final = 32
@@ -64,16 +65,20 @@ def in_thread(
 
 def thread_pool(name: str) -> ThreadPoolExecutor:
     """Return a pool of `in_thread`. Holding it keeps its threads alive between calls."""
-    pools = _pools(os.getpid())
+    pools = busy_pools(ThreadPoolExecutor)
     return pools.get(name) or pools.setdefault(
         name, ThreadPoolExecutor(THREADS_MAX, f"cache.{name}")
     )
 
 
+def busy_pools(kind: type[P]) -> WeakValueDictionary[object, P]:
+    """Return this process's pools of one class, by name. A forked child inherits no threads, so no pools."""
+    return _pools(os.getpid()).setdefault(kind, WeakValueDictionary())
+
+
 @functools.lru_cache(maxsize=1)
-def _pools(_process: int) -> WeakValueDictionary[str, ThreadPoolExecutor]:
-    """Return the busy pools of a process. A forked child needs its own, because it inherits no threads."""
-    return WeakValueDictionary()
+def _pools(_process: int) -> dict[type, WeakValueDictionary[object, Any]]:  # Any: the key's class
+    return {}
 
 
 def thread_library() -> str:

@@ -8,12 +8,14 @@ A pool runs `size` loads and queues the others. It exceeds that limit in two cas
 
 Replacing each waiting thread at once would be simpler. But a burst of calls that all wait for one slow load
 would then start a thread each.
+
+A pool never exceeds `GROWTH_MAX` times its size. If that many threads have all waited for `FULL_SECONDS`, the
+queued loads fail, because the threads may be waiting for them.
 """
 
 from __future__ import annotations
 
 import functools
-import os
 import threading
 import time
 from collections import OrderedDict
@@ -21,10 +23,10 @@ from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from contextlib import suppress
 from typing import Any, Final, TypeVar
-from weakref import WeakValueDictionary
 
+from cache.errors import CacheError
 from cache.keys import Key
-from cache.threads import THREADS_MAX
+from cache.threads import THREADS_MAX, busy_pools
 from cache.waits import Waits, current_waits, reachable
 
 R = TypeVar("R")
@@ -33,6 +35,8 @@ Job = tuple[Future[Any], Callable[[], Any]]  # Any: the result of any function
 WATCH_SECONDS: Final = 0.01
 """Seconds between checks of a queue, because a thread may begin to wait for a load that is already queued."""
 STALL_SECONDS: Final = 0.1
+FULL_SECONDS: Final = 10.0
+GROWTH_MAX: Final = 8
 RETRY_THREADS_MAX: Final = 4
 """Threads for further loads of a running key. They are few, because all running keys may hang."""
 
@@ -43,19 +47,12 @@ def load_pool(name: str, key: Key) -> LoadPool:
     A thread runs on after its callers have left. Further loads of its key use a pool of that key, so that
     the retries of a hanging key cannot take the threads of other keys.
     """
-    lock, pools = _pools(os.getpid())
+    pools = busy_pools(LoadPool)
     place: object = name
     size = THREADS_MAX
-    with lock:
-        if (first := pools.get(name)) and any(load.key == key for load in first._running):
-            place, size = (name, key), RETRY_THREADS_MAX
-        return pools.get(place) or pools.setdefault(place, LoadPool(name, size))
-
-
-@functools.lru_cache(maxsize=1)
-def _pools(_process: int) -> tuple[threading.Lock, WeakValueDictionary[object, LoadPool]]:
-    """Return the busy pools of a process, and the lock that guards them. A forked child needs its own."""
-    return threading.Lock(), WeakValueDictionary()
+    if (first := pools.get(name)) and any(load.key == key for load in first._running.copy()):
+        place, size = (name, key), RETRY_THREADS_MAX
+    return pools.get(place) or pools.setdefault(place, LoadPool(name, size))
 
 
 class LoadPool(Executor):
@@ -63,11 +60,14 @@ class LoadPool(Executor):
 
     def __init__(self, name: str, size: int) -> None:
         self._size = size
+        self._ceiling = size * GROWTH_MAX
         self._name = f"cache.load.{name}"
-        self._lock, self._pools = _pools(os.getpid())
+        self._lock = threading.Lock()  # Guards changes. Other pools read a copy of `_running`.
         self._queued: OrderedDict[Waits, Job] = OrderedDict()
         self._running: set[Waits] = set()
         self._is_watched = False
+        self._worked_at = 0.0
+        """When a load last began, or a thread was last seen working."""
 
     def submit(self, function: Callable[..., R], /, *args: Any, **kwargs: Any) -> Future[R]:
         """Run `function` as the current load. Raises `RuntimeError` if no thread can start."""
@@ -98,31 +98,52 @@ class LoadPool(Executor):
         threading.Thread(target=self._work, args=(load, job), name=self._name).start()
         del self._queued[load]
         self._running.add(load)
+        self._worked_at = time.monotonic()
 
     def _working_count(self) -> int:
         return sum(not load.is_waiting for load in self._running)
 
     def _start_awaited(self) -> None:
-        if self._queued and (room := self._size - self._working_count()) > 0:
-            awaited = reachable(load for pool in self._pools.values() for load in pool._running)
+        room = min(self._size - self._working_count(), self._ceiling - len(self._running))
+        if self._queued and room > 0:
+            pools = filter(None, (reference() for reference in busy_pools(LoadPool).valuerefs()))
+            awaited = reachable(load for pool in pools for load in pool._running.copy())
             with suppress(RuntimeError):  # No thread can start now. `_watch` tries again.
                 for load in [load for load in awaited if load in self._queued][:room]:
                     self._start(load)
 
     def _watch(self) -> None:
-        worked_at = time.monotonic()
         while True:
             time.sleep(WATCH_SECONDS)
-            with self._lock, suppress(RuntimeError):  # No thread can start now.
+            with self._lock:
                 self._start_awaited()
                 if not self._queued:
                     self._is_watched = False
                     return
-                if self._working_count():
-                    worked_at = time.monotonic()
-                elif time.monotonic() - worked_at >= STALL_SECONDS:
-                    worked_at = time.monotonic()
+                failed = self._end_stall()
+            for outcome, _ in failed:  # Their callbacks take the lock.
+                if outcome.set_running_or_notify_cancel():
+                    outcome.set_exception(self._full_error())
+
+    def _end_stall(self) -> list[Job]:
+        """Start the next load if all threads have waited for too long. Return the jobs that must fail."""
+        now = time.monotonic()
+        if self._working_count():
+            self._worked_at = now
+        elif len(self._running) < self._ceiling:
+            if now - self._worked_at >= STALL_SECONDS:
+                with suppress(RuntimeError):  # No thread can start now.
                     self._start(next(iter(self._queued)))
+        elif now - self._worked_at >= FULL_SECONDS:
+            failed, self._queued = self._queued, OrderedDict()
+            return list(failed.values())
+        return []
+
+    def _full_error(self) -> CacheError:
+        return CacheError(
+            f"{self._name}: all {self._ceiling} threads have waited for other loads for "
+            f"{FULL_SECONDS:g} s; give those loads a timeout, recurse less deeply, or make the function async"
+        )
 
     def _work(self, load: Waits, job: Job) -> None:
         while True:
@@ -138,3 +159,4 @@ class LoadPool(Executor):
                     return
                 load, job = self._queued.popitem(last=False)
                 self._running.add(load)
+                self._worked_at = time.monotonic()

@@ -12,9 +12,7 @@ from typing import Any
 import pytest
 
 from cache.decorator import cached, pools
-from cache.errors import (
-    ConfigError,
-)
+from cache.errors import CacheError, ConfigError
 from cache.flights import Loaded
 from cache.local import LocalCache
 from cache.threads import THREADS_MAX
@@ -363,6 +361,37 @@ async def test_calls_that_wait_for_one_slow_load_get_more_threads_only_after_a_s
         await asyncio.gather(*map(cached(local, key="{number}")(wait), range(THREADS_MAX + 3)))
 
     assert len(threads) == expected
+
+
+@pytest.mark.parametrize("is_recursive", [False, True], ids=["hanging", "recursive"])
+async def test_loads_fail_when_the_most_threads_that_a_function_may_have_all_wait(
+    is_recursive: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """More threads would exhaust the process, and further waiting may be a deadlock."""
+    for name, value in {"THREADS_MAX": 1, "STALL_SECONDS": 0, "FULL_SECONDS": 0}.items():
+        monkeypatch.setattr(pools, name, value)
+    loop, end, began = asyncio.get_running_loop(), asyncio.Event(), []
+
+    async def hang(name: str) -> None:
+        await end.wait()
+
+    def wait(number: int) -> None:
+        began.append(number)
+        inner = cached_wait(number + 1) if is_recursive and number < 20 else cached_hang("it")
+        asyncio.run_coroutine_threadsafe(inner, loop).result(10)
+
+    async with LocalCache[Any]() as local:
+        cached_hang = cached(local, key="hang:{name}")(hang)
+        cached_wait: Any = cached(local, key="{number}")(wait)
+        calls = [asyncio.ensure_future(cached_wait(n)) for n in range(1 if is_recursive else 20)]
+        try:
+            with pytest.raises(CacheError, match="all 8 threads have waited"):
+                await asyncio.wait_for(calls[-1], 5)
+        finally:
+            end.set()
+            await asyncio.gather(*calls, return_exceptions=True)
+
+    assert list(range(8)) == sorted(began)
 
 
 async def test_retries_of_a_hanging_key_leave_threads_for_retries_of_other_keys() -> None:
