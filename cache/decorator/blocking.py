@@ -176,8 +176,8 @@ class BlockingCalls(Decisions[Future[Any]]):
         return refresh
 
     async def _wait_for(self, refresh: Future[Any], seconds: float) -> Any:
-        try:
-            return refresh.result(seconds)
+        try:  # A `SystemExit` of the function ends only the reload.
+            return refresh.result() if refresh.exception(seconds) is None else MISSING
         except (TimeoutError, CancelledError):  # `close` cancels reloads.
             return MISSING
 

@@ -232,10 +232,16 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
 
 
 def _run_blocking(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Call a function in a thread of its pool. Replace an exception that the event loop cannot carry.
+
+    `SystemExit` and `KeyboardInterrupt` would stop the loop, and `StopIteration` would hang the waiters.
+    """
     try:
         return function(*args, **kwargs)
-    except StopIteration as error:  # A future cannot carry it, so its waiters would hang.
-        raise RuntimeError("the function raised StopIteration") from error
+    except BaseException as error:
+        if isinstance(error, Exception) and not isinstance(error, StopIteration):
+            raise
+        raise RuntimeError(f"the function raised {type(error).__name__}") from error
 
 
 def _forget(

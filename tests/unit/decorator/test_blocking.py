@@ -86,7 +86,7 @@ class World:
     def __init__(self) -> None:
         self.cache = FakeCache()
         self.read_count = 0
-        self.error: Exception | None = None
+        self.error: BaseException | None = None
         self.gate = threading.Event()
         self.gate.set()
         self.entered = threading.Semaphore(0)
@@ -192,6 +192,15 @@ def test_a_soft_timeout_waits_for_the_thread(here: World, soft_timeout: float, g
         here.gate.clear()
 
     assert read() == given
+
+
+def test_a_reload_that_exits_does_not_end_the_thread_that_waits_for_it(here: World) -> None:
+    read = here.reading(ttl=10, stale=100, soft_timeout=WAIT)
+    read()
+    here.cache.clock.now += 11
+    here.error = SystemExit()
+
+    assert read() == "it#1"
 
 
 def test_a_failing_cache_is_gone_without(here: World) -> None:

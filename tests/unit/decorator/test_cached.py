@@ -498,15 +498,20 @@ async def test_a_sync_function_becomes_async_and_runs_in_a_thread(here: World) -
     assert ran_in[0] != threading.get_ident()
 
 
-async def test_a_sync_function_that_raises_stop_iteration_ends_the_wait(here: World) -> None:
-    """No future can carry it."""
+@pytest.mark.parametrize("kind", [StopIteration, SystemExit, KeyboardInterrupt, GeneratorExit])
+async def test_an_exception_of_a_sync_function_reaches_its_caller_and_not_the_loop(
+    here: World, kind: type[BaseException]
+) -> None:
+    """A future cannot carry `StopIteration`, and a task that exits stops its loop."""
 
-    @cached(here.cache)
-    def empty() -> int:
-        return next(iter(()))
+    @cached(here.cache, key="fail")
+    def fail() -> int:
+        raise kind
 
-    with pytest.raises(RuntimeError, match="StopIteration"):
-        await empty()
+    with pytest.raises(RuntimeError, match=kind.__name__) as raised:
+        await fail()
+
+    assert type(raised.value.__cause__) is kind
 
 
 async def test_a_sync_function_may_return_an_awaitable(here: World) -> None:
