@@ -234,11 +234,15 @@ class Decisions(ABC, Generic[Refresh]):
         except FAULTS as error:
             if not self.plan.is_fault(error):
                 raise
-            with self._lock:
-                self._policy.cache_failed(error)
-            if load.loaded is not None:  # The function returned, but its value could not be stored.
-                return self._unstored(load.loaded.value)
-            return self._unstored(await self._call_without_cache(call))
+            return await self._serve_after_failed_load(load, error)
+
+    async def _serve_after_failed_load(self, load: Load, error: Exception) -> Any:
+        """Return the function's result although the cache failed during `get_or_set`."""
+        with self._lock:
+            self._policy.cache_failed(error)
+        if load.loaded is not None:  # The function returned, but its value could not be stored.
+            return self._unstored(load.loaded.value)
+        return self._unstored(await self._call_without_cache(load.call))
 
     async def _serve_after_failed_read(self, call: Call, error: Exception) -> Any:
         with self._lock:
@@ -316,8 +320,12 @@ class Decisions(ABC, Generic[Refresh]):
             self._policy.is_skipping = is_silent
 
     async def _serve_old(self, call: Call, entry: CacheEntry[Any], freshness: Freshness) -> Any:
-        """Reload a value that is due. Return the new value if the caller gets one in time, else the old."""
-        policy = self._policy
+        """Reload a value that is due. Return the new value if the caller gets one in time, else the old.
+
+        The old value ages while the caller waits, so it is judged again after each wait.
+        """
+        policy, monotonic = self._policy, self.plan.settings.clock.monotonic
+        expires_at = monotonic() + entry.ttl
         min_ttl = policy.min_ttl(entry, freshness)
         if freshness is Freshness.EXPIRED:
             return await self._serve_missing(call, min_ttl)
@@ -326,7 +334,7 @@ class Decisions(ABC, Generic[Refresh]):
             may_reload = policy.may_reload(call.key)
         if freshness is Freshness.SPARE:
             if may_reload:
-                value = await self._try_reload(call, min_ttl)
+                value = await self._try_reload(call, min_ttl, expires_at)
         elif may_reload:
             call.copy_arguments()
 
@@ -337,6 +345,9 @@ class Decisions(ABC, Generic[Refresh]):
             soft_timeout = policy.settings.soft_timeout
             if soft_timeout > 0 and refresh is not None and freshness is Freshness.STALE:
                 value = await self._await_reload(call, refresh, soft_timeout)
+                entry = CacheEntry(entry.value, expires_at - monotonic())
+                if value is MISSING and (aged := policy.judge(entry)) is not Freshness.STALE:
+                    return await self._serve_old(call, entry, aged)
         with self._lock:
             if value is not MISSING:
                 self.counts.misses += 1
@@ -362,9 +373,9 @@ class Decisions(ABC, Generic[Refresh]):
             return MISSING
         return value if self.plan.result is None else self.plan.result.rebuild(value)
 
-    async def _reload(self, call: Call, min_ttl: float) -> Any:
+    async def _reload(self, load: Load, min_ttl: float) -> Any:
         """Reload a value that has under `min_ttl` seconds left. The old one stays during the load."""
-        load = Load(call)
+        call = load.call
         value = await self._fetch(call, load, min_ttl)
         if load.loaded is not None and not load.loaded.store:
             await self._delete(call.key)  # The stored value is outdated, and nothing replaces it.
@@ -373,18 +384,28 @@ class Decisions(ABC, Generic[Refresh]):
     async def _refresh(self, call: Call) -> Any:
         """Reload a value and return it. Count and raise a failure of the cache."""
         try:
-            return self.plan.for_caller(await self._reload(call, math.inf))
+            return self.plan.for_caller(await self._reload(Load(call), math.inf))
         except FAULTS as error:
             if self.plan.is_fault(error):
                 with self._lock:
                     self._policy.cache_failed(error)
             raise
 
-    async def _try_reload(self, call: Call, min_ttl: float) -> Any:
-        """Reload a value. On an error, pause reloads of its key and return `MISSING`."""
+    async def _try_reload(self, call: Call, min_ttl: float, expires_at: float = math.inf) -> Any:
+        """Reload a value. On an error, pause reloads of its key and return `MISSING`.
+
+        After `expires_at`, the caller has no old value to return, so an error ends the call like a miss.
+        """
+        load = Load(call)
         try:
-            return await self._reload(call, min_ttl)
-        except Exception as error:  # noqa: BLE001  # The function may raise anything.
+            return await self._reload(load, min_ttl)
+        except Exception as error:  # The function may raise anything.
+            if self.plan.settings.clock.monotonic() >= expires_at:
+                if self.plan.is_fault(error):
+                    return await self._serve_after_failed_load(load, error)
+                with self._lock:
+                    self.counts.misses += 1
+                raise
             with self._lock:
                 if self.plan.is_fault(error):
                     self._policy.cache_failed(error)

@@ -115,7 +115,7 @@ class Policy:
                 return Freshness.EARLY
             return Freshness.FRESH
         settings = self.settings
-        if entry.value is None and settings.none_ttl is not None:
+        if entry.ttl < 0 or (entry.value is None and settings.none_ttl is not None):
             return Freshness.EXPIRED
         if entry.ttl < settings.grace - settings.stale:
             return Freshness.SPARE

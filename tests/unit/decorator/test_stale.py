@@ -334,6 +334,35 @@ async def test_a_spare_value_serves_also_when_the_cache_fails(here: World) -> No
     assert read.cache_info().failures == 1
 
 
+@pytest.mark.parametrize(
+    "options",
+    [{"stale_if_error": 100}, {"stale": 100, "soft_timeout": "1h"}],
+    ids=["spare", "stale"],
+)
+@pytest.mark.parametrize("failing", ["function", "cache"])
+async def test_an_old_value_is_not_given_if_its_time_ends_during_the_reload(
+    here: World, options: dict[str, Any], failing: str
+) -> None:
+    read = reading(here, ttl=10, clock=here.clock, **options)
+    await read()
+    await here.pass_time(11)
+    here.source.open.clear()
+    call = asyncio.ensure_future(read())
+    await turns()
+
+    await here.pass_time(100)
+    here.source.error = LookupError() if failing == "function" else None
+    here.cache.load_error = UNAVAILABLE
+    here.source.open.set()
+
+    if failing == "function":
+        with pytest.raises(LookupError):
+            await call
+    else:
+        assert await call == f"it#{here.source.read_count}" != "it#1"
+    assert (2, 0) == (read.cache_info().misses, read.cache_info().stale)
+
+
 # -- early ----------------------------------------------------------------------------------------
 
 
