@@ -26,7 +26,7 @@ from cache.exits import call_at_sigterm
 from cache.flights import Flight, Loaded, ThreadFlight, check_factory
 from cache.forks import watch
 from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache
-from cache.keys import Key, Ttl, check_tags
+from cache.keys import Key, Ttl
 from cache.local import LocalCache, NullCache
 from cache.threads import running_loop
 from cache.waits import CURRENT, Waits
@@ -195,7 +195,7 @@ class LocalEngine:
         ttl: Ttl,
         tags: tuple[str, ...],
     ) -> None:
-        checked_tags = check_tags((*tags, *loaded.tags))
+        checked_tags = loaded._tags_with(tags)
         if loaded.store and not self._flights.is_closed and flight.may_keep(checked_tags):
             own = ttl if isinstance(loaded.ttl, Default) else loaded.ttl
             self.run(cache.set, key, loaded.value, ttl=own, tags=checked_tags)

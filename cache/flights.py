@@ -17,7 +17,7 @@ from cache.durations import DEFAULT
 from cache.entries import CacheEntry
 from cache.errors import CacheError, ClosedError
 from cache.forks import watch
-from cache.keys import Key, Ttl, has_prefix
+from cache.keys import Key, Ttl, check_tags, has_prefix
 from cache.sharing import private_error
 from cache.waits import CURRENT, Waits
 
@@ -36,6 +36,10 @@ class Loaded(Generic[V]):
     """Tags to add to those given to `get_or_set`."""
     store: bool = True
     """If False, the waiting callers get the value but the cache does not store it."""
+
+    def _tags_with(self, given: tuple[str, ...]) -> tuple[str, ...]:
+        """Return the tags given to `get_or_set` and the value's own, validated."""
+        return check_tags((*given, *check_tags(self.tags)))
 
 
 Factory = Callable[[], Awaitable[V | Loaded[V]] | V | Loaded[V]]

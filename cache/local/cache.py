@@ -425,7 +425,7 @@ class LocalCache(Cache[V]):
         def keep(loaded: Loaded[V], flight: Flight[V]) -> None:
             now = self._now()  # The load took a while.
             own = seconds if isinstance(loaded.ttl, Default) else parse_ttl(loaded.ttl)
-            all_tags = check_tags((*checked_tags, *loaded.tags))
+            all_tags = loaded._tags_with(checked_tags)
             if loaded.store and flight.may_keep(all_tags):
                 self._put(key, loaded.value, self._store.expires_at(own, now), now, all_tags)
 

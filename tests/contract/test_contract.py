@@ -473,6 +473,12 @@ async def test_errors_reach_all_and_are_not_kept(every: Subject) -> None:
     assert await every.cache.get_or_set("k", lambda: "fine") == "fine"
 
 
+async def test_a_single_text_is_no_list_of_tags_of_a_load(keeping: Subject) -> None:
+    """Its characters would be the tags, so an invalidation would miss the value."""
+    with pytest.raises(CodecError, match="list of tags"):
+        await keeping.cache.get_or_set("k", lambda: Loaded(1, tags=cast(Any, "red")))
+
+
 @pytest.mark.parametrize("options", [{"tags": None}, {"ttl": "soon"}])
 async def test_a_load_with_invalid_options_does_not_hold_up_the_next(
     keeping: Subject,

@@ -18,7 +18,7 @@ from cache.cluster.owner.remote_errors import pack_error
 from cache.durations import Default, parse_ttl
 from cache.errors import CacheError
 from cache.flights import Factory, Loaded, load_value
-from cache.keys import Key, check_tags
+from cache.keys import Key
 from cache.unusable_values import Codec, LoadResult, Unusable
 from cache.waits import current_waits
 
@@ -78,7 +78,7 @@ class Attempt(ABC):
     async def load(self, codec: Codec, unusable: Unusable) -> LoadResult:
         """Run the factory under the lease, and send its value. `fault` of the result says why that failed."""
         loaded = await self._run_factory()
-        tags = check_tags((*self._tags, *loaded.tags))
+        tags = loaded._tags_with(self._tags)
         ttl = loaded.ttl if isinstance(loaded.ttl, Default) else parse_ttl(loaded.ttl)
         result = unusable.loaded(codec, loaded.value, tags, key=self._key)
         if result.raw is not None:
