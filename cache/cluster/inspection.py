@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass
-from typing import Any
+from typing import Any, Final
 
 from cache.cluster.config import ClusterConfig
 from cache.cluster.consensus import ConsensusService
@@ -17,6 +17,9 @@ from cache.cluster.replication.service import ReplicationService
 from cache.cluster.wire.messages import PROTOCOL_VERSION
 from cache.errors import RemoteProtocolError
 from cache.metrics import Metrics
+
+UNFINISHED: Final = ("under_replicated", "migrating", "unsettled", "orphans")
+"""The counts of `NodeStats` that are 0 on a settled member."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,7 +64,7 @@ class NodeStats:
 
         An orchestrator should wait for this on every member before it stops the next one.
         """
-        return not (self.under_replicated or self.migrating or self.unsettled or self.orphans)
+        return not any(getattr(self, name) for name in UNFINISHED)
 
 
 class Inspection:

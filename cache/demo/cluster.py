@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from cache.clock import Clock
 from cache.cluster.client.client import ClusterClient
+from cache.cluster.inspection import UNFINISHED
 from cache.demo.processes import NodeProcess, ProcessGroup
 from cache.demo.view import NodeRow, View
 from cache.errors import CacheError
@@ -51,8 +52,7 @@ class NodeReport:
         """Return one line for a time-out's message."""
         names = ", ".join(f"{m['name']}={m['state']}" for m in self.members)
         numbers = ", ".join(
-            f"{name}={self.status[name]}"
-            for name in ("table_id", "owned", "under_replicated", "migrating", "orphans")
+            f"{name}={self.status[name]}" for name in ("table_id", "owned", *UNFINISHED)
         )
         return f"{self.name} sees {names}; {numbers}"
 
@@ -143,11 +143,7 @@ def is_settled(reports: Sequence[NodeReport], ids: Sequence[str]) -> bool:
     return (
         len({report.status["table_id"]: None for report in reports}) == 1
         and all(report.member_ids() == sorted(ids) for report in reports)
-        and all(
-            report.status[name] == 0
-            for report in reports
-            for name in ("under_replicated", "migrating", "orphans")
-        )
+        and all(report.status[name] == 0 for report in reports for name in UNFINISHED)
     )
 
 

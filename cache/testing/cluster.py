@@ -23,6 +23,7 @@ from typing import Any, Final, Self
 from cache.cluster.client.client import ClusterClient
 from cache.cluster.config import ClusterConfig
 from cache.cluster.environment import Environment
+from cache.cluster.inspection import UNFINISHED
 from cache.errors import CacheError
 from cache.keys import Key
 from cache.testing.consensus import GroupView
@@ -33,9 +34,6 @@ POLL_INTERVAL: Final = 0.02
 
 ANSWER_TIMEOUT: Final = 2.0
 """Seconds that `is_alive` waits for a member's response."""
-
-UNFINISHED: Final = ("migrating", "under_replicated", "orphans", "unsettled")
-"""Fields of a member's status that are 0 once the cluster has converged."""
 
 
 class TestCluster:

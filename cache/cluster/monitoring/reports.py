@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import sys
-from typing import Any, Final
+from typing import Any
 
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.hlc import made_at, origin_hash
 from cache.cluster.ids import member_name
-from cache.cluster.inspection import Inspection
+from cache.cluster.inspection import UNFINISHED, Inspection
 from cache.cluster.membership.members import quorum_count
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.monitoring.history import History
@@ -20,9 +20,6 @@ from cache.errors import UnavailableError
 from cache.metrics import Metrics
 
 # Any: MessagePack values, in this whole module.
-
-UNFINISHED: Final = ("under_replicated", "migrating", "unsettled", "orphans")
-"""The counts of `NodeStats` that are 0 on a settled member."""
 
 
 class Monitoring:

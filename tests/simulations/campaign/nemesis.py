@@ -14,8 +14,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from cache.cluster.agreed_time import TOLERANCE
+from cache.cluster.inspection import UNFINISHED
 from cache.errors import CacheError
-from cache.testing.cluster import UNFINISHED, TestCluster
+from cache.testing.cluster import TestCluster
 from cache.testing.members import MemberHandle
 from cache.testing.sim.world import ProcessKilledError
 from tests.simulations.campaign.clients import Clients

@@ -24,6 +24,7 @@ def report(
         "under_replicated": under_replicated,
         "migrating": 0,
         "orphans": 0,
+        "unsettled": 0,
     }
     return NodeReport(
         name, at, status, [{"id": m} for m in members], [(1, row, []) for row in rows]
