@@ -1,4 +1,4 @@
-"""The command line: `cache node`, `members`, `get`, `set`, `delete`, `incr`, `drain`, `stats`, `demo`."""
+"""The command line. `commands.py` lists the commands."""
 
 from cache.cli.entry import main
 

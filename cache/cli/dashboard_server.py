@@ -16,7 +16,7 @@ from cache.cli.outcome import NO_CONNECTION, fail
 from cache.cluster.config.cluster import check_http
 from cache.cluster.ids import Address
 from cache.cluster.monitoring.dashboard import Dashboard
-from cache.cluster.monitoring.observer import Observer
+from cache.cluster.monitoring.observer import ASK_TIMEOUT, Observer
 from cache.cluster.monitoring.port import HttpPort
 from cache.durable import App
 from cache.durable.reports import Report
@@ -63,7 +63,7 @@ async def serve(
     """Serve until SIGINT or SIGTERM. Exit at once if there is neither a cluster nor durable work."""
     check_http(Address(bind), token)
     async with AsyncExitStack() as stack:
-        members = Members(target)
+        members = Members(target, patience=ASK_TIMEOUT)
         stack.push_async_callback(members.close)
         work = None if app is None else VisitedWork(app, stack)
         await _require_something(members.observer, work, target)

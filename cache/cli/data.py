@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import sys
+from typing import Any
 
 import click
 
+from cache.cli.asking import ask
 from cache.cli.options import (
     Target,
     json_option,
@@ -15,7 +17,7 @@ from cache.cli.options import (
     ttl_argument,
     ttl_option,
 )
-from cache.cli.outcome import NOT_FOUND, fail, run
+from cache.cli.outcome import NOT_FOUND, fail
 
 
 @click.command()
@@ -29,22 +31,16 @@ def get(key: str, map_name: str | None, *, as_json: bool, target: Target) -> Non
     Text and bytes are printed unchanged, other values as JSON. With --json everything is JSON, with bytes
     as {"base64": …}, sets as arrays, and dates, decimals and the like as text.
     """
-    map_name = _map_of(target, map_name)
-    found, value = run(_get(target, map_name, key))
-    if not found:
-        fail(f"no key {key!r} in map {map_name!r}", NOT_FOUND)
+    found = _call(target, map_name, "get_many", keys=[key])
+    if key not in found:
+        fail(f"no key {key!r} in map {_map_of(target, map_name)!r}", NOT_FOUND)
+    value = found[key]
     if as_json or not isinstance(value, str | bytes):
         click.echo(json.dumps(_for_json(value), ensure_ascii=False))
     elif isinstance(value, str):
         click.echo(value)
     else:
         sys.stdout.buffer.write(value)
-
-
-async def _get(target: Target, map_name: str, key: str) -> tuple[bool, object]:
-    async with target.connect() as client:
-        found = await client.call(map_name, "get_many", keys=[key])
-    return key in found, found.get(key)
 
 
 def _for_json(value: object) -> object:
@@ -85,7 +81,7 @@ def set_(
             stored = json.loads(value)
         except ValueError as error:
             raise click.BadParameter(f"not JSON: {error}", param_hint="VALUE") from error
-    run(_call(target, map_name, "set", key=key, value=stored, **ttl_argument(ttl)))
+    _call(target, map_name, "set", key=key, value=stored, **ttl_argument(ttl))
     click.echo("ok")
 
 
@@ -95,7 +91,7 @@ def set_(
 @target_options
 def delete(keys: tuple[str, ...], map_name: str | None, target: Target) -> None:
     """Remove KEYS and print how many existed; exit with 1 if none did."""
-    count = run(_call(target, map_name, "delete_many", keys=list(keys)))
+    count = _call(target, map_name, "delete_many", keys=list(keys))
     click.echo(count)
     if count == 0:
         raise SystemExit(NOT_FOUND)
@@ -113,14 +109,13 @@ def incr(
 ) -> None:
     """Add DELTA (default 1; after "--" if it is negative) to KEY and print the sum."""
     arguments = {"key": key, "delta": delta, "initial": initial, **ttl_argument(ttl)}
-    click.echo(run(_call(target, map_name, "incr", **arguments)))
+    click.echo(_call(target, map_name, "incr", **arguments))
 
 
 def _map_of(target: Target, map_name: str | None) -> str:
     return map_name or target.app or "default"
 
 
-async def _call(target: Target, map_name: str | None, method: str, **arguments: object) -> object:
-    async with target.connect() as client:
-        result: object = await client.call(_map_of(target, map_name), method, **arguments)
-        return result
+def _call(target: Target, map_name: str | None, method: str, **arguments: object) -> Any:
+    # Any: the result of the map's method.
+    return ask(target, lambda member: member.call(_map_of(target, map_name), method, **arguments))

@@ -5,13 +5,18 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from cache.cli.asking import ask, observe
 from cache.cli.options import Target, json_option, target_options
-from cache.cli.outcome import NOT_FOUND, run
-from cache.errors import ClosedError, UnavailableError
+from cache.cli.outcome import NOT_FOUND
+from cache.errors import ClosedError, IndeterminateError, UnavailableError
+
+if TYPE_CHECKING:
+    from cache.cli.members import Members
+    from cache.cluster.client.member import RemoteMember
 
 READY_INTERVAL: Final = 0.2
 """Seconds between two checks of `cache ready --wait`."""
@@ -22,18 +27,17 @@ READY_INTERVAL: Final = 0.2
 @target_options
 def stats(*, as_json: bool, target: Target) -> None:
     """Show one member's state and counters."""
-    readings = run(_stats(target))
+
+    async def read(member: RemoteMember) -> dict[str, Any]:  # Any: numbers, text and flags
+        return {**await member.inspect("status"), **await member.inspect("stats")}
+
+    readings = ask(target, read)
     if as_json:
         click.echo(json.dumps(readings, indent=2))
         return
     width = max(map(len, readings), default=0)
     for name, value in readings.items():
         click.echo(f"{name:<{width}}  {_number(value)}")
-
-
-async def _stats(target: Target) -> dict[str, Any]:  # Any: numbers, text and flags
-    async with target.connect() as client:
-        return {**await client.inspect("status"), **await client.inspect("stats")}
 
 
 def _number(value: object) -> str:
@@ -54,33 +58,33 @@ def ready(wait: float, *, target: Target) -> None:
 
     In a rolling restart, wait for this before you stop the next member.
     """
-    unfinished = run(_ready(target, wait))
+    unfinished = observe(target, lambda members: _ready(members, wait))
     click.echo("ready" if not unfinished else f"not ready: {unfinished}")
     if unfinished:
         raise SystemExit(NOT_FOUND)
 
 
-async def _ready(target: Target, wait: float) -> str:
+async def _ready(members: Members, wait: float) -> str:
     """Return a description of the unfinished work, or "" if the member is ready."""
     deadline = time.monotonic() + wait
     while True:
         try:
-            async with target.connect(may_retry=time.monotonic() < deadline) as client:
-                status = await client.inspect("status")
-        except (ClosedError, UnavailableError):  # The member is starting.
+            unfinished = _unfinished(await (await members.first()).inspect("status"))
+        except (ClosedError, UnavailableError, IndeterminateError):  # The member is starting.
             if time.monotonic() >= deadline:
                 raise
         else:
-            refusal: str | None = status.get("refusal")
-            is_ready = status["settled"] and not status.get("missing_members") and not refusal
-            if is_ready or time.monotonic() >= deadline:
-                break
+            if not unfinished or time.monotonic() >= deadline:
+                return unfinished
         await asyncio.sleep(READY_INTERVAL)
-    if is_ready:
-        return ""
-    names = ("missing_members", "under_replicated", "migrating", "unsettled", "orphans")
+
+
+def _unfinished(status: dict[str, Any]) -> str:  # Any: MessagePack values
+    from cache.cluster.inspection import UNFINISHED
+
+    names = ("missing_members", *UNFINISHED)
     counts = ", ".join(f"{name}={status[name]}" for name in names if status.get(name))
-    return refusal or counts or "joining"
+    return status.get("refusal") or counts or ("" if status["settled"] else "joining")
 
 
 @click.command()
@@ -98,7 +102,7 @@ def drain(wait: float, *, as_json: bool, target: Target) -> None:
     """
     if target.app is not None:
         raise click.UsageError("drain stops one member: name it with --at instead of --app")
-    receipt = run(_drain(target, wait))
+    receipt = ask(target, lambda member: member.drain(timeout=wait))
     click.echo(json.dumps(receipt) if as_json else describe_receipt(receipt))
     if not receipt["complete"]:
         raise SystemExit(NOT_FOUND)
@@ -112,8 +116,3 @@ def describe_receipt(receipt: dict[str, Any]) -> str:  # Any: MessagePack values
         f"drained {outcome}: {receipt['partitions']} partitions, {receipt['keys']} keys "
         f"in {receipt['seconds']:.2f} s" + (f", {dumped} of them to a dump" if dumped else "")
     )
-
-
-async def _drain(target: Target, wait: float) -> dict[str, Any]:  # Any: MessagePack values
-    async with target.connect() as client:
-        return await client.drain(timeout=wait)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
-from typing import Any, Literal
+from typing import Literal
 
 import click
 
+from cache.cli.asking import ask
 from cache.cli.options import Target, json_option, target_options
-from cache.cli.outcome import NOT_FOUND, fail, run
+from cache.cli.outcome import NOT_FOUND, fail
 
 
 @click.command()
@@ -16,7 +17,7 @@ from cache.cli.outcome import NOT_FOUND, fail, run
 @target_options
 def pending(*, as_json: bool, target: Target) -> None:
     """List the nodes that wait for approval: name, address and host, oldest first."""
-    requests = run(_review(target, "pending"))
+    requests = ask(target, lambda member: member.review_joins("pending"))
     if as_json:
         click.echo(json.dumps(requests, indent=2))
         return
@@ -29,7 +30,7 @@ def pending(*, as_json: bool, target: Target) -> None:
 @target_options
 def approve(name: str, *, target: Target) -> None:
     """Let the waiting node NAME join. Exits with 1 if it has no pending request."""
-    _report(name, "approved", is_done=run(_review(target, "approve", name)))
+    _decide(target, "approve", name, "approved")
 
 
 @click.command()
@@ -37,17 +38,10 @@ def approve(name: str, *, target: Target) -> None:
 @target_options
 def reject(name: str, *, target: Target) -> None:
     """Reject the waiting node NAME. Exits with 1 if it has no pending request."""
-    _report(name, "rejected", is_done=run(_review(target, "reject", name)))
+    _decide(target, "reject", name, "rejected")
 
 
-def _report(name: str, outcome: str, *, is_done: bool) -> None:
-    if not is_done:
+def _decide(target: Target, action: Literal["approve", "reject"], name: str, outcome: str) -> None:
+    if not ask(target, lambda member: member.review_joins(action, name)):
         fail(f"{name} has no pending request; `cache pending` lists them", NOT_FOUND)
     click.echo(f"{outcome} {name}")
-
-
-async def _review(
-    target: Target, action: Literal["pending", "approve", "reject"], name: str = ""
-) -> Any:  # Any: MessagePack values
-    async with target.connect() as member:
-        return await member.review_joins(action, name)

@@ -1,59 +1,82 @@
-"""Reaches all members of a cluster as a client, for the commands that describe it."""
+"""The connections of a command to the members of a cluster."""
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from cache.cli.options import Target
 from cache.cluster.client.client import ClusterClient
+from cache.cluster.client.member import RemoteMember
 from cache.cluster.config import TlsConfig
 from cache.cluster.ids import Address
-from cache.cluster.monitoring.observer import ASK_TIMEOUT, Observer
+from cache.cluster.monitoring.observer import Observer
+from cache.errors import IndeterminateError, JoinRefusedError, UnavailableError
 
 # Any: MessagePack values, in this whole module.
+
+PATIENCE: Final = 3.0
+"""Longest wait in seconds for one of several members, so that a frozen one does not hold up the answer."""
+
+NO_ANSWER: Final = (UnavailableError, IndeterminateError, JoinRefusedError)
+"""The errors of a member that is absent, silent or of another cluster."""
 
 
 class Members:
     """Reaches the members of a cluster: the one at `target.at`, or the current workers of an application."""
 
-    def __init__(self, target: Target, *, timeout: float = ASK_TIMEOUT) -> None:
+    def __init__(self, target: Target, *, patience: float = PATIENCE) -> None:
         self._target = target
-        self._timeout = timeout
+        self._patience = min(patience, target.timeout)
         self._secret = target.secret
         self._client: ClusterClient | None = None
-        self.observer = Observer(self._ask, self._seeds)
+        self.observer = Observer(self._inspect, self._seeds)
 
-    def _seeds(self) -> list[Address]:
-        found, secret = self._target.find()
-        self._secret = secret or self._secret
-        return list(map(Address, found))
-
-    async def _connected(self) -> ClusterClient:
-        old = self._client
-        if old is not None and old.config.secret == self._secret:
-            return old
-        files: Any = self._target.tls
-        client = self._client = ClusterClient(
-            [self._target.at],
-            cluster_name=self._target.cluster_name,
-            secret=self._secret,
-            tls=files and TlsConfig(**files),
-        )
-        if old is not None:
-            await old.close()
-        return client
-
-    async def _ask(self, address: Address, what: str) -> Any:
-        client = await self._connected()
-        return await client.member(address, timeout=self._timeout).inspect(what)
+    async def first(self) -> RemoteMember:
+        """Return the first member that answers, or raise one of `NO_ANSWER`."""
+        problem: Exception = UnavailableError("no worker has joined")
+        seeds, timeout = self._seeds(), self._target.timeout
+        for address in seeds:
+            member = await self._member(
+                address, timeout if address == seeds[-1] else self._patience
+            )
+            try:
+                await member.inspect("status")
+            except NO_ANSWER as error:
+                problem = error
+            else:
+                return await self._member(address, timeout)
+        raise problem
 
     async def review(self, action: Literal["pending", "approve", "reject"], name: str) -> Any:
-        """List or decide requests to join."""
+        """List or decide requests to join, at any member that the observer knows."""
         await self.observer.view()
-        member = (await self._connected()).member(self.observer.seed, timeout=self._target.timeout)
+        member = await self._member(self.observer.seed, self._target.timeout)
         return await member.review_joins(action, name)
 
     async def close(self) -> None:
         """Close the connections."""
         if self._client is not None:
             await self._client.close()
+
+    def _seeds(self) -> list[Address]:
+        found, secret = self._target.find()
+        self._secret = secret or self._secret
+        return list(map(Address, found))
+
+    async def _inspect(self, address: Address, what: str) -> Any:
+        return await (await self._member(address, self._patience)).inspect(what)
+
+    async def _member(self, address: Address, timeout: float) -> RemoteMember:
+        """Return the member at `address`. New workers may have a new secret, which needs a new client."""
+        old = client = self._client
+        if client is None or client.config.secret != self._secret:
+            files: Any = self._target.tls
+            client = self._client = ClusterClient(
+                [address],
+                cluster_name=self._target.cluster_name,
+                secret=self._secret,
+                tls=files and TlsConfig(**files),
+            )
+            if old is not None:
+                await old.close()
+        return client.member(address, timeout=timeout)

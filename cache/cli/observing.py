@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from cache.cli.asking import observe
 from cache.cli.options import Target, json_option, target_options
-from cache.cli.outcome import NO_CONNECTION, NOT_FOUND, fail, run
+from cache.cli.outcome import NOT_FOUND, fail
 from cache.cli.tables import count, duration, local_time, printable, share, size, table
 from cache.errors import UnavailableError
 
@@ -24,9 +25,6 @@ Json = dict[str, Any]  # Any: JSON values, in this whole module
 
 MEASURE_TIME: Final = 2.0
 """Seconds that a command waits for rates if a member has only begun to measure."""
-
-PATIENCE: Final = 3.0
-"""Longest wait for one member in seconds, so that a frozen one does not hold up the answer."""
 
 WIDTH: Final = 100
 KEY_LENGTH_MAX: Final = 48
@@ -44,7 +42,7 @@ def members(*, as_json: bool, target: Target) -> None:
         rows = {(one["name"], one["address"]): one for one in overview["members"]}
         return overview | {"live": [one | rows[one["name"], one["address"]] for one in listed]}
 
-    overview = run(_observe(target, read))
+    overview = _observe(target, read)
     _print(overview["live"] if as_json else _members(overview), as_json=as_json)
 
 
@@ -57,7 +55,7 @@ def maps(*, as_json: bool, target: Target) -> None:
     async def read(observer: Observer) -> list[Json]:
         return await (await _measured(observer)).maps()
 
-    found = run(_observe(target, read))
+    found = _observe(target, read)
     _print(found if as_json else _maps(found), as_json=as_json)
 
 
@@ -70,7 +68,7 @@ def keys(*, as_json: bool, target: Target) -> None:
     async def read(observer: Observer) -> Json:
         return await (await _measured(observer)).keys()
 
-    found = run(_observe(target, read))
+    found = _observe(target, read)
     _print(found if as_json else _keys(found), as_json=as_json)
 
 
@@ -95,9 +93,9 @@ def top(*, once: bool, target: Target) -> None:
             await asyncio.sleep(MEASURE_TIME)
 
     if once or not sys.stdout.isatty():
-        _print(run(_observe(target, read)))
+        _print(_observe(target, read))
     else:
-        run(_observe(target, follow))
+        _observe(target, follow)
 
 
 @click.command()
@@ -105,7 +103,7 @@ def top(*, once: bool, target: Target) -> None:
 @target_options
 def events(*, as_json: bool, target: Target) -> None:
     """Show joins, deaths, losses and splits, oldest first, each with its cause and consequences."""
-    found = run(_observe(target, lambda observer: observer.events()))[::-1]
+    found = _observe(target, lambda observer: observer.events())[::-1]
     _print(found if as_json else _events(found), as_json=as_json)
 
 
@@ -123,7 +121,7 @@ def explain(key: str, map_name: str | None, *, as_json: bool, target: Target) ->
         found = [await observer.explain(name, key) for name in names]
         return [one for one in found if one["present"] or map_name], len(names)
 
-    found, map_count = run(_observe(target, read))
+    found, map_count = _observe(target, read)
     _print(found if as_json else _explained(found), as_json=as_json)
     if not any(one["present"] for one in found):
         place = f"map {map_name!r}" if map_name else "any map"
@@ -132,16 +130,8 @@ def explain(key: str, map_name: str | None, *, as_json: bool, target: Target) ->
         fail(f"no key {key!r} in {place}", NOT_FOUND)
 
 
-async def _observe(target: Target, read: Callable[[Observer], Awaitable[Any]]) -> Any:
-    from cache.cli.members import Members
-
-    reached = Members(target, timeout=min(target.timeout, PATIENCE))
-    try:
-        return await read(reached.observer)
-    except UnavailableError as error:
-        fail(target.describe_failure(str(error)), NO_CONNECTION)
-    finally:
-        await reached.close()
+def _observe(target: Target, read: Callable[[Observer], Awaitable[Any]]) -> Any:
+    return observe(target, lambda members: read(members.observer))
 
 
 async def _measured(observer: Observer) -> Observer:

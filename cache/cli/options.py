@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import click
-
-from cache.cli.outcome import NO_CONNECTION, fail
-
-if TYPE_CHECKING:
-    from cache.cluster.client.member import RemoteMember
 
 DEFAULT_AT: Final = "127.0.0.1:7400"
 
@@ -66,42 +61,6 @@ class Target:
                 " CACHE_SECRET and omit --secret"
             )
         return f"cannot connect to {self.name}: {reason.replace(f'{self.at}: ', '')}"
-
-    @asynccontextmanager
-    async def connect(self, *, may_retry: bool = False) -> AsyncIterator[RemoteMember]:
-        """Connect to the first member that answers, or exit with an error message.
-
-        Raises:
-            UnavailableError: the member is unreachable, and the caller `may_retry`.
-        """
-        from cache.cluster.client.client import member_at
-        from cache.cluster.config import TlsConfig
-        from cache.errors import IndeterminateError, JoinRefusedError, UnavailableError
-
-        options: dict[str, Any] = {"timeout": self.timeout}  # Any: arguments of the client
-        if self.tls is not None:
-            options["tls"] = TlsConfig(
-                certificate=self.tls["certificate"], key=self.tls["key"], ca=self.tls["ca"]
-            )
-        found, secret = self.find()
-        if not found:
-            if may_retry:
-                raise UnavailableError(self.describe_failure("no worker has joined"))
-            fail(self.describe_failure("no worker has joined"), NO_CONNECTION)
-        for address in found:
-            async with member_at(
-                address, cluster_name=self.cluster_name, secret=secret, **options
-            ) as client:
-                try:
-                    await client.inspect("status")
-                except (UnavailableError, IndeterminateError, JoinRefusedError) as error:
-                    if address != found[-1]:
-                        continue
-                    if may_retry and isinstance(error, UnavailableError):
-                        raise
-                    fail(self.describe_failure(str(error)), NO_CONNECTION)
-                yield client
-                return
 
 
 def app_options(command: F) -> F:
@@ -160,6 +119,8 @@ def target_options(command: F) -> Callable[..., Any]:  # Any: as click's own dec
         app, directory = app or before.get("app"), directory or before.get("directory")
         if app and context.get_parameter_source("at") is click.core.ParameterSource.COMMANDLINE:
             raise click.UsageError("--app and --at both name the cluster: give only one")
+        if directory and not app:
+            raise click.UsageError("--directory needs --app, the name of the application")
         target = Target(
             at=at,
             cluster_name=cluster_name,

@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 
+from cache.cli.asking import ask
 from cache.cli.options import Target, json_option, target_options
-from cache.cli.outcome import run
 
 
 @click.group()
@@ -25,18 +25,13 @@ def info(*, as_json: bool, target: Target) -> None:
     Only the leader knows the lag; select it with `--at`. Worker processes on one host share a log instead
     of electing a leader, and its file is shown.
     """
-    groups: dict[str, dict[str, Any]] = run(_groups(target))  # Any: fields of `GroupInfo`
+    groups = ask(target, lambda member: member.inspect("consensus"))
     if as_json:
         click.echo(json.dumps(groups, indent=2))
         return
     for group in groups.values():
         for line in _lines(group, target.name):
             click.echo(line)
-
-
-async def _groups(target: Target) -> Any:  # Any: MessagePack values
-    async with target.connect() as client:
-        return await client.inspect("consensus")
 
 
 def _lines(group: dict[str, Any], at: str) -> list[str]:  # Any: fields of `GroupInfo`

@@ -40,19 +40,20 @@ GROUP: dict[str, Any] = {
 
 
 class FakeClient:
-    """Stands in for `RemoteMember`; the results are set by the test."""
+    """Stands in for `ClusterClient` and its `RemoteMember`; the results are set by the test."""
 
     opened: list[dict[str, Any]]  # Any: constructor arguments
     calls: list[tuple[str, str, dict[str, Any]]]  # Any: arguments of map methods
     results: dict[str, Any]  # Any: results, or an exception, by method or topic
 
-    def __init__(self, at: str, **options: object) -> None:
-        self.opened.append({"at": at, **options})
+    def __init__(self, seeds: list[str], **options: object) -> None:
+        self.config = Mock(**options)
+        self.opened.append({"at": seeds[0], **options})
 
-    async def __aenter__(self) -> Self:
+    def member(self, address: str, *, timeout: float) -> Self:
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def close(self) -> None:
         pass
 
     async def call(self, map_name: str, method: str, **arguments: object) -> Any:  # Any: as results
@@ -79,7 +80,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> type[FakeClient]:
         calls: list[tuple[str, str, dict[str, Any]]] = []  # noqa: RUF012
         results: dict[str, Any] = {}  # noqa: RUF012
 
-    monkeypatch.setattr("cache.cluster.client.client.member_at", Fake)
+    monkeypatch.setattr("cache.cli.members.ClusterClient", Fake)
     for name in ("CACHE_AT", "CACHE_SECRET"):
         monkeypatch.delenv(name, raising=False)
     return Fake
@@ -113,6 +114,7 @@ def run(*arguments: str) -> Result:
         (["--app", "shop", "drain"], "--at"),
         (["--app", "shop", "node"], "cache node --help"),
         (["--app", "../shop", "maps"], "../shop"),
+        (["maps", "--directory", "here"], "--app"),
     ],
 )
 def test_wrong_usage_exits_with_2_and_names_what_is_wrong(arguments: list[str], said: str) -> None:
@@ -484,7 +486,7 @@ def test_ready_says_what_is_unfinished(
     assert said in result.output
 
 
-@pytest.mark.parametrize("error", [ClosedError, UnavailableError])
+@pytest.mark.parametrize("error", [ClosedError, UnavailableError, OperationTimeoutError])
 def test_ready_waits_for_a_member_that_is_starting(
     fake: type[FakeClient], monkeypatch: pytest.MonkeyPatch, error: type[Exception]
 ) -> None:
@@ -513,3 +515,21 @@ def test_siblings_that_reject_the_secret_are_reported_with_a_remedy(
     target = Target(at="a:1", cluster_name="cache", secret=secret, timeout=1, app="shop")
     message = target.describe_failure(reason)
     assert advice in message if advice else message.endswith(reason)
+
+
+def test_a_frozen_worker_does_not_use_up_the_timeout(
+    fake: type[FakeClient], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The request itself still gets the whole --timeout."""
+    asked = []
+
+    def member(self: FakeClient, address: str, *, timeout: float) -> object:
+        asked.append((address, timeout))
+        frozen = Mock(inspect=Mock(side_effect=OperationTimeoutError("no reply")))
+        return frozen if address == "a:1" else self
+
+    monkeypatch.setattr(Target, "find", lambda _: (["a:1", "b:1", "c:1"], None))
+    monkeypatch.setattr(fake, "member", member)
+
+    assert 0 == run("set", "k", "v", "--app", "shop", "--timeout", "60").exit_code
+    assert [("a:1", 3), ("b:1", 3), ("b:1", 60)] == asked

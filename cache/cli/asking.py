@@ -1,0 +1,48 @@
+"""Runs a command's requests at its target. Each function exits with a message if they fail."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, TypeVar
+
+from cache.cli.options import Target
+from cache.cli.outcome import NO_CONNECTION, fail, run
+
+if TYPE_CHECKING:
+    from cache.cli.members import Members
+    from cache.cluster.client.member import RemoteMember
+
+T = TypeVar("T")
+
+
+def observe(target: Target, read: Callable[[Members], Awaitable[T]]) -> T:
+    """Return the result of `read`. It must change nothing, because a timeout counts as no connection."""
+    return run(_use(target, lambda members: _answer(target, read(members))))
+
+
+def ask(target: Target, request: Callable[[RemoteMember], Awaitable[T]]) -> T:
+    """Return the result of `request` at the first member that answers."""
+
+    async def ask_first(members: Members) -> T:
+        return await request(await _answer(target, members.first()))
+
+    return run(_use(target, ask_first))
+
+
+async def _use(target: Target, work: Callable[[Members], Awaitable[T]]) -> T:
+    from cache.cli.members import Members
+
+    members = Members(target)
+    try:
+        return await work(members)
+    finally:
+        await members.close()
+
+
+async def _answer(target: Target, question: Awaitable[T]) -> T:
+    from cache.cli.members import NO_ANSWER
+
+    try:
+        return await question
+    except NO_ANSWER as error:
+        fail(target.describe_failure(str(error)), NO_CONNECTION)
