@@ -44,6 +44,9 @@ SIZE_UNITS: Final[Mapping[str, int]] = {
     "kib": 2**10,
     "mib": 2**20,
     "gib": 2**30,
+    "ki": 2**10,  # Kubernetes writes the binary units without the B.
+    "mi": 2**20,
+    "gi": 2**30,
 }
 FLAGS: Final[Mapping[str, bool]] = {
     "1": True,

@@ -70,6 +70,11 @@ def test_a_discovery_overrides_the_one_in_the_url(text: str, discovery: object) 
     assert discovery == parsed(["--discovery", text], {"CACHE_URL": url})._config.discovery
 
 
+@pytest.mark.parametrize("size", ["524288Ki", "512Mi", "0.5Gi"])
+def test_memory_may_be_spelled_as_in_kubernetes(size: str) -> None:
+    assert 512 << 20 == parsed(["--memory", size], {})._config.limits.memory_bytes_max
+
+
 def test_options_override_the_url_and_keep_its_other_settings() -> None:
     url = (
         "cluster://127.0.0.1:7411/shop?ttl=5m&replicas=3&peers=a:1&secret_env=ABSENT"
