@@ -42,7 +42,7 @@ def dashboard(
     """Serve the dashboard until Ctrl-C, and print its address. It outlasts restarts of the workers."""
     from cache.cli.dashboard_server import serve
 
-    work = work or (target.app and f"cluster://siblings/{target.app}")
+    work = work or target.url
     app = load_app(None, None, work) if work else None
     # A given token is not printed, because the output may go to a log.
     fragment = "" if token else f"#token={(token := secrets.token_urlsafe(18))}"

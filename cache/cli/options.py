@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import wraps
 from typing import Any, Final, TypeVar
+from urllib.parse import urlencode
 
 import click
 
@@ -33,6 +34,12 @@ class Target:
     def name(self) -> str:
         """The application's name, or else the address."""
         return self.app or self.at
+
+    @property
+    def url(self) -> str | None:
+        """The URL of the application's siblings; None without an application."""
+        query = f"?{urlencode({'directory': self.directory})}" if self.directory else ""
+        return self.app and f"cluster://siblings/{self.app}{query}"
 
     def find(self) -> tuple[list[str], str | None]:
         """Return the addresses to try now, and the secret."""

@@ -6,6 +6,7 @@ import json
 import socket
 import subprocess
 import sys
+from pathlib import Path
 from typing import Any, Self
 from unittest.mock import Mock
 
@@ -15,7 +16,8 @@ from click.testing import CliRunner, Result
 from cache.cli.commands import cli
 from cache.cli.options import Target
 from cache.cli.outcome import exit_code
-from cache.cluster import GroupInfo
+from cache.cluster import GroupInfo, Siblings
+from cache.cluster.urls import read_url
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -28,6 +30,7 @@ from cache.errors import (
     UnavailableError,
     WrongTypeError,
 )
+from cache.options import split_url
 from tests.ports import free_port
 
 GROUP: dict[str, Any] = {
@@ -533,3 +536,15 @@ def test_a_frozen_worker_does_not_use_up_the_timeout(
 
     assert 0 == run("set", "k", "v", "--app", "shop", "--timeout", "60").exit_code
     assert [("a:1", 3), ("b:1", 3), ("b:1", 60)] == asked
+
+
+def test_the_dashboard_looks_for_work_in_the_given_directory(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    load, directory = Mock(side_effect=SystemExit), tmp_path.resolve() / "a&b c"
+    monkeypatch.setattr("cache.cli.dashboard.load_app", load)
+
+    run("dashboard", "--app", "shop", "--directory", str(directory))
+
+    config, _, _ = read_url(split_url(load.call_args.args[-1]), {})
+    assert Siblings("shop", str(directory)) == config.discovery
