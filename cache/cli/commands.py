@@ -13,6 +13,7 @@ from cache.cli.inspecting import drain, ready, stats
 from cache.cli.joins import approve, pending, reject
 from cache.cli.observing import events, explain, keys, maps, members, top
 from cache.cli.options import app_options
+from cache.cli.outcome import INTERRUPTED, fail
 from cache.cli.raft import raft
 from cache.cli.runs import check, runs
 from cache.cli.serving import node
@@ -50,8 +51,7 @@ def demo(key_count: int, *, as_json: bool) -> None:
     try:
         code = asyncio.run(run_demo(key_count=key_count, as_json=as_json))
     except KeyboardInterrupt:
-        click.echo("cache: interrupted; all processes of the demo were stopped", err=True)
-        code = 130
+        fail("interrupted; all processes of the demo were stopped", INTERRUPTED)
     raise SystemExit(code)
 
 

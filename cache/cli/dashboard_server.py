@@ -8,11 +8,9 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, suppress
 from typing import Any
 
-import click
-
 from cache.cli.members import Members
 from cache.cli.options import Target
-from cache.cli.outcome import NO_CONNECTION, fail
+from cache.cli.outcome import NO_CONNECTION, fail, say
 from cache.cluster.config.cluster import check_http
 from cache.cluster.ids import Address
 from cache.cluster.monitoring.dashboard import Dashboard
@@ -84,7 +82,7 @@ async def serve(
         with suppress(NotImplementedError):  # Windows: Ctrl-C is a KeyboardInterrupt instead.
             for number in (signal.SIGINT, signal.SIGTERM):
                 asyncio.get_running_loop().add_signal_handler(number, stop.set)
-        click.echo(f"http://{address}/{fragment}")
+        say(f"http://{address}/{fragment}")
         await stop.wait()
 
 

@@ -17,7 +17,7 @@ from cache.cli.options import (
     ttl_argument,
     ttl_option,
 )
-from cache.cli.outcome import NOT_FOUND, fail
+from cache.cli.outcome import NOT_FOUND, fail, say
 
 
 @click.command()
@@ -29,18 +29,20 @@ def get(key: str, map_name: str | None, *, as_json: bool, target: Target) -> Non
     """Print the value of KEY; exit with 1 if it is absent.
 
     Text and bytes are printed unchanged, other values as JSON. With --json everything is JSON, with bytes
-    as {"base64": …}, sets as arrays, and dates, decimals and the like as text.
+    as {"base64": …}, sets as arrays, and dates, decimals and the like as text. A terminal gets control
+    characters escaped.
     """
     found = _call(target, map_name, "get_many", keys=[key])
     if key not in found:
         fail(f"no key {key!r} in map {_map_of(target, map_name)!r}", NOT_FOUND)
     value = found[key]
     if as_json or not isinstance(value, str | bytes):
-        click.echo(json.dumps(_for_json(value), ensure_ascii=False))
-    elif isinstance(value, str):
-        click.echo(value)
+        value = json.dumps(_for_json(value), ensure_ascii=False)
+    if sys.stdout.isatty():
+        text = value if isinstance(value, str) else value.decode(errors="backslashreplace")
+        say(*text.split("\n"))
     else:
-        sys.stdout.buffer.write(value)
+        sys.stdout.buffer.write(f"{value}\n".encode() if isinstance(value, str) else value)
 
 
 def _for_json(value: object) -> object:
@@ -82,7 +84,7 @@ def set_(
         except ValueError as error:
             raise click.BadParameter(f"not JSON: {error}", param_hint="VALUE") from error
     _call(target, map_name, "set", key=key, value=stored, **ttl_argument(ttl))
-    click.echo("ok")
+    say("ok")
 
 
 @click.command()
@@ -92,7 +94,7 @@ def set_(
 def delete(keys: tuple[str, ...], map_name: str | None, target: Target) -> None:
     """Remove KEYS and print how many existed; exit with 1 if none did."""
     count = _call(target, map_name, "delete_many", keys=list(keys))
-    click.echo(count)
+    say(str(count))
     if count == 0:
         raise SystemExit(NOT_FOUND)
 
@@ -109,7 +111,7 @@ def incr(
 ) -> None:
     """Add DELTA (default 1; after "--" if it is negative) to KEY and print the sum."""
     arguments = {"key": key, "delta": delta, "initial": initial, **ttl_argument(ttl)}
-    click.echo(_call(target, map_name, "incr", **arguments))
+    say(str(_call(target, map_name, "incr", **arguments)))
 
 
 def _map_of(target: Target, map_name: str | None) -> str:

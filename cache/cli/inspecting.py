@@ -11,7 +11,7 @@ import click
 
 from cache.cli.asking import ask, observe
 from cache.cli.options import Target, json_option, target_options
-from cache.cli.outcome import NOT_FOUND
+from cache.cli.outcome import NOT_FOUND, say, say_json
 from cache.errors import ClosedError, IndeterminateError, UnavailableError
 
 if TYPE_CHECKING:
@@ -33,11 +33,11 @@ def stats(*, as_json: bool, target: Target) -> None:
 
     readings = ask(target, read)
     if as_json:
-        click.echo(json.dumps(readings, indent=2))
+        say_json(readings)
         return
     width = max(map(len, readings), default=0)
     for name, value in readings.items():
-        click.echo(f"{name:<{width}}  {_number(value)}")
+        say(f"{name:<{width}}  {_number(value)}")
 
 
 def _number(value: object) -> str:
@@ -59,7 +59,7 @@ def ready(wait: float, *, target: Target) -> None:
     In a rolling restart, wait for this before you stop the next member.
     """
     unfinished = observe(target, lambda members: _ready(members, wait))
-    click.echo("ready" if not unfinished else f"not ready: {unfinished}")
+    say("ready" if not unfinished else f"not ready: {unfinished}")
     if unfinished:
         raise SystemExit(NOT_FOUND)
 
@@ -103,7 +103,7 @@ def drain(wait: float, *, as_json: bool, target: Target) -> None:
     if target.app is not None:
         raise click.UsageError("drain stops one member: name it with --at instead of --app")
     receipt = ask(target, lambda member: member.drain(timeout=wait))
-    click.echo(json.dumps(receipt) if as_json else describe_receipt(receipt))
+    say(json.dumps(receipt) if as_json else describe_receipt(receipt))
     if not receipt["complete"]:
         raise SystemExit(NOT_FOUND)
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from typing import Literal
 
 import click
 
 from cache.cli.asking import ask
 from cache.cli.options import Target, json_option, target_options
-from cache.cli.outcome import NOT_FOUND, fail
+from cache.cli.outcome import NOT_FOUND, fail, say, say_json
 
 
 @click.command()
@@ -19,10 +18,10 @@ def pending(*, as_json: bool, target: Target) -> None:
     """List the nodes that wait for approval: name, address and host, oldest first."""
     requests = ask(target, lambda member: member.review_joins("pending"))
     if as_json:
-        click.echo(json.dumps(requests, indent=2))
+        say_json(requests)
         return
     for one in requests:
-        click.echo(f"{one['name']}  {one['address']}  {one['host'] or '-'}")
+        say(f"{one['name']}  {one['address']}  {one['host'] or '-'}")
 
 
 @click.command()
@@ -44,4 +43,4 @@ def reject(name: str, *, target: Target) -> None:
 def _decide(target: Target, action: Literal["approve", "reject"], name: str, outcome: str) -> None:
     if not ask(target, lambda member: member.review_joins(action, name)):
         fail(f"{name} has no pending request; `cache pending` lists them", NOT_FOUND)
-    click.echo(f"{outcome} {name}")
+    say(f"{outcome} {name}")

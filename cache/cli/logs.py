@@ -9,6 +9,8 @@ import sys
 from datetime import UTC, datetime
 from typing import Final
 
+from cache.cli.tables import printable
+
 TEXT_FORMAT: Final = "%(asctime)s %(levelname)s %(name)s %(message)s"
 EVENT: Final = re.compile(r"[a-z_]+(\.[a-z_]+)+(?=[ :]|$)")
 """The name with which the library's messages begin, such as `member.suspect`."""
@@ -17,9 +19,17 @@ EVENT: Final = re.compile(r"[a-z_]+(\.[a-z_]+)+(?=[ :]|$)")
 def start_log(level: str, *, as_json: bool) -> None:
     """Send the log and Python's warnings to stderr."""
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(JsonFormatter() if as_json else logging.Formatter(TEXT_FORMAT))
+    handler.setFormatter(JsonFormatter() if as_json else TextFormatter(TEXT_FORMAT))
     logging.basicConfig(level=level.upper(), handlers=[handler])
     logging.captureWarnings(as_json)
+
+
+class TextFormatter(logging.Formatter):
+    """Formats a record as text, with its control characters escaped. Line breaks stay, for tracebacks."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Return the lines of the record."""
+        return "\n".join(map(printable, super().format(record).split("\n")))
 
 
 class JsonFormatter(logging.Formatter):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import shutil
 import sys
 import textwrap
@@ -14,7 +13,7 @@ import click
 
 from cache.cli.asking import observe
 from cache.cli.options import Target, json_option, target_options
-from cache.cli.outcome import NOT_FOUND, fail
+from cache.cli.outcome import NOT_FOUND, fail, say, say_json
 from cache.cli.tables import count, duration, local_time, printable, share, size, table
 from cache.errors import UnavailableError
 
@@ -142,7 +141,10 @@ async def _measured(observer: Observer) -> Observer:
 
 
 def _print(found: Iterable[Any], *, as_json: bool = False) -> None:
-    click.echo(json.dumps(found, indent=2) if as_json else "\n".join(found))
+    if as_json:
+        say_json(found)
+    else:
+        say(*found)
 
 
 def _wrapped(text: str, indent: str = "") -> list[str]:
@@ -157,7 +159,7 @@ def _short(key: str) -> str:
 
 def _state(overview: Json) -> Iterator[str]:
     live = sum(one["state"] != "dead" for one in overview["members"])
-    yield printable(
+    yield (
         f"{overview['cluster']}: {live} member{'s' * (live != 1)}, as seen by {overview['seen_by']}"
         f" at {local_time(overview['now'])}"
     )
@@ -186,7 +188,7 @@ def _members(overview: Json) -> Iterator[str]:
     answer = f"Yes, {restart['next']} is next" if restart["safe"] else "No"
     yield from _wrapped(f"May a member restart? {answer}. {restart['why']}")
     if restart["command"]:
-        yield printable(f"  {restart['command']}")
+        yield f"  {restart['command']}"
 
 
 def _maps(found: list[Json]) -> list[str]:
@@ -241,7 +243,7 @@ def _events(found: list[Json]) -> Iterator[str]:
     for event in found:
         is_calm = event["level"] == "note" or (event["level"] == "wait" and event["ended_at"])
         level = "" if is_calm else f"{event['level'].upper()}: "
-        yield printable(f"{local_time(event['at'])}  {level}{event['title']}")
+        yield f"{local_time(event['at'])}  {level}{event['title']}"
         yield from _wrapped(" ".join([event["because"], *(f"{t}." for t in event["then"])]), indent)
         for one in event.get("dropped", ()):
             fate = f"the write of {one['lost_by']} lost to that of {one['kept_by']}"
@@ -267,4 +269,4 @@ def _explained(found: list[Json]) -> Iterator[str]:
                 "time left": "no expiry" if one["ttl"] is None else duration(one["ttl"]),
             }
         yield from [""] * bool(number)
-        yield from (f"{name:<11}  {printable(fact)}" for name, fact in facts.items())
+        yield from (f"{name:<11}  {fact}" for name, fact in facts.items())

@@ -1,13 +1,20 @@
-"""Exit codes, and one-line error messages in place of tracebacks."""
+"""The output of commands, their exit codes, and one-line error messages in place of tracebacks.
+
+All text goes through `say` or `warn`, because keys, ids, names and errors come from users and peers.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 from collections.abc import Coroutine
 from typing import Any, Final, NoReturn, TypeVar
 
 import click
+
+from cache.cli.logs import TextFormatter
+from cache.cli.tables import printable
 
 OK: Final = 0
 NOT_FOUND: Final = 1
@@ -24,9 +31,25 @@ INTERRUPTED: Final = 130
 T = TypeVar("T")
 
 
+def say(*lines: str) -> None:
+    """Print lines, with their control characters escaped."""
+    for line in lines:
+        click.echo(printable(line))
+
+
+def say_json(value: object) -> None:
+    """Print a value as indented JSON, which has only printable ASCII."""
+    say(*json.dumps(value, indent=2).split("\n"))
+
+
+def warn(message: str) -> None:
+    """Print `message` on stderr."""
+    click.echo(f"cache: {printable(message)}", err=True)
+
+
 def fail(message: str, code: int) -> NoReturn:
     """Print `message` on stderr, and exit with `code`."""
-    click.echo(f"cache: {message}", err=True)
+    warn(message)
     raise SystemExit(code)
 
 
@@ -38,6 +61,7 @@ def run(work: Coroutine[Any, Any, T]) -> T:  # Any: asyncio's own parameters
     logging.getLogger("cache").addHandler(logging.NullHandler())
     # A wait for approval takes minutes, and only the log explains it.
     admission, handler = logging.getLogger("cache.cluster.admission"), logging.StreamHandler()
+    handler.setFormatter(TextFormatter())
     if not logging.getLogger().handlers:
         admission.addHandler(handler)
     try:

@@ -7,16 +7,13 @@ import json
 import logging
 import os
 import signal
-import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict
 from typing import Any, Final
 
-import click
-
 from cache.cli.inspecting import describe_receipt
-from cache.cli.outcome import INTERRUPTED, NOT_FOUND, OK, fail
+from cache.cli.outcome import INTERRUPTED, NOT_FOUND, OK, fail, say
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.scope import Scope
 
@@ -58,7 +55,7 @@ class NodeProcess:
                     "node.no_memory_limit: this member grows until the system kills it, unless entries"
                     " expire; pass --memory, such as half of the container's limit"
                 )
-            self._say_ready(node)
+            self._report_ready(node)
             await node.wait_closed()
             receipt = asdict(await node.drain())  # Returns the result of the finished drain.
         except asyncio.CancelledError:
@@ -68,7 +65,7 @@ class NodeProcess:
         finally:
             await node.abort()
             await scope.close()
-        self._say({"event": "drained", **receipt}, describe_receipt(receipt))
+        self._report({"event": "drained", **receipt}, describe_receipt(receipt))
         return OK if receipt["complete"] else NOT_FOUND
 
     def _watch_signals(self, node: Node, scope: Scope, task: asyncio.Task[Any]) -> None:
@@ -99,7 +96,7 @@ class NodeProcess:
             if self._stop_at_eof:
                 loop.add_reader(STDIN, at_end_of_input)
 
-    def _say_ready(self, node: Node) -> None:
+    def _report_ready(self, node: Node) -> None:
         event = {"event": "ready", "name": node.name, "id": node.id, "address": node.address}
         line = f"ready name={node.name} address={node.address}"
         if node.resp_address is not None:
@@ -108,12 +105,11 @@ class NodeProcess:
         if node.http_address is not None:
             event["http_address"] = node.http_address
             line += f" http_address={node.http_address}"
-        self._say(event, line)
+        self._report(event, line)
 
-    def _say(self, event: Mapping[str, Any], line: str) -> None:  # Any: JSON values
+    def _report(self, event: Mapping[str, Any], line: str) -> None:  # Any: JSON values
         with suppress(BrokenPipeError):  # The node keeps running if its output is closed.
-            click.echo(json.dumps(event) if self._as_json else line)
-            sys.stdout.flush()
+            say(json.dumps(event) if self._as_json else line)
 
 
 def _loop_factory(name: str) -> Callable[[], asyncio.AbstractEventLoop] | None:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 import click
 
 from cache.cli.asking import ask
 from cache.cli.options import Target, json_option, target_options
+from cache.cli.outcome import say, say_json
 
 
 @click.group()
@@ -27,11 +27,10 @@ def info(*, as_json: bool, target: Target) -> None:
     """
     groups = ask(target, lambda member: member.inspect("consensus"))
     if as_json:
-        click.echo(json.dumps(groups, indent=2))
+        say_json(groups)
         return
     for group in groups.values():
-        for line in _lines(group, target.name):
-            click.echo(line)
+        say(*_lines(group, target.name))
 
 
 def _lines(group: dict[str, Any], at: str) -> list[str]:  # Any: fields of `GroupInfo`

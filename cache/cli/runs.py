@@ -5,14 +5,14 @@ from __future__ import annotations
 import importlib
 import json
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from cache.cli.options import json_option
-from cache.cli.outcome import NOT_FOUND, USAGE, fail, run
-from cache.cli.tables import local_time, printable, table
+from cache.cli.outcome import NOT_FOUND, USAGE, fail, run, say, say_json, warn
+from cache.cli.tables import local_time, table
 from cache.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -79,15 +79,15 @@ def list_(*, state: str | None, task: str | None, limit: int, as_json: bool, app
     report = run(app.report())
     found = report.runs(state=state, task=task)
     if as_json:
-        _echo_json({"counts": report.counts(), "runs": found[-limit:]})
+        _say_records({"counts": report.counts(), "runs": found[-limit:]})
         return
     rows = [
         (one.id, one.task, one.state, local_time(one.submitted), _detail(one))
         for one in found[-limit:]
     ]
-    _echo_table(("id", "task", "state", "submitted", ""), rows)
+    say(*table(("id", "task", "state", "submitted", ""), rows))
     counts = (f"{sum(one.state == name for one in found):,} {name}" for name in STATES)
-    click.echo(", ".join(one for one in counts if not one.startswith("0 ")) or "no runs")
+    say(", ".join(one for one in counts if not one.startswith("0 ")) or "no runs")
 
 
 @runs.command()
@@ -101,11 +101,11 @@ def show(run_id: str, *, as_json: bool, app: App) -> None:
         fail(f"no run has the id {run_id}; finished runs are forgotten after a while", NOT_FOUND)
     steps, trace = report.steps(run_id), report.traceback(run_id)
     if as_json:
-        _echo_json({"run": status, "steps": steps, "traceback": trace})
+        _say_records({"run": status, "steps": steps, "traceback": trace})
         return
-    detail = printable(_detail(status, None))
-    click.echo(f"{status.id}  {status.task}  {status.state}  {detail}".rstrip())
-    click.echo(f"submitted {local_time(status.submitted)}, last worker {status.member or 'none'}")
+    detail = _detail(status, None)
+    say(f"{status.id}  {status.task}  {status.state}  {detail}".rstrip())
+    say(f"submitted {local_time(status.submitted)}, last worker {status.member or 'none'}")
     rows = []
     for step in steps:
         name = "  " * step.place.count("/") + step.name
@@ -117,9 +117,9 @@ def show(run_id: str, *, as_json: bool, app: App) -> None:
             rows.append(
                 (step.place, name, "", "", "" if step.kind == "gather" else f"waits{until}")
             )
-    _echo_table(("step", "name", "started", "took", ""), rows)
+    say(*table(("step", "name", "started", "took", ""), rows))
     if trace and status.state != "done":
-        click.echo("\n".join(map(printable, trace.split("\n"))))
+        say(*trace.split("\n"))
 
 
 @runs.command()
@@ -130,25 +130,23 @@ def schedules(*, as_json: bool, app: App) -> None:
     report = run(app.report())
     crons, singletons = report.schedules(), report.singletons()
     if as_json:
-        _echo_json({"schedules": crons, "singletons": singletons})
+        _say_records({"schedules": crons, "singletons": singletons})
         return
-    _echo_table(
-        ("schedule", "when", "next", "last", "missed"),
-        [
-            (
-                one.name,
-                f"{one.when} {one.zone}",
-                local_time(one.next),
-                "" if one.last is None else f"{one.last.state} {local_time(one.last.submitted)}",
-                str(one.missed),
-            )
-            for one in crons
-        ],
-    )
+    due = [
+        (
+            one.name,
+            f"{one.when} {one.zone}",
+            local_time(one.next),
+            "" if one.last is None else f"{one.last.state} {local_time(one.last.submitted)}",
+            str(one.missed),
+        )
+        for one in crons
+    ]
+    say(*table(("schedule", "when", "next", "last", "missed"), due))
     rows = [(one.name, one.member, local_time(one.since), one.error or "") for one in singletons]
-    _echo_table(("singleton", "worker", "since", "last error"), rows)
+    say(*table(("singleton", "worker", "since", "last error"), rows))
     if not crons and not singletons:
-        click.echo("no schedules or singletons")
+        say("no schedules or singletons")
 
 
 @runs.command()
@@ -195,7 +193,7 @@ def salvage(*, app: App) -> None:
     Runs may be lost or repeated, and entities may go back to an earlier state. The old files are kept.
     """
     skipped = run(app.salvage())
-    click.echo("\n".join(f"skipped {one}" for one in skipped) or "nothing was damaged")
+    say(*[f"skipped {one}" for one in skipped] or ["nothing was damaged"])
 
 
 @click.command()
@@ -208,10 +206,10 @@ def check(app: App, *, as_json: bool) -> None:
     """
     differences = run(app.check())
     if as_json:
-        _echo_json(differences)
+        _say_records(differences)
     else:
-        lines = (f"{one.run}  {one.task}: {one.text}" for one in differences)
-        click.echo("\n".join(lines) or "the code can continue all unfinished runs")
+        lines = [f"{one.run}  {one.task}: {one.text}" for one in differences]
+        say(*lines or ["the code can continue all unfinished runs"])
     if differences:
         raise SystemExit(NOT_FOUND)
 
@@ -235,15 +233,15 @@ def _change(
                     if await change(app.run(run_id)):
                         count += 1
                     else:
-                        click.echo(f"cache: run {run_id} {otherwise}", err=True)
+                        warn(f"run {run_id} {otherwise}")
                 except UnknownRunError as error:
-                    click.echo(f"cache: {error}", err=True)
+                    warn(str(error))
         finally:
             await app.close()
         return count
 
     count = run(change_all())
-    click.echo(f"{count:,} {'run' if count == 1 else 'runs'} {done}")
+    say(f"{count:,} {'run' if count == 1 else 'runs'} {done}")
     if count < len(run_ids):
         raise SystemExit(NOT_FOUND)
 
@@ -263,12 +261,7 @@ def _detail(status: RunStatus, length_max: int | None = ERROR_LENGTH_MAX) -> str
     return f"for {reason}{until}  {error}".rstrip()
 
 
-def _echo_json(value: object) -> None:
+def _say_records(value: object) -> None:
     import msgspec
 
-    click.echo(json.dumps(msgspec.to_builtins(value), indent=2))
-
-
-def _echo_table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-    for line in table(headings, rows):
-        click.echo(line)
+    say_json(msgspec.to_builtins(value))

@@ -22,8 +22,8 @@ def table(
 
 
 def printable(text: str) -> str:
-    """Escape control characters, with which a key's name could steer the terminal."""
-    return text if text.isprintable() else repr(str(text))[1:-1]
+    """Escape control characters, with which a name could steer the terminal or forge a line."""
+    return "".join(one if one.isprintable() else repr(one)[1:-1] for one in text)
 
 
 def local_time(instant: float | None) -> str:

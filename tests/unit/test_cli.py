@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import socket
 import subprocess
 import sys
@@ -68,6 +69,9 @@ class FakeClient:
 
     async def drain(self, *, timeout: float) -> Any:  # Any: as results
         return self._answer("drain")
+
+    async def review_joins(self, action: str, name: str = "") -> Any:  # Any: as results
+        return self._answer(action)
 
     def _answer(self, name: str) -> Any:  # Any: as results
         result = self.results.get(name)
@@ -267,6 +271,7 @@ def test_an_address_in_use_exits_with_3() -> None:
         ("text", ["--json"], b'"text"\n'),
         ({"langs": 3}, [], b'{"langs": 3}\n'),
         (None, [], b"null\n"),
+        ("\x1b[1mbold", [], b"\x1b[1mbold\n"),
         (b"\xff\x00", [], b"\xff\x00"),
         (b"\xff\x00", ["--json"], b'{"base64": "/wA="}\n'),
     ],
@@ -548,3 +553,39 @@ def test_the_dashboard_looks_for_work_in_the_given_directory(
 
     config, _, _ = read_url(split_url(load.call_args.args[-1]), {})
     assert Siblings("shop", str(directory)) == config.discovery
+
+
+# -- text from users and peers ---------------------------------------------------------------------
+
+HOSTILE = "a\x1b]0;title\x07\x9b2J"
+ESCAPED = r"a\x1b]0;title\x07\x9b2J"
+
+
+@pytest.mark.parametrize(
+    ("command", "results"),
+    [
+        ("pending", {"pending": [{"name": HOSTILE, "address": "a:1", "host": None}]}),
+        ("stats", {"status": {"name": HOSTILE}, "stats": {}}),
+        ("ready", {"status": {"refusal": HOSTILE, "settled": True}}),
+        ("raft info", {"consensus": {"main": GROUP | {"leader": HOSTILE}}}),
+        ("set k v", {"set": WrongTypeError(HOSTILE)}),
+        ("get k", {"get_many": {"k": HOSTILE}}),
+        ("get k", {"get_many": {"k": HOSTILE.encode()}}),
+    ],
+)
+def test_a_peer_cannot_steer_the_terminal(
+    fake: type[FakeClient], monkeypatch: pytest.MonkeyPatch, command: str, results: dict[str, Any]
+) -> None:
+    fake.results.update(results)
+    monkeypatch.setattr("cache.cli.data.sys", Mock(**{"stdout.isatty.return_value": True}))
+
+    assert ESCAPED in run(*command.split()).output
+
+
+def test_no_command_prints_past_the_escaping() -> None:
+    """The entry point prints one constant, because it cannot rely on click."""
+    files = (Path(__file__).parents[2] / "cache/cli").glob("*.py")
+
+    printing = {one.name for one in files if re.search(r"echo\(|\bprint\(", one.read_text())}
+
+    assert {"outcome.py", "entry.py"} == printing

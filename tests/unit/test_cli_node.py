@@ -12,7 +12,7 @@ from unittest.mock import patch
 import pytest
 from click.testing import CliRunner
 
-from cache.cli.logs import JsonFormatter
+from cache.cli.logs import JsonFormatter, TextFormatter
 from cache.cli.process import NodeProcess
 from cache.cli.serving import node
 from cache.cluster import (
@@ -150,3 +150,9 @@ def test_a_record_with_a_traceback_is_one_line_of_json() -> None:
         "message": "member.dead name=a\nb",
         "exception": "ValueError: why",
     }
+
+
+def test_the_name_of_a_peer_cannot_steer_the_terminal_through_the_log() -> None:
+    record = logging.LogRecord("cache.x", 30, "", 0, "member.dead name=%s", ("\x1b[2J",), None)
+
+    assert r"member.dead name=\x1b[2J" == TextFormatter().format(record)
