@@ -12,7 +12,7 @@ import click
 
 from cache.cli.options import json_option
 from cache.cli.outcome import NOT_FOUND, USAGE, fail, run, say, say_json, warn
-from cache.cli.tables import local_time, table
+from cache.cli.tables import duration, local_time, table
 from cache.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -110,7 +110,7 @@ def show(run_id: str, *, as_json: bool, app: App) -> None:
     for step in steps:
         name = "  " * step.place.count("/") + step.name
         for attempt in step.attempts:
-            took, outcome = f"{attempt.ended - attempt.started:.3f} s", attempt.error or "done"
+            took, outcome = duration(attempt.ended - attempt.started), attempt.error or "done"
             rows.append((step.place, name, local_time(attempt.started), took, outcome))
         if step.state == "waiting" or not step.attempts:
             until = "" if step.until is None else f" until {local_time(step.until)}"
@@ -247,18 +247,14 @@ def _change(
 
 
 def _detail(status: RunStatus, length_max: int | None = ERROR_LENGTH_MAX) -> str:
+    from cache.durable.reports import WAITS
+
     error = " ".join((status.error or "").split())[:length_max]
     if status.why is None:
         return error
-    reasons = {
-        "queue": "a free slot",
-        "code": "a worker that knows the task",
-        "run": "another run",
-        "worker": "a free slot in a worker that on= selects",
-    }
-    reason = reasons.get(status.why, " ".join((status.why, *status.signals)))
+    signals = f" ({', '.join(status.signals)})" if status.signals else ""
     until = "" if status.until is None else f" until {local_time(status.until)}"
-    return f"for {reason}{until}  {error}".rstrip()
+    return f"{WAITS[status.why]}{signals}{until}  {error}".rstrip()
 
 
 def _say_records(value: object) -> None:

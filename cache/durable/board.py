@@ -20,7 +20,7 @@ from cache.cluster.monitoring.words import many, span
 from cache.durable.catalog import TaskSpec
 from cache.durable.errors import UnknownRunError
 from cache.durable.records import RunState, StepKind, Why
-from cache.durable.reports import Report, RunStatus, StepStatus
+from cache.durable.reports import WAITS, Report, RunStatus, StepStatus
 from cache.durable.tasks import Run
 from cache.flights import SingleFlight
 from cache.threads import in_thread
@@ -305,12 +305,7 @@ def _step(run: RunStatus, step: StepStatus) -> Json:
 def _body(run: RunStatus) -> Json:
     """Return a line for the task's own code, whose attempts are not recorded."""
     is_changed = run.state is RunState.CHANGED
-    reasons = {
-        "code": "Waits for a worker that knows the task.",
-        "run": "Waits for another run.",
-        "worker": "Waits for a free place in a worker that on= selects. There may be no such worker.",
-    }
-    waits = reasons.get(run.why or "", "Waits for a free place.") if run.why else None
+    waits = run.why and f"Waits {WAITS[run.why]}."
     return {
         "place": "",
         "name": run.task,
@@ -339,6 +334,7 @@ def _waiting(reason: str, runs: list[RunStatus]) -> Json:
     return {
         **_row(reason, runs),
         "kind": kind,
+        "waits": WAITS[first.why] if first.why else "for code that fits",
         "signal": ", ".join(first.signals) or None,
         "why": (first.error or "")[:ERROR_LENGTH_MAX] if kind in ("changed", "retry") else None,
         "since": first.submitted,

@@ -6,6 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import Final
 from zoneinfo import ZoneInfo
 
 from msgspec.structs import astuple
@@ -21,6 +22,18 @@ from cache.durable.records import (
     Why,
 )
 from cache.durable.store import shard_of
+
+WAITS: Final = {
+    Why.QUEUE: "for a free slot",
+    Why.DELAY: "for a set time",
+    Why.SLEEP: "for a set time",
+    Why.SIGNAL: "for a signal",
+    Why.RETRY: "for the next try",
+    Why.RUN: "for another run",
+    Why.CODE: "for a worker that knows the task",
+    Why.WORKER: "for a free slot in a worker that on= selects",
+}
+"""Each reason, as the end of the sentence "The run waits …"."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -62,6 +62,16 @@ async def test_only_runs_that_cannot_go_on_need_a_look() -> None:
     assert ["step 2 differs"] == [step["why"] for step in (await read("run", changed))["steps"]]
 
 
+@pytest.mark.parametrize("why", Why)
+async def test_the_list_and_the_timeline_give_the_same_reason(why: Why) -> None:
+    run = stored("a", why=why)
+    run.record.due = NOW + 1
+
+    (row,), (step,) = await read("waiting", run), (await read("run", run))["steps"]
+
+    assert f"Waits {row['waits']}." == step["why"]
+
+
 async def test_a_run_that_waits_for_a_selected_worker_says_so() -> None:
     placed = stored("a", why=Why.WORKER)
 
