@@ -47,17 +47,15 @@ def share(value: float | None) -> str:
 
 def size(value: float | None) -> str:
     """Return bytes in a fitting unit."""
-    return _scaled(value, ((2**30, "GiB"), (2**20, "MiB"), (2**10, "KiB"), (1, "B")))
+    if value is None:
+        return "-"
+    units = ((2**30, "GiB"), (2**20, "MiB"), (2**10, "KiB"))
+    factor, unit = next((one for one in units if value >= one[0]), (1, "B"))
+    return f"{count(value / factor)} {unit}"
 
 
 def duration(seconds: float | None) -> str:
-    """Return seconds in a fitting unit."""
-    units = ((86_400, "d"), (3600, "h"), (60, "min"), (1, "s"), (1e-3, "ms"), (1e-6, "us"))
-    return _scaled(seconds, units)
+    """Return seconds as the members' own sentences do."""
+    from cache.cluster.monitoring.words import span
 
-
-def _scaled(value: float | None, units: Sequence[tuple[float, str]]) -> str:
-    if value is None:
-        return "-"
-    factor, unit = next((one for one in units if value >= one[0]), units[-1])
-    return f"{count(value / factor)} {unit}"
+    return "-" if seconds is None else span(seconds)

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
+
+UNITS: Final = ((86_400, "d"), (3600, "h"), (60, "min"), (1, "s"), (1e-3, "ms"), (1e-6, "us"))
 
 
 def many(count: int, one: str, several: str = "") -> str:
@@ -18,7 +21,7 @@ def listed(names: Sequence[str]) -> str:
 
 
 def span(seconds: float) -> str:
-    """Return a duration in a fitting unit."""
-    if seconds < 1:
-        return f"{seconds * 1000:.0f} ms"
-    return f"{seconds:.1f} s" if seconds < 90 else f"{seconds / 60:.0f} min"
+    """Return a duration in a fitting unit: "1.5 h", "40 ms"."""
+    factor, unit = next((one for one in UNITS if seconds >= one[0]), UNITS[-1])
+    value = seconds / factor
+    return f"{round(value, 1):g} {unit}" if abs(value) < 10 else f"{value:,.0f} {unit}"
